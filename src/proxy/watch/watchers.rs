@@ -321,7 +321,9 @@ impl Watchers {
         if request.start_revision == 0 {
             request.start_revision = now + 1;
         }
-        let is_current = request.start_revision > now;
+        // A watch of a future revision must not start a feed. The cluster would then ignore the progress requests of
+        // all clients that share the feed's stream.
+        let is_current = request.start_revision == now + 1;
         let watcher = Watcher {
             from: request.start_revision,
             group: self.hub.group(&self.caller, &request),

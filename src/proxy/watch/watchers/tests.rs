@@ -227,3 +227,16 @@ async fn a_stream_with_many_watchers_does_not_occupy_the_thread() {
     let has_more = [(); 2].map(|()| watchers.read().expect("an open stream"));
     assert_eq!(has_more, [true, false]);
 }
+
+#[tokio::test]
+async fn a_watch_of_a_future_revision_starts_no_feed() {
+    let mut watchers = empty_watchers().await;
+    for number in 0..2 {
+        let request = WatchCreateRequest {
+            start_revision: NOW + 2,
+            ..WatchCreateRequest::default()
+        };
+        watchers.create(number, request);
+    }
+    assert!(matches!(watchers.all[&1].source, Source::Dedicated(1)));
+}
