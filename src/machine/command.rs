@@ -16,6 +16,7 @@ use crate::proto::etcdserverpb::DeleteRangeResponse;
 use crate::proto::etcdserverpb::LeaseCheckpointResponse;
 use crate::proto::etcdserverpb::LeaseGrantResponse;
 use crate::proto::etcdserverpb::LeaseRevokeResponse;
+use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::PutResponse;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::TxnResponse;
@@ -150,18 +151,14 @@ pub fn kept(command: &Command) -> u64 {
     }
 }
 
-/// The sum of [`excess_bytes`](mvcc::index::excess_bytes) over the keys that a command may put.
-pub fn excess_key_bytes(command: &Command) -> u64 {
+/// Sums `each` over the puts that a command may run.
+pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
     match command {
-        Command::Put(request) => mvcc::index::excess_bytes(&request.key),
-        Command::Txn(request) => mvcc::txn::excess_key_bytes(request),
+        Command::Put(request) => each(request),
+        Command::Txn(request) => mvcc::txn::sum_puts(request, each),
         _ => 0,
     }
 }
-
-/// The [`weight`] of a v2 write that repeats a stored value. A refresh writes the value three times, so 16 of them can
-/// write 72 MiB.
-const V2_VALUE_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 16;
 
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].

@@ -189,6 +189,11 @@ impl Store {
         self.index.live()
     }
 
+    /// Returns true if `key` exists now.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.index.get(key).is_some()
+    }
+
     /// The number of all records that are not reclaimed.
     pub fn records(&self) -> u64 {
         self.sizes.records()

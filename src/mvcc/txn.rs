@@ -23,7 +23,6 @@ use std::ops::ControlFlow;
 use super::Revision;
 use super::Store;
 use super::index::Version;
-use super::index::excess_bytes;
 use super::put_cost;
 use super::range;
 use super::range::RangeScan;
@@ -213,13 +212,8 @@ pub fn kept(request: &TxnRequest) -> u64 {
     sum_puts(request, |put| u64::from(put.ignore_value))
 }
 
-/// The sum of [`excess_bytes`] over the keys that a transaction may put.
-pub fn excess_key_bytes(request: &TxnRequest) -> u64 {
-    sum_puts(request, |put| excess_bytes(&put.key))
-}
-
 /// Sums `each` over the puts of each branch, and returns the higher sum.
-fn sum_puts(request: &TxnRequest, each: fn(&PutRequest) -> u64) -> u64 {
+pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
     let sum = |ops: &[RequestOp]| -> u64 {
         ops.iter()
             .map(|op| match &op.request {

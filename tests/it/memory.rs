@@ -465,6 +465,7 @@ async fn long_keys_are_limited_so_that_their_deletion_fits() {
     let refusal = kv.put(long(32)).await.expect_err("over the limit");
     assert!(refusal.message().contains("use shorter keys"), "{refusal}");
     kv.put(put("k", 10)).await.expect("short keys still fit");
+    kv.put(long(0)).await.expect("an update adds no key");
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),

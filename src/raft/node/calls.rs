@@ -25,6 +25,7 @@ use crate::machine::command;
 use crate::machine::follow;
 use crate::metrics;
 use crate::mvcc;
+use crate::mvcc::index::excess_bytes;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -161,7 +162,6 @@ impl Node {
         }
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
-        let excess = command::excess_key_bytes(&command);
         let (proposal, written) = self.build_proposal(command, caller)?;
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
@@ -178,11 +178,9 @@ impl Node {
                 }
                 memory = Some(Arc::new(charge));
             }
-            // Check this after the wait, so that waiting proposals cannot all pass at once. A deletion's copy of the
-            // keys is not charged, and has to fit into the last fifth of the memory limit.
-            let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 8) as u64;
-            if excess > 0 && self.machine().store.excess_key_bytes() + excess > most {
-                return Some(Err(Unlisted::KeysTooLong.into()));
+            // Check this after the wait, so that waiting proposals cannot all pass at once.
+            if let Err(refusal) = self.check_memory(command::of(&proposal)?) {
+                return Some(Err(refusal.into()));
             }
             let pending = Pending {
                 proposal,
@@ -200,6 +198,26 @@ impl Node {
         };
         metrics::PROPOSALS_FAILED.inc();
         Err(result)
+    }
+
+    /// Fails if a command adds keys whose deletion could exceed the memory limit.
+    fn check_memory(&self, command: &Command) -> Result<(), Unlisted> {
+        // Ordinary puts do not take the store's lock.
+        if command::sum_puts(command, |put| excess_bytes(&put.key)) == 0 {
+            return Ok(());
+        }
+        let machine = self.machine();
+        let store = &machine.store;
+        let excess = command::sum_puts(command, |put| match excess_bytes(&put.key) {
+            bytes if bytes > 0 && !store.contains(&put.key) => bytes,
+            _ => 0,
+        });
+        // A deletion's copy of long keys has to fit into the last fifth of the memory limit.
+        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 8) as u64;
+        if excess > 0 && store.excess_key_bytes() + excess > most {
+            return Err(Unlisted::KeysTooLong);
+        }
+        Ok(())
     }
 
     /// Returns true if the memory cannot hold the keys that a command deletes. Such a command would kill every member,
