@@ -316,6 +316,11 @@ impl Lessor {
         Some(keys)
     }
 
+    /// The number of keys of a lease; 0 if there is no such lease.
+    pub fn key_count(&self, id: LeaseId) -> usize {
+        self.leases.get(id).map_or(0, |lease| lease.keys)
+    }
+
     /// The keys of a lease in byte order; `None` if there is no such lease.
     pub fn keys(&self, id: LeaseId) -> Option<impl Iterator<Item = &Key>> {
         self.keys_from(id, &[])

@@ -472,8 +472,11 @@ impl Store {
         Some(left)
     }
 
-    /// The number of keys that a deletion would delete now.
+    /// An upper bound for the number of keys that a deletion would delete now.
     pub fn deleted_by(&self, request: &DeleteRangeRequest) -> u64 {
+        if request.range_end.is_empty() {
+            return 1;
+        }
         let range = KeyRange::new(&request.key, &request.range_end);
         self.index.count(&range, self.revision)
     }
@@ -486,7 +489,8 @@ impl Store {
             _ => 0,
         };
         let sum = |ops: &[RequestOp]| ops.iter().map(keys).sum::<u64>();
-        sum(&request.success).max(sum(&request.failure))
+        let most = sum(&request.success).max(sum(&request.failure));
+        most.min(self.live_keys())
     }
 
     /// Begins a read-only transaction at the revision of `values`. The response still lacks the results of its ranges.

@@ -475,32 +475,43 @@ async fn long_keys_are_limited_so_that_their_deletion_fits() {
     kv.put(long(32)).await.expect("it fits again");
 }
 
+/// A transaction that puts 128 keys on `lease`. They are different for each `number`.
+fn many_keys(number: usize, lease: i64) -> TxnRequest {
+    let operation = |part: usize| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            lease,
+            ..put(&format!("k{number:04}/{part:03}"), 0)
+        })),
+    };
+    TxnRequest {
+        success: (0..128).map(operation).collect(),
+        ..TxnRequest::default()
+    }
+}
+
 #[tokio::test]
 async fn a_deletion_that_exceeds_the_memory_limit_is_rejected() {
     let dir = TempDir::new("memory-deletion");
-    let flags = ["--memory-limit=256MiB", "--unsafe-no-fsync", LONG_REQUESTS];
+    let flags = ["--memory-limit=128MiB", "--unsafe-no-fsync", LONG_REQUESTS];
     let server = Server::start(dir.path(), &flags);
     let mut kv = KvClient::new(server.channel());
-    // At 512 bytes each, the deletion of these 524,288 keys needs the whole limit.
-    for number in 0..4096 {
-        let operation = |part: usize| RequestOp {
-            request: Some(Request::RequestPut(put(
-                &format!("k{number:04}/{part:03}"),
-                0,
-            ))),
-        };
-        let txn = TxnRequest {
-            success: (0..128).map(operation).collect(),
-            ..TxnRequest::default()
-        };
-        kv.txn(txn).await.expect("it fits");
-    }
     let delete = |range_end: &str| DeleteRangeRequest {
         key: "k".into(),
         range_end: range_end.into(),
         ..DeleteRangeRequest::default()
     };
-    let refusal = kv.delete_range(delete("l")).await.expect_err("too large");
+    // The deletion is in the branch that does not run, so the keys stay until there are too many: about 100,000.
+    let mut refusal = None;
+    for number in 0..2100 {
+        let mut txn = many_keys(number, 0);
+        let request = Some(Request::RequestDeleteRange(delete("l")));
+        txn.failure.push(RequestOp { request });
+        refusal = kv.txn(txn).await.err();
+        if refusal.is_some() {
+            break;
+        }
+    }
+    let refusal = refusal.expect("268,800 keys of 512 bytes do not fit");
     assert!(refusal.message().contains("smaller ranges"), "{refusal}");
     let part = kv.delete_range(delete("k0100")).await.expect("it fits");
     assert_eq!(part.into_inner().deleted, 100 * 128);

@@ -6,7 +6,7 @@
 //! | kind | what is charged, and until when | share | beyond it |
 //! |---|---|---|---|
 //! | requests | 8 KiB for each call and its message, until the response is sent | 20 % | rejected |
-//! | proposals | writes of 16 KiB or more, until they are applied | 5 % | wait |
+//! | proposals | writes of 16 KiB or more and large deletions, until they are applied | 5 % | wait |
 //! | responses | reserved before they are built, until the socket has taken them | 50 % | wait for 30 s, then rejected |
 //! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
 //! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
@@ -178,8 +178,13 @@ impl Budget {
     }
 
     /// The bytes by which the process can grow while clients hold no memory: their share, and the last fifth of the limit.
+    /// If the share is at its minimum, the data or an earlier deletion may already use that fifth.
     pub fn headroom(&self) -> usize {
-        self.capacity.load(SeqCst).saturating_add(self.limit() / 5)
+        let (capacity, limit) = (self.capacity.load(SeqCst), self.limit());
+        match capacity > limit::capacity(limit, limit) {
+            true => capacity.saturating_add(limit / 5),
+            false => capacity,
+        }
     }
 
     /// Returns `--memory-limit` in bytes.

@@ -18,6 +18,7 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Succeeded;
 use crate::error::Unlisted;
+use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::machine::Unfilled;
@@ -157,12 +158,12 @@ impl Node {
     async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
-        if self.deletes_too_many(&command) {
-            return Err(Unlisted::DeletionTooLarge.into());
-        }
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
+        let deletion = self.deleted_keys(&command) * DELETED_KEY_BYTES;
         let (proposal, written) = self.build_proposal(command, caller)?;
+        // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
+        let written = written + deletion;
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
@@ -179,7 +180,7 @@ impl Node {
                 memory = Some(Arc::new(charge));
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            if let Err(refusal) = self.check_memory(command::of(&proposal)?) {
+            if let Err(refusal) = self.check_memory(command::of(&proposal)?, deletion) {
                 return Some(Err(refusal.into()));
             }
             let pending = Pending {
@@ -200,8 +201,13 @@ impl Node {
         Err(result)
     }
 
-    /// Fails if a command adds keys whose deletion could exceed the memory limit.
-    fn check_memory(&self, command: &Command) -> Result<(), Unlisted> {
+    /// Fails if the memory cannot hold the `deletion` bytes that a command needs for its deleted keys, or if the command
+    /// adds keys whose deletion could not fit. Such a deletion would kill every member, and again after each restart.
+    fn check_memory(&self, command: &Command, deletion: usize) -> Result<(), Unlisted> {
+        // Rejecting a revocation would not help, because the lease expires in any case.
+        if deletion > BUDGET.headroom() && !matches!(command, Command::LeaseRevoke(_)) {
+            return Err(Unlisted::DeletionTooLarge);
+        }
         // Ordinary puts do not take the store's lock.
         if command::sum_puts(command, |put| excess_bytes(&put.key)) == 0 {
             return Ok(());
@@ -220,19 +226,13 @@ impl Node {
         Ok(())
     }
 
-    /// Returns true if the memory cannot hold the keys that a command deletes. Such a command would kill every member,
-    /// and again when the member applies its log after the restart.
-    fn deletes_too_many(&self, command: &Command) -> bool {
-        if !matches!(command, Command::DeleteRange(_) | Command::Txn(_)) {
-            return false;
-        }
-        let most = (BUDGET.headroom() / DELETED_KEY_BYTES) as u64;
-        let store = &self.machine().store;
+    /// An upper bound for the number of keys that a command would delete now.
+    fn deleted_keys(&self, command: &Command) -> usize {
         match command {
-            _ if store.live_keys() <= most => false,
-            Command::DeleteRange(request) => store.deleted_by(request) > most,
-            Command::Txn(request) => store.deleted_by_txn(request) > most,
-            _ => false,
+            Command::DeleteRange(request) => self.machine().store.deleted_by(request) as usize,
+            Command::Txn(request) => self.machine().store.deleted_by_txn(request) as usize,
+            Command::LeaseRevoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
+            _ => 0,
         }
     }
 
