@@ -178,6 +178,7 @@ refusals! {
     SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
     KeysTooLong ResourceExhausted "etcdserver: keys of more than 1 KiB exceed their total size limit; use shorter keys, or delete long keys first",
     DeletionTooLarge ResourceExhausted "etcdserver: not enough memory to delete this many keys at once; delete them in smaller ranges, or raise --memory-limit",
+    LeaseTooLarge ResourceExhausted "etcdserver: the lease has too many keys to delete them at once; use several leases, or raise --memory-limit",
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",

@@ -10,12 +10,15 @@ use std::time::Duration;
 use kv::error::ApiError;
 use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
+use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
+use kv::proto::etcdserverpb::LeaseRevokeRequest;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::RequestOp;
 use kv::proto::etcdserverpb::TxnRequest;
 use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::lease_client::LeaseClient;
 use kv::proto::etcdserverpb::request_op::Request;
 use kv::rpc::Encoding;
 use kv::rpc::message;
@@ -515,4 +518,24 @@ async fn a_deletion_that_exceeds_the_memory_limit_is_rejected() {
     assert!(refusal.message().contains("smaller ranges"), "{refusal}");
     let part = kv.delete_range(delete("k0100")).await.expect("it fits");
     assert_eq!(part.into_inner().deleted, 100 * 128);
+}
+
+#[tokio::test]
+async fn a_lease_gets_no_more_keys_than_its_end_can_delete() {
+    let dir = TempDir::new("memory-lease");
+    let flags = ["--memory-limit=160MiB", "--unsafe-no-fsync", LONG_REQUESTS];
+    let server = Server::start(dir.path(), &flags);
+    let mut kv = KvClient::new(server.channel());
+    let mut leases = LeaseClient::new(server.channel());
+    let grant = LeaseGrantRequest { id: 7, ttl: 3600 };
+    leases.lease_grant(grant).await.expect("granted");
+    // At 512 bytes each, a fifth of the memory limit holds 65,536 keys.
+    for number in 0..512 {
+        kv.txn(many_keys(number, 7)).await.expect("it fits");
+    }
+    let refusal = kv.txn(many_keys(512, 7)).await.expect_err("too many");
+    assert!(refusal.message().contains("several leases"), "{refusal}");
+    kv.txn(many_keys(0, 7)).await.expect("updates add no key");
+    let revoke = LeaseRevokeRequest { id: 7 };
+    leases.lease_revoke(revoke).await.expect("revoked");
 }

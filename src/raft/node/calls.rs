@@ -31,6 +31,7 @@ use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::kvpb::Proposal;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
@@ -209,16 +210,26 @@ impl Node {
             return Err(Unlisted::DeletionTooLarge);
         }
         // Ordinary puts do not take the store's lock.
-        if command::sum_puts(command, |put| excess_bytes(&put.key)) == 0 {
+        let is_limited = |put: &PutRequest| put.lease != 0 || excess_bytes(&put.key) > 0;
+        if command::sum_puts(command, |put| u64::from(is_limited(put))) == 0 {
             return Ok(());
         }
         let machine = self.machine();
-        let store = &machine.store;
+        let (store, lessor) = (&machine.store, &machine.lessor);
+        // The end of a lease cannot be rejected, so it has to fit into the last fifth of the memory limit.
+        let most = BUDGET.limit() / 5 / DELETED_KEY_BYTES;
+        let overfills = |put: &PutRequest| {
+            let id = LeaseId(put.lease);
+            u64::from(lessor.key_count(id) >= most && lessor.holder(&put.key) != Some(id))
+        };
+        if command::sum_puts(command, overfills) > 0 {
+            return Err(Unlisted::LeaseTooLarge);
+        }
         let excess = command::sum_puts(command, |put| match excess_bytes(&put.key) {
             bytes if bytes > 0 && !store.contains(&put.key) => bytes,
             _ => 0,
         });
-        // A deletion's copy of long keys has to fit into the last fifth of the memory limit.
+        // A deletion's copy of long keys has to fit into that fifth too.
         let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 8) as u64;
         if excess > 0 && store.excess_key_bytes() + excess > most {
             return Err(Unlisted::KeysTooLong);
