@@ -24,6 +24,7 @@ pub use self::extent::Extent;
 pub use self::read::read;
 pub use self::types::Type;
 pub use self::write::Escape;
+pub use self::write::PIECE_BYTES;
 pub use self::write::write;
 pub use self::write::write_text;
 
@@ -209,9 +210,17 @@ mod tests {
     fn round_trip(name: &str, text: &str) -> String {
         let of = Type::find(name).expect("a message");
         let message = read(of, text.as_bytes(), 0).expect("well formed");
-        let mut out = String::new();
-        write(of, &message, Escape::Needed, &mut out).expect("a message");
-        out
+        let pieces = write(of, &message[..], Escape::Needed).map(|it| it.expect("a message"));
+        let pieces = pieces.inspect(|piece| assert!(piece.len() < 3 * PIECE_BYTES));
+        pieces.collect()
+    }
+
+    #[test]
+    fn long_lists_and_values_are_written_in_small_pieces() {
+        let value = BASE64_STANDARD.encode(vec![7; 10 * PIECE_BYTES + 1]);
+        let keys = r#"{"key":"YQ=="},"#.repeat(10_000);
+        let text = format!(r#"{{"kvs":[{keys}{{"value":"{value}"}}],"count":"1"}}"#);
+        assert!(round_trip("etcdserverpb.RangeResponse", &text) == text);
     }
 
     #[test]

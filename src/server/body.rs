@@ -63,12 +63,8 @@ impl Body {
     /// Charges the body to the memory budget of a connection until the client has read it. Not used for gRPC responses,
     /// which their calls charge.
     pub fn charged(self, account: &Arc<Account>) -> Body {
-        self.charged_as(account, Kind::Responses)
-    }
-
-    pub fn charged_as(self, account: &Arc<Account>, kind: Kind) -> Body {
         let account = account.clone();
-        let charge = move |data: Data| data.charged_to(&account, kind);
+        let charge = move |data: Data| data.charged_to(&account, Kind::Responses);
         match self {
             Body::Text(text) => Body::Text(text.map(charge)),
             Body::Stream(stream) => {

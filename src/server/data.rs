@@ -6,6 +6,7 @@ use std::vec;
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
+use bytes::BytesMut;
 
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
@@ -69,6 +70,12 @@ impl Data {
         }
     }
 
+    /// Releases the charge. Consuming the bytes then does not count as reading by the client.
+    pub fn uncharged(mut self) -> Data {
+        self.charge = None;
+        self
+    }
+
     /// Calls `visit` with each piece, in order.
     pub fn each(&self, visit: &mut dyn FnMut(&[u8])) {
         let (first, mut own) = self.own.split_at(self.gap);
@@ -93,6 +100,21 @@ impl Buf for Data {
             0 => &self.next,
             gap => &self.own[..gap],
         }
+    }
+
+    /// Copies only if the bytes are in several buffers.
+    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
+        if count > self.chunk().len() {
+            let mut joined = BytesMut::with_capacity(count);
+            joined.put(Buf::take(self, count));
+            return joined.freeze();
+        }
+        let bytes = match self.gap {
+            0 => self.next.slice(..count),
+            _ => self.own.slice(..count),
+        };
+        self.advance(count);
+        bytes
     }
 
     fn advance(&mut self, mut count: usize) {
@@ -216,6 +238,6 @@ mod tests {
         joined.share(large.clone());
         let mut data = joined.finish();
         data.advance(4);
-        assert_eq!(data.chunk().as_ptr(), large.as_ptr());
+        assert_eq!(data.copy_to_bytes(SHARED_BYTES).as_ptr(), large.as_ptr());
     }
 }

@@ -6,12 +6,14 @@ use std::ptr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Buf;
+use prost::encoding::WireType;
+use prost::encoding::decode_key;
+use prost::encoding::decode_varint;
 
 use super::types::Field;
 use super::types::Kind;
 use super::types::Type;
-use super::wire;
-use super::wire::Value;
 
 /// Which characters are escaped in addition to those that JSON requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,21 +24,51 @@ pub enum Escape {
     Html,
 }
 
-/// Writes an encoded message, whose fields must be ordered by number. Returns `None` if it is malformed.
-pub fn write(
-    of: &'static Type,
-    mut message: &[u8],
+/// Long values are converted in pieces of this many bytes. It is a multiple of 3, so that base64 needs no padding.
+pub const PIECE_BYTES: usize = 6 << 10;
+
+/// Returns the JSON of an encoded message in pieces of a few kilobytes. The fields must be ordered by number. The last
+/// piece is `None` if the message is malformed.
+pub fn write<B: Buf>(of: &'static Type, message: B, escape: Escape) -> Writer<B> {
+    Writer {
+        message,
+        escape,
+        start: "{",
+        open: vec![Level::new(of, 0)],
+        value_bytes: 0,
+    }
+}
+
+pub struct Writer<B> {
+    message: B,
     escape: Escape,
-    out: &mut String,
-) -> Option<()> {
-    out.push('{');
-    let mut last: Option<&Field> = None;
-    while !message.is_empty() {
-        let (number, value) = wire::take(&mut message)?;
-        let Some(field) = of.numbered(number).filter(|field| is_set(field, &value)) else {
-            continue;
-        };
-        match last {
+    /// The start of the next piece.
+    start: &'static str,
+    /// The messages that are not written completely, from the outermost to the innermost.
+    open: Vec<Level>,
+    /// How much of the current `bytes` field is not written yet.
+    value_bytes: usize,
+}
+
+struct Level {
+    of: &'static Type,
+    /// The number of input bytes that follow this message.
+    end: usize,
+    last: Option<&'static Field>,
+}
+
+impl Level {
+    fn new(of: &'static Type, end: usize) -> Level {
+        Level {
+            of,
+            end,
+            last: None,
+        }
+    }
+
+    /// Writes what precedes a value of `field`.
+    fn begin(&mut self, field: &'static Field, out: &mut String) {
+        match self.last.replace(field) {
             Some(last) if field.repeated && ptr::eq(last, field) => out.push(','),
             last => {
                 out.push_str(match last {
@@ -48,43 +80,90 @@ pub fn write(
                 out.push_str(if field.repeated { "[" } else { "" });
             }
         }
-        write_value(field, value, escape, out)?;
-        last = Some(field);
-    }
-    out.push_str(match last {
-        Some(last) if last.repeated => "]}",
-        _ => "}",
-    });
-    Some(())
-}
-
-/// Returns true if the field must be written. A default value is omitted, except in a repeated field, or in a oneof,
-/// where it identifies the chosen variant.
-fn is_set(field: &Field, value: &Value<'_>) -> bool {
-    match value {
-        _ if field.repeated || field.oneof.is_some() => true,
-        Value::Number(number) => *number != 0,
-        Value::Bytes(bytes) => !bytes.is_empty() || matches!(field.kind, Kind::Message(_)),
     }
 }
 
-fn write_value(field: &Field, value: Value<'_>, escape: Escape, out: &mut String) -> Option<()> {
-    match (&field.kind, value) {
-        (Kind::Message(index), Value::Bytes(message)) => {
-            write(Type::at(*index), message, escape, out)?;
+impl<B: Buf> Iterator for Writer<B> {
+    type Item = Option<String>;
+
+    fn next(&mut self) -> Option<Option<String>> {
+        if self.open.is_empty() {
+            return None;
         }
-        (Kind::Bytes, Value::Bytes(bytes)) => {
-            out.push('"');
-            BASE64_STANDARD.encode_string(bytes, out);
-            out.push('"');
+        let mut out = String::with_capacity(self.message.remaining().min(PIECE_BYTES) * 2 + 128);
+        out.push_str(std::mem::take(&mut self.start));
+        while out.len() < PIECE_BYTES && !self.open.is_empty() {
+            if self.value_bytes > 0 {
+                self.write_bytes(&mut out);
+            } else if self.write_field(&mut out).is_none() {
+                self.open.clear();
+                return Some(None);
+            }
         }
-        (Kind::Text, Value::Bytes(text)) => {
-            write_text(&String::from_utf8_lossy(text), escape, out).ok()?;
-        }
-        (kind, Value::Number(number)) => write_number(kind, number, out),
-        _ => return None,
+        Some(Some(out))
     }
-    Some(())
+}
+
+impl<B: Buf> Writer<B> {
+    /// Writes the next field or its start, or the end of the innermost message.
+    fn write_field(&mut self, out: &mut String) -> Option<()> {
+        let level = self.open.last_mut()?;
+        if self.message.remaining() == level.end {
+            let is_list = level.last.is_some_and(|last| last.repeated);
+            out.push_str(if is_list { "]}" } else { "}" });
+            self.open.pop();
+            return Some(());
+        }
+        let (number, wire) = decode_key(&mut self.message).ok()?;
+        let value = decode_varint(&mut self.message).ok()?;
+        let length = match wire {
+            WireType::Varint => 0,
+            WireType::LengthDelimited => usize::try_from(value).ok()?,
+            _ => return None,
+        };
+        let end = self.message.remaining().checked_sub(length);
+        let end = end.filter(|end| *end >= level.end)?;
+        let of: &'static Type = level.of;
+        let Some(field) = of.numbered(number).filter(|field| is_set(field, value)) else {
+            self.message.advance(length);
+            return Some(());
+        };
+        level.begin(field, out);
+        match (&field.kind, wire) {
+            (kind, WireType::Varint) => write_number(kind, value, out),
+            (Kind::Message(index), _) => {
+                out.push('{');
+                self.open.push(Level::new(Type::at(*index), end));
+            }
+            (Kind::Bytes, _) => {
+                out.push('"');
+                self.value_bytes = length;
+                self.write_bytes(out);
+            }
+            (Kind::Text, _) => {
+                let text = self.message.copy_to_bytes(length);
+                write_text(&String::from_utf8_lossy(&text), self.escape, out).ok()?;
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Writes the next piece of a `bytes` field.
+    fn write_bytes(&mut self, out: &mut String) {
+        let length = self.value_bytes.min(PIECE_BYTES);
+        BASE64_STANDARD.encode_string(self.message.copy_to_bytes(length), out);
+        self.value_bytes -= length;
+        if self.value_bytes == 0 {
+            out.push('"');
+        }
+    }
+}
+
+/// Returns true if a field with this number or length must be written. A default value is omitted, except in a repeated
+/// field, or in a oneof, where it identifies the chosen variant.
+fn is_set(field: &Field, value: u64) -> bool {
+    value != 0 || field.repeated || field.oneof.is_some() || matches!(field.kind, Kind::Message(_))
 }
 
 fn write_number(kind: &Kind, number: u64, out: &mut String) {

@@ -3,8 +3,8 @@
 //! No gRPC client is involved: a request is converted to a gRPC frame and handled like any other call, with the same
 //! permission checks. Only its token identifies the user, never a certificate of the server or the client.
 
+pub mod chunks;
 mod metadata;
-
 mod stream;
 mod values;
 mod websocket;
@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::Status;
 
+use self::chunks::Chunks;
 use self::values::Values;
 use super::JSON;
 use super::answer;
@@ -49,18 +50,16 @@ use crate::rpc::paths;
 use crate::rpc::paths::Route;
 use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
-use crate::server::data::Data;
 use crate::server::grpc::Grpc;
 use crate::server::member::Member;
 
 pub use self::stream::Answers;
-pub use self::stream::Written;
 
 /// A request body, from HTTP or from a WebSocket.
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Messages of this size or larger are converted to or from JSON on a blocking thread.
+/// Requests of this size in bytes or larger are parsed on a blocking thread.
 pub const LARGE_BYTES: usize = 128 << 10;
 
 /// Maximum number of WebSockets that are open at the same time.
@@ -137,9 +136,11 @@ impl Gateway {
             remote,
         );
         let (frame, _, charge) = called.await?;
-        let text = write(route.gives, frame.slice(message::PREFIX..)).await?;
-        let text = Data::from(Bytes::from(text)).charged(charge);
-        Ok(reply(Bytes::new()).map(|_| Body::Text(Some(text))))
+        let source = charge.unsent(frame.len());
+        let pieces = json::write(route.gives, frame.slice(message::PREFIX..), Escape::Needed);
+        drop(frame);
+        let chunks = Chunks::new(Box::new(pieces), source, Kind::Responses);
+        Ok(reply(chunks.body().await?))
     }
 
     /// Calls a unary method with a protobuf request instead of JSON. Also returns the memory charge for the response.
@@ -215,30 +216,14 @@ fn read(of: &'static Type, text: &[u8], account: &Arc<Account>) -> Result<Bytes,
     Ok(account.received(message::seal(encoded, Encoding::Identity)?))
 }
 
-async fn write(of: &'static Type, message: Bytes) -> Result<String, Status> {
-    let is_large = message.len() >= LARGE_BYTES;
-    let write = move || {
-        let mut text = String::with_capacity(message.len() * 3 / 2 + 64);
-        let written = json::write(of, &message, Escape::Needed, &mut text);
-        written.ok_or(Unlisted::AnswerNotJson)?;
-        Ok(text)
-    };
-    blocking_if(is_large, write).await
-}
-
-/// Returns the response of a successful call.
-fn reply(text: Bytes) -> Response<Body> {
-    let mut response = answer(StatusCode::OK, JSON, text);
-    mark(&mut response);
-    response
-}
-
-/// Adds the header `grpc-metadata-content-type: application/grpc`, as etcd's gateway does.
-fn mark(response: &mut Response<Body>) {
+/// Returns the response of a successful call, with the header `grpc-metadata-content-type` of etcd's gateway.
+fn reply(body: Body) -> Response<Body> {
+    let mut response = answer(StatusCode::OK, JSON, "").map(|_| body);
     let kind = HeaderValue::from_static("application/grpc");
     response
         .headers_mut()
         .insert("grpc-metadata-content-type", kind);
+    response
 }
 
 /// Returns the gateway's HTTP response for a gRPC error.

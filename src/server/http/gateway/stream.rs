@@ -3,7 +3,6 @@
 //! The HTTP status is sent only with the first message, so that it can show an early error. A later error is sent as
 //! the last line.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
@@ -13,9 +12,10 @@ use std::time::Duration;
 
 use bytes::Buf;
 use bytes::Bytes;
-use bytes::BytesMut;
+use futures_util::StreamExt;
+use futures_util::TryStreamExt;
+use futures_util::stream::try_unfold;
 use http::Response;
-use http::StatusCode;
 use http::request::Parts;
 use http_body::Frame;
 use http_body_util::BodyExt;
@@ -28,29 +28,30 @@ use super::Gateway;
 use super::JSON;
 use super::LARGE_BYTES;
 use super::answer;
+use super::chunks::Chunks;
+use super::chunks::Texts;
+use super::chunks::streamed;
 use super::first;
-use super::mark;
 use super::read;
+use super::reply;
 use super::shown;
 use super::status_code;
 use super::values::Values;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Account;
 use crate::net::memory::Kind;
 use crate::proto::json;
 use crate::proto::json::Escape;
 use crate::proto::json::Type;
 use crate::rpc::Method;
 use crate::rpc::Shape;
-use crate::rpc::message::PREFIX;
 use crate::rpc::paths::Route;
 use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
 use crate::server::data::Data;
-use crate::server::grpc::counted::CountedResponse;
 
 /// Runs a streaming call and returns its HTTP response.
 pub async fn call(
@@ -81,19 +82,11 @@ pub async fn call(
     };
     Ok(match answers(response) {
         Ok(answers) => {
-            // Do not charge watch events to the memory budget while they are converted to JSON: the watch stream's
-            // response queue still has a charge for them.
-            let (kind, unwritten) = match method {
-                Method::Watch => (Kind::Events, None),
-                _ => (Kind::Responses, Some(remote.clone())),
+            let kind = match method {
+                Method::Watch => Kind::Events,
+                _ => Kind::Responses,
             };
-            let lines = Lines {
-                first: None,
-                answers: Written::new(answers, unwritten),
-                of: route.gives,
-            };
-            let response = respond(lines).await;
-            response.map(|body| body.charged_as(&remote.memory, kind))
+            respond(lines(answers, route.gives, remote.memory.clone(), kind)).await
         }
         Err(status) => refuse(&status),
     })
@@ -104,26 +97,37 @@ pub fn answers(response: Response<Body>) -> Result<Answers, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }
-    let watched = match response.into_body() {
-        Body::Grpc(watched) => Some(watched),
-        _ => None,
-    };
     Ok(Answers {
-        watched,
-        rest: BytesMut::new(),
+        body: response.into_body(),
+        rest: Data::default(),
     })
 }
 
+/// Formats each message as a line. A chunk never has text of two lines.
+fn lines(answers: Answers, of: &'static Type, account: Arc<Account>, kind: Kind) -> Texts {
+    let line = move |message: Data| {
+        let source = account.charge(kind).unsent(message.remaining());
+        let start = std::iter::once(Some("{\"result\":".to_string()));
+        let pieces = start.chain(json::write(of, message, Escape::Html));
+        let pieces = pieces.chain([Some("}\n".to_string())]);
+        Chunks::new(Box::new(pieces), source, kind).texts()
+    };
+    let messages = try_unfold(answers, |mut answers: Answers| async move {
+        let message = answers.message().await?;
+        Ok::<_, Status>(message.map(|message| (message, answers)))
+    });
+    Box::pin(messages.map_ok(line).try_flatten())
+}
+
 /// Waits for the first line, which determines the HTTP status.
-async fn respond(mut lines: Lines) -> Response<Body> {
-    match poll_fn(|cx| lines.poll_next(cx)).await {
+async fn respond(mut lines: Texts) -> Response<Body> {
+    match lines.next().await {
         None => Response::new(Body::empty()),
         Some(Err(status)) => refuse(&status),
         Some(Ok(first)) => {
-            lines.first = Some(first);
-            let mut response = answer(StatusCode::OK, JSON, "");
-            mark(&mut response);
-            response.map(|_| Body::Stream(lines.boxed_unsync()))
+            let error_line = |status: Status| Data::from(Bytes::from(error(&status)));
+            let rest = lines.map(move |line| Ok::<_, Status>(line.unwrap_or_else(error_line)));
+            reply(streamed(first, Box::pin(rest)))
         }
     }
 }
@@ -202,187 +206,88 @@ impl http_body::Body for Messages {
     }
 }
 
-/// Splits a gRPC response body into messages.
+/// Splits a gRPC response body into messages. Each frame of the body must consist of whole messages.
 pub struct Answers {
-    /// The gRPC response body. `None` after its last message.
-    watched: Option<Box<CountedResponse>>,
-    /// Bytes of the gRPC response body that were received, but not yet returned as a message.
-    rest: BytesMut,
+    body: Body,
+    /// The messages of the last frame that were not returned yet.
+    rest: Data,
 }
 
 impl Answers {
-    /// Waits until a complete message is available. Returns the call's status as an error if the call failed.
-    pub fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
-        while self.next_end().is_none() {
-            let Some(watched) = &mut self.watched else {
-                return Poll::Ready(None);
+    /// Returns the next message, which the caller must charge. Returns the call's status as an error if the call
+    /// failed. Cancelling this function loses no message.
+    pub async fn message(&mut self) -> Result<Option<Data>, Status> {
+        while !self.rest.has_remaining() {
+            let Some(frame) = self.body.frame().await else {
+                return Ok(None);
             };
-            let end = match ready!(watched.poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => {
-                        data.each(&mut |piece| self.rest.extend_from_slice(piece));
-                        continue;
-                    }
-                    Err(frame) => frame.trailers_ref().and_then(Status::from_header_map),
-                },
-                Some(Err(status)) => Some(status),
-                None => None,
-            };
-            self.watched = None;
-            if let Some(status) = end.filter(|status| status.code() != Code::Ok) {
-                return Poll::Ready(Some(Err(status)));
-            }
-        }
-        Poll::Ready(Some(Ok(())))
-    }
-
-    /// Takes the next message, if it is complete.
-    pub fn take(&mut self) -> Option<Bytes> {
-        let end = self.next_end()?;
-        let mut message = self.rest.split_to(end).freeze();
-        if self.rest.is_empty() {
-            // Free the buffer. Otherwise an idle stream would keep the memory of its longest message.
-            self.rest = BytesMut::new();
-        }
-        message.advance(PREFIX);
-        Some(message)
-    }
-
-    fn next_end(&self) -> Option<usize> {
-        let mut length = self.rest.get(1..PREFIX)?;
-        let end = PREFIX + length.get_u32() as usize;
-        (self.rest.len() >= end).then_some(end)
-    }
-}
-
-/// Formats response messages for a client, on a blocking thread if they are large.
-pub struct Written<T> {
-    answers: Answers,
-    /// The connection whose memory budget is charged for messages while they are converted. Many messages may wait for
-    /// a blocking thread.
-    remote: Option<Arc<Remote>>,
-    /// The conversion of gRPC response messages to the client's format, while it runs on a blocking thread.
-    writing: Option<Boxed<Result<T, Status>>>,
-}
-
-impl<T: Send + 'static> Written<T> {
-    pub fn new(answers: Answers, remote: Option<Arc<Remote>>) -> Written<T> {
-        Written {
-            answers,
-            remote,
-            writing: None,
-        }
-    }
-
-    /// Waits for more gRPC response messages, and returns them as formatted by the callback `write`.
-    pub fn poll_next(
-        &mut self,
-        cx: &mut Context<'_>,
-        write: impl FnOnce(&[Bytes]) -> Result<T, Status> + Send + 'static,
-    ) -> Poll<Option<Result<T, Status>>> {
-        let writing = match &mut self.writing {
-            Some(writing) => writing,
-            None => {
-                let Some(()) = ready!(self.answers.poll_more(cx)).transpose()? else {
-                    return Poll::Ready(None);
-                };
-                let mut messages: Vec<Bytes> = std::iter::from_fn(|| self.answers.take()).collect();
-                let bytes: usize = messages.iter().map(Bytes::len).sum();
-                if let Some(remote) = &self.remote {
-                    messages = messages
-                        .into_iter()
-                        .map(|it| remote.memory.unsent(it))
-                        .collect();
+            match frame?.into_data() {
+                Ok(data) => self.rest = data.uncharged(),
+                Err(frame) => {
+                    let status = frame.trailers_ref().and_then(Status::from_header_map);
+                    let failure = status.filter(|status| status.code() != Code::Ok);
+                    return failure.map_or(Ok(None), Err);
                 }
-                let writing = blocking_if(bytes >= LARGE_BYTES, move || write(&messages));
-                self.writing.insert(boxed(writing))
             }
-        };
-        let written = ready!(writing.as_mut().poll(cx));
-        self.writing = None;
-        Poll::Ready(Some(written))
-    }
-}
-
-/// The messages of a response as lines of JSON.
-struct Lines {
-    first: Option<String>,
-    answers: Written<String>,
-    of: &'static Type,
-}
-
-impl Lines {
-    /// Returns the next lines, or the error that ended the call.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<String, Status>>> {
-        let of = self.of;
-        self.answers.poll_next(cx, move |messages| {
-            let mut lines = String::new();
-            for message in messages {
-                lines.push_str("{\"result\":");
-                let written = json::write(of, message, Escape::Html, &mut lines);
-                written.ok_or(Unlisted::AnswerNotJson)?;
-                lines.push_str("}\n");
-            }
-            Ok(lines)
-        })
-    }
-}
-
-impl http_body::Body for Lines {
-    type Data = Data;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Data>, Status>>> {
-        let lines = match self.first.take() {
-            Some(first) => Some(first),
-            None => {
-                let next = ready!(self.poll_next(cx));
-                next.map(|next| next.unwrap_or_else(|status| error(&status)))
-            }
-        };
-        Poll::Ready(lines.map(|lines| Ok(Frame::data(Bytes::from(lines).into()))))
+        }
+        let length = self.rest.try_get_u8().and_then(|_| self.rest.try_get_u32());
+        let length = length.map_err(|_| Unlisted::AnswerNotJson)? as usize;
+        // Only small messages share a frame. A large message is not copied, because many watchers may share its bytes.
+        Ok(Some(match length < self.rest.remaining() {
+            true => Data::from(self.rest.copy_to_bytes(length)),
+            false => std::mem::take(&mut self.rest),
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::net::memory::tests::accounts;
+    use crate::proto::etcdserverpb::SnapshotResponse;
+    use crate::rpc::Encoding;
+    use crate::rpc::message::encode;
 
-    /// Returns a response with one received message of `size` bytes.
-    fn received(size: usize) -> Answers {
-        let mut rest = BytesMut::zeroed(PREFIX + size);
-        rest[1..PREFIX].copy_from_slice(&(size as u32).to_be_bytes());
-        Answers {
-            watched: None,
-            rest,
-        }
+    /// Returns the lines of a response whose only frame has a message for each of `sizes`.
+    fn snapshot(sizes: &[usize], account: &Arc<Account>) -> Texts {
+        let frames = sizes.iter().flat_map(|size| {
+            let chunk = SnapshotResponse {
+                blob: vec![0; *size],
+                ..SnapshotResponse::default()
+            };
+            encode(&chunk, Encoding::Identity).expect("a frame")
+        });
+        let body = Body::text(frames.collect::<Vec<u8>>()).charged(account);
+        let answers = answers(Response::new(body)).expect("no status");
+        let of = Type::find("etcdserverpb.SnapshotResponse").expect("a message");
+        lines(answers, of, account.clone(), Kind::Responses)
     }
 
     #[tokio::test]
-    async fn long_messages_are_written_on_a_blocking_thread() {
-        let here = std::thread::current().id();
-        for (size, is_aside) in [(LARGE_BYTES - 1, false), (LARGE_BYTES, true)] {
-            let mut written = Written::new(received(size), None);
-            let next = poll_fn(|cx| written.poll_next(cx, |_| Ok(std::thread::current().id())));
-            let writer = next.await.expect("a message").expect("a thread");
-            assert_eq!(writer != here, is_aside, "{size} bytes");
+    async fn each_line_has_its_own_chunk() {
+        let [account] = accounts(1 << 30);
+        let mut lines = snapshot(&[3, 0], &account);
+        for want in ["{\"result\":{\"blob\":\"AAAA\"}}\n", "{\"result\":{}}\n"] {
+            let line = lines.next().await.expect("a line").expect("well formed");
+            assert_eq!(line.chunk(), want.as_bytes());
         }
+        assert!(lines.next().await.is_none());
     }
 
-    #[tokio::test]
-    async fn messages_count_as_unread_while_they_are_written() {
-        let remote = Remote::new("127.0.0.1:1".into());
-        let mut held = Vec::new();
-        for _ in 0..20 {
-            let mut written = Written::new(received(8 << 20), Some(remote.clone()));
-            let next = poll_fn(|cx| written.poll_next(cx, |messages| Ok(messages.to_vec())));
-            held.push(next.await.expect("a message").expect("its bytes"));
-        }
-        assert_eq!(remote.memory.used(Kind::Responses), 160 << 20);
-        drop(held);
-        assert_eq!(remote.memory.used(Kind::Responses), 0);
+    #[tokio::test(start_paused = true)]
+    async fn cancelling_a_json_stream_does_not_count_as_reading() {
+        let [account] = accounts(1 << 20);
+        let _unread = account.charge(Kind::Responses).unsent(2 << 20);
+        let mut stalled = pin!(account.stalled());
+        assert!(stalled.as_mut().now_or_never().is_none());
+        let first = snapshot(&[2 << 20], &account).next().await;
+        drop(first.expect("a chunk").expect("well formed"));
+        // This is enough time for one check, but not for two.
+        let stalled = tokio::time::timeout(Duration::from_secs(7), stalled);
+        assert!(stalled.await.is_ok());
     }
 }

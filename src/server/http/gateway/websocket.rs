@@ -6,7 +6,9 @@ use std::sync::Arc;
 use aws_lc_rs::digest;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use bytes::Buf;
 use bytes::Bytes;
+use futures_util::Sink;
 use futures_util::SinkExt;
 use futures_util::Stream;
 use futures_util::StreamExt;
@@ -17,6 +19,7 @@ use http::Response;
 use http::StatusCode;
 use http::header;
 use http::request::Parts;
+use http_body::Body as _;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::StreamBody;
@@ -193,25 +196,12 @@ async fn serve(
     let answer = async {
         let texts = ReceiverStream::new(texts).map(|text| Ok(Frame::data(text)));
         let request = Request::from_parts(parts, StreamBody::new(texts).boxed_unsync());
-        let mut body = gateway.answer(path, request, remote).await.into_body();
-        while let Some(Ok(frame)) = body.frame().await {
-            let Ok(data) = frame.into_data() else {
-                continue;
-            };
-            let mut text = Vec::new();
-            data.each(&mut |piece| text.extend_from_slice(piece));
-            for fragment in String::from_utf8_lossy(&text).lines().flat_map(fragments) {
-                let bytes = fragment.payload().len();
-                // Ignore other send errors: if the client has disconnected, `read` returns and ends the call.
-                if let Err(Error::WriteBufferFull(_)) = output.send(Message::Frame(fragment)).await
-                {
-                    // Unread pongs fill the buffer, so the fragment is lost.
-                    return CloseCode::Policy;
-                }
-                remote.memory.note_sent(bytes);
-            }
+        let body = gateway.answer(path, request, remote).await.into_body();
+        match send(body, &mut output).await {
+            // Unread pongs fill the buffer.
+            Err(Error::WriteBufferFull(_)) => CloseCode::Policy,
+            _ => CloseCode::Normal,
         }
-        CloseCode::Normal
     };
     let code = tokio::select! {
         code = read(input, sender, remote) => code,
@@ -233,19 +223,33 @@ fn config() -> WebSocketConfig {
         .max_message_size(Some(MAX_MESSAGE_BYTES))
 }
 
-/// Splits a text message into WebSocket frames of at most `FRAGMENT_BYTES`.
-fn fragments(text: &str) -> impl Iterator<Item = Fragment> {
-    let last = text.len().saturating_sub(1) / FRAGMENT_BYTES;
-    (0..=last).map(move |number| {
-        let rest = &text.as_bytes()[number * FRAGMENT_BYTES..];
-        let payload = rest[..rest.len().min(FRAGMENT_BYTES)].to_vec();
-        let kind = if number == 0 {
-            Data::Text
-        } else {
-            Data::Continue
-        };
-        Fragment::message(payload, OpCode::Data(kind), number == last)
-    })
+/// Sends each line of `body` as a text message. A line must end with its chunk.
+async fn send(
+    mut body: Body,
+    output: &mut (impl Sink<Message, Error = Error> + Unpin),
+) -> Result<(), Error> {
+    let mut is_first = true;
+    while let Some(Ok(frame)) = body.frame().await {
+        let mut text = frame.into_data().unwrap_or_default();
+        while text.has_remaining() {
+            let bytes = text.chunk().len().min(FRAGMENT_BYTES);
+            let mut payload = text.chunk()[..bytes].to_vec();
+            let is_last = payload.pop_if(|byte| *byte == b'\n').is_some()
+                || (bytes == text.remaining() && body.is_end_stream());
+            output.send(fragment(payload, is_first, is_last)).await?;
+            is_first = is_last;
+            text.advance(bytes);
+        }
+    }
+    if !is_first {
+        output.send(fragment(Vec::new(), false, true)).await?;
+    }
+    Ok(())
+}
+
+fn fragment(payload: Vec<u8>, is_first: bool, is_last: bool) -> Message {
+    let kind = if is_first { Data::Text } else { Data::Continue };
+    Message::Frame(Fragment::message(payload, OpCode::Data(kind), is_last))
 }
 
 /// Forwards messages to the call until the client disconnects. Returns the close code.
@@ -286,12 +290,16 @@ mod tests {
         let mut server = WebSocketStream::from_raw_socket(server, Role::Server, None).await;
         let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
         // `€` has three bytes, so fragment boundaries fall inside a character.
-        for (characters, count) in [(0, 1), (1, 1), (FRAGMENT_BYTES, 3), (FRAGMENT_BYTES + 1, 4)] {
-            let text = "€".repeat(characters);
-            assert_eq!(fragments(&text).count(), count);
-            for fragment in fragments(&text) {
-                server.send(Message::Frame(fragment)).await.expect("open");
-            }
+        let long = "€".repeat(FRAGMENT_BYTES + 1);
+        // The last line has two chunks, and no line break.
+        let chunks = [format!("{long}\n"), "a\n".into(), "b".into(), "c".into()];
+        let frames = chunks.map(|text| {
+            let text = crate::server::data::Data::from(Bytes::from(text));
+            Ok::<_, tonic::Status>(Frame::data(text))
+        });
+        let body = StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync();
+        send(Body::Stream(body), &mut server).await.expect("open");
+        for text in [long.as_str(), "a", "bc"] {
             let received = client.next().await.expect("open").expect("valid");
             assert_eq!(received, Message::text(text));
         }

@@ -4,44 +4,53 @@
 //! event. A client that reconnects sends the last ID in `Last-Event-ID`, and continues with the next revision.
 
 use std::fmt::Write;
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::iter::once;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::Buf;
+use futures_util::StreamExt;
+use futures_util::TryStreamExt;
+use futures_util::future::ready;
+use futures_util::stream::try_unfold;
 use http::HeaderValue;
 use http::Response;
 use http::StatusCode;
 use http::header;
-use http_body::Frame;
-use http_body_util::BodyExt;
-use tokio::time::Interval;
-use tokio::time::MissedTickBehavior;
+use prost::Message;
+use prost::encoding::DecodeContext;
+use prost::encoding::decode_key;
 use tonic::Status;
 
 use super::super::answer;
-use super::super::gateway::Written;
+use super::super::gateway::Answers;
+use super::super::gateway::chunks::Chunks;
+use super::super::gateway::chunks::Pieces;
+use super::super::gateway::chunks::Texts;
+use super::super::gateway::chunks::streamed;
 use super::Client;
 use super::page::pair;
 use super::request::KeyRequest;
 use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
+use crate::net::memory::Account;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::json::Json;
+use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 use crate::rpc::Method;
-use crate::rpc::message;
 use crate::server::body::Body;
 use crate::server::data::Data;
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
+
+/// The first byte of an event in an encoded `WatchResponse`. The events follow all other fields.
+const EVENT_KEY: u8 = (11 << 3) | 2;
 
 /// The interval of keep-alive comments on an idle stream. Proxies close connections that are idle for a minute.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
@@ -61,19 +70,15 @@ pub async fn watch(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<B
     };
     let (gateway, parts) = (client.gateway, client.parts.clone());
     let answers = gateway.open(Method::Watch, parts, &request, client.remote);
-    let mut events = Events {
-        answers: Written::new(answers.await?, None),
-        is_from_now: start_revision == 0,
-        ended: false,
-        first: None,
-        ticks: ticks(),
-    };
-    let first = poll_fn(|cx| events.poll_next(cx)).await;
-    events.first = first.transpose()?;
+    let account = client.remote.memory.clone();
+    let mut texts = texts(answers.await?, account, start_revision == 0);
+    let first = texts.next().await.transpose()?.unwrap_or_default();
+    // The HTTP status is sent with the first chunk, so a later error can only end the stream.
+    let body = streamed(first, until_error(texts));
     let mut response = answer(StatusCode::OK, EVENTS, "");
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    Ok(response.map(|_| Body::Stream(events.boxed_unsync())))
+    Ok(response.map(|_| body))
 }
 
 fn start(client: &Client<'_>, asked: &KeyRequest) -> Result<i64, Status> {
@@ -87,98 +92,106 @@ fn start(client: &Client<'_>, asked: &KeyRequest) -> Result<i64, Status> {
     next.ok_or_else(|| Unlisted::BadEventId.into())
 }
 
-fn ticks() -> Interval {
-    let mut ticks = tokio::time::interval(LONGEST_SILENCE);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    ticks.reset();
-    ticks
+/// Formats the responses of a watch until it is canceled. With `is_from_now`, the stream begins with the current
+/// revision as its event ID.
+fn texts(answers: Answers, account: Arc<Account>, is_from_now: bool) -> Texts {
+    let next = move |answers| next_response(answers, account.clone(), is_from_now);
+    let responses = try_unfold(Some(answers), next);
+    Box::pin(responses.map_ok(Chunks::texts).try_flatten())
 }
 
-struct Events {
-    /// The watch responses, formatted as server-sent events. Each item also has a flag that is true if the watch has
-    /// ended.
-    answers: Written<(String, bool)>,
-    /// True if the request has no start revision. The stream then begins with the current revision as its event ID.
+fn until_error(texts: Texts) -> Texts {
+    Box::pin(texts.take_while(|text| ready(text.is_ok())))
+}
+
+/// Returns the text of the next response or a keep-alive comment. Also returns `answers`, unless the watch has ended.
+async fn next_response(
+    answers: Option<Answers>,
+    account: Arc<Account>,
     is_from_now: bool,
-    ended: bool,
-    first: Option<String>,
-    ticks: Interval,
+) -> Result<Option<(Chunks, Option<Answers>)>, Status> {
+    let Some(mut answers) = answers else {
+        return Ok(None);
+    };
+    let message = tokio::time::timeout(LONGEST_SILENCE, answers.message()).await;
+    let source = account.charge(Kind::Events);
+    let Ok(message) = message else {
+        let comment = Box::new(once(Some(":\n\n".to_string())));
+        return Ok(Some((
+            Chunks::new(comment, source, Kind::Events),
+            Some(answers),
+        )));
+    };
+    let Some(message) = message? else {
+        return Ok(None);
+    };
+    let source = source.unsent(message.remaining());
+    let (pieces, has_ended) = write(message, is_from_now)?;
+    let chunks = Chunks::new(pieces, source, Kind::Events);
+    Ok(Some((chunks, (!has_ended).then_some(answers))))
 }
 
-impl Events {
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<String, Status>>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let is_from_now = self.is_from_now;
-        let write = move |messages: &[Bytes]| texts(messages, is_from_now);
-        let next = self.answers.poll_next(cx, write);
-        if next.is_pending() {
-            ready!(self.ticks.poll_tick(cx));
-            return Poll::Ready(Some(Ok(":\n\n".into())));
-        }
-        self.ticks.reset();
-        next.map_ok(|(text, ended)| {
-            self.ended = ended;
-            text
-        })
+/// Formats an encoded watch response. Also returns true if the watch has ended.
+fn write(mut message: Data, is_from_now: bool) -> Result<(Pieces, bool), Status> {
+    let mut response = WatchResponse::default();
+    while message.chunk().first().is_some_and(|key| *key != EVENT_KEY) {
+        let merged = decode_key(&mut message).and_then(|(number, wire)| {
+            response.merge_field(number, wire, &mut message, DecodeContext::default())
+        });
+        merged.map_err(|_| Unlisted::AnswerNotJson)?;
     }
-}
-
-/// Formats watch responses as events. Also returns true if the watch has ended.
-fn texts(messages: &[Bytes], is_from_now: bool) -> Result<(String, bool), Status> {
-    let mut text = String::new();
-    for message in messages {
-        let response: WatchResponse = message::decode(message)?;
-        if write(&response, is_from_now, &mut text)? {
-            return Ok((text, true));
-        }
-    }
-    Ok((text, false))
-}
-
-/// Appends the events of a response to `text`. Returns true if the watch has ended.
-fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Result<bool, Status> {
     if response.created && response.canceled {
         return Err(refusal(&response.cancel_reason));
     }
+    let (mut start, mut end) = (String::new(), String::new());
     if response.created {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
-        let _ = writeln!(text, ": watching at revision {revision}");
+        let _ = writeln!(start, ": watching at revision {revision}");
         if is_from_now {
             // Send an event ID before the first event, so that a client that disconnects earlier can still resume.
             // Browsers also store an ID that comes without data.
-            let _ = writeln!(text, "id: {revision}");
+            let _ = writeln!(start, "id: {revision}");
         }
-        text.push('\n');
-    }
-    let mut events = response.events.iter().peekable();
-    while let Some(event) = events.next() {
-        let kind = match event.r#type() {
-            EventType::Put => "put",
-            EventType::Delete => "delete",
-        };
-        let revision =
-            |event: &crate::proto::mvccpb::Event| event.kv.as_ref().map(|kv| kv.mod_revision);
-        let at = revision(event);
-        // Only the last event of a revision gets an event ID, so that a client that reconnects never skips part of a
-        // revision.
-        if let Some(at) = at
-            && events.peek().copied().and_then(revision) != Some(at)
-        {
-            let _ = writeln!(text, "id: {at}");
-        }
-        let shown = event.kv.as_ref().map_or(Json::Null, pair);
-        let _ = write!(text, "event: {kind}\ndata: {shown:#}\n\n");
+        start.push('\n');
     }
     if response.canceled {
         let why = Json::object([
             ("reason", Json::text(&response.cancel_reason)),
             ("compact_revision", Json::Int(response.compact_revision)),
         ]);
-        let _ = write!(text, "event: canceled\ndata: {why:#}\n\n");
+        let _ = write!(end, "event: canceled\ndata: {why:#}\n\n");
     }
-    Ok(response.canceled)
+    let pieces = once(Some(start)).chain(events(message)).chain([Some(end)]);
+    let pieces: Pieces = Box::new(pieces);
+    Ok((pieces, response.canceled))
+}
+
+/// Formats the events of a response. They are decoded one at a time, because a revision can have millions.
+fn events(mut message: Data) -> impl Iterator<Item = Option<String>> + Send {
+    let decode = move || {
+        message.try_get_u8().ok()?;
+        let event = Event::decode_length_delimited(&mut message).ok();
+        Some(event.and_then(|event| Some((event.r#type(), event.kv?))))
+    };
+    let mut events = std::iter::from_fn(decode).peekable();
+    let format = move || -> Option<Pieces> {
+        let Some((kind, kv)) = events.next()? else {
+            return Some(Box::new(once(None)));
+        };
+        let (mut start, at) = (String::new(), kv.mod_revision);
+        // Only the last event of a revision gets an event ID, so that a client that reconnects never skips part of a
+        // revision.
+        if !matches!(events.peek(), Some(Some((_, next))) if next.mod_revision == at) {
+            let _ = writeln!(start, "id: {at}");
+        }
+        start.push_str(match kind {
+            EventType::Put => "event: put\ndata: ",
+            EventType::Delete => "event: delete\ndata: ",
+        });
+        let pieces = once(start).chain(pair(kv)).chain(["\n\n".to_string()]);
+        Some(Box::new(pieces.map(Some)))
+    };
+    std::iter::from_fn(format).flatten()
 }
 
 /// Converts the cancel reason of a watch to a status. The reason may be the text of a known error.
@@ -191,30 +204,18 @@ fn refusal(reason: &str) -> Status {
     }
 }
 
-impl http_body::Body for Events {
-    type Data = Data;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Data>, Status>>> {
-        let text = match self.first.take() {
-            Some(first) => Some(Ok(first)),
-            None => ready!(self.poll_next(cx)),
-        };
-        // The HTTP status is already sent, so an error can only end the stream.
-        let text = text.and_then(Result::ok);
-        Poll::Ready(text.map(|text| Ok(Frame::data(Bytes::from(text).into()))))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::proto::etcdserverpb::ResponseHeader;
-    use crate::proto::mvccpb::Event;
     use crate::proto::mvccpb::KeyValue;
+
+    fn text(response: &WatchResponse, is_from_now: bool) -> String {
+        let message = bytes::Bytes::from(response.encode_to_vec());
+        let (pieces, has_ended) = write(message.into(), is_from_now).expect("accepted");
+        assert!(!has_ended);
+        pieces.map(|piece| piece.expect("well formed")).collect()
+    }
 
     #[test]
     fn only_the_last_event_of_a_change_has_an_id() {
@@ -231,8 +232,7 @@ mod tests {
             events: vec![event("a", 5), event("b", 5), event("c", 6)],
             ..WatchResponse::default()
         };
-        let mut text = String::new();
-        assert!(!write(&response, false, &mut text).expect("events"));
+        let text = text(&response, false);
         let ids: Vec<&str> = text
             .split("\n\n")
             .map(|event| event.split('\n').next().unwrap_or_default())
@@ -257,9 +257,7 @@ mod tests {
             (false, ": watching at revision 7\n\n"),
         ];
         for (is_from_now, expected) in cases {
-            let mut text = String::new();
-            assert!(!write(&created, is_from_now, &mut text).expect("a start"));
-            assert_eq!(text, expected);
+            assert_eq!(text(&created, is_from_now), expected);
         }
     }
 

@@ -1,7 +1,10 @@
 //! Paginated reads of a prefix, and the JSON format of a key.
 
 use std::fmt::Write;
+use std::iter::once;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Response;
 use http::StatusCode;
@@ -10,28 +13,22 @@ use tonic::Status;
 
 use super::super::JSON;
 use super::super::answer;
+use super::super::gateway::chunks::Chunks;
+use super::super::gateway::chunks::Pieces;
 use super::Client;
 use super::request::KeyRequest;
 use super::request::encode;
-use crate::error::ApiError;
-use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::json::Escape;
 use crate::proto::json::Json;
+use crate::proto::json::PIECE_BYTES;
+use crate::proto::json::write_text;
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
-use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
-use crate::server::data::Data;
 use crate::text::go;
-
-/// An upper bound on the bytes of a key in JSON, without its name and value: field names, three numbers and a lease.
-const FIELD_BYTES: usize = 176;
-
-/// A page is read at most this many times. It is read again if other calls have taken the memory to format it.
-const MAX_READS: usize = 32;
 
 /// Returns one page. All pages are read at the same revision, and each but the last has the URL of the next.
 pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {
@@ -46,111 +43,88 @@ pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Bod
         limit: asked.limit,
         ..Default::default()
     };
-    let (found, text_bytes, charge) = read(client, &request).await?;
-    let read_at = found.header.map_or(0, |header| header.revision);
+    let (found, charge): (RangeResponse, _) = client.call(Method::Range, &request).await?;
+    let source = charge.unsent(found.encoded_len() + found.kvs.len() * size_of::<KeyValue>());
+    let chunks = Chunks::new(page(found, asked), source, Kind::Responses);
+    let body = chunks.body().await?;
+    Ok(answer(StatusCode::OK, JSON, "").map(|_| body))
+}
+
+fn page(found: RangeResponse, asked: &KeyRequest) -> Pieces {
     let revision = match asked.revision {
-        0 => read_at,
+        0 => found.header.map_or(0, |header| header.revision),
         revision => revision,
     };
     let next = found.kvs.last().filter(|_| found.more).map(|last| {
-        let (key, after, limit) = (encode(&asked.key), encode(&last.key), asked.limit);
-        format!("/v1/kv/{key}?prefix&limit={limit}&revision={revision}&after={after}")
+        let encoded = |key: Bytes| slices(key, false).map(|slice| encode(&slice));
+        let limit = asked.limit;
+        once(r#","next":"/v1/kv/"#.to_string())
+            .chain(encoded(
+                last.key.slice(..asked.key.len().min(last.key.len())),
+            ))
+            .chain([format!("?prefix&limit={limit}&revision={revision}&after=")])
+            .chain(encoded(last.key.clone()))
+            .chain(["\"".to_string()])
     });
-    // Format the page on a blocking thread, because it can be large. The charge moves to that thread, which continues
-    // if the call is cancelled.
-    let format = move || {
-        let text = write(&found.kvs, revision, next, text_bytes);
-        Data::from(Bytes::from(text)).charged(charge)
-    };
-    let text = blocking(format).await;
-    Ok(answer(StatusCode::OK, JSON, "").map(|_| Body::Text(Some(text))))
+    let pairs = found.kvs.into_iter().enumerate().flat_map(|(at, shown)| {
+        let comma = (at > 0).then(|| ",".to_string());
+        comma.into_iter().chain(pair(shown))
+    });
+    let pieces = once(format!(r#"{{"revision":{revision},"keys":["#))
+        .chain(pairs)
+        .chain(["]".to_string()])
+        .chain(next.into_iter().flatten())
+        .chain(["}\n".to_string()]);
+    Box::new(pieces.map(Some))
 }
 
-/// Reads a page, and reserves the memory to format it. Also returns an upper bound on the bytes of its keys in JSON.
-async fn read(
-    client: &Client<'_>,
-    request: &RangeRequest,
-) -> Result<(RangeResponse, usize, Charge), Status> {
-    for _ in 0..MAX_READS {
-        let (found, charge): (RangeResponse, Charge) = client.call(Method::Range, request).await?;
-        let is_large = charge.is_large();
-        let measure = move || {
-            let text_bytes: usize = found.kvs.iter().map(pair_bytes).sum();
-            // Formatting copies one key and its value at a time.
-            let copy = found.kvs.iter().map(Message::encoded_len).max();
-            let needed = found.encoded_len() + copy.unwrap_or(0) + text_bytes;
-            (found, text_bytes, needed, charge)
-        };
-        let (found, text_bytes, needed, charge) = blocking_if(is_large, measure).await;
-        // A small response is charged as a request, so replace the charge instead of growing it.
-        drop(charge);
-        let mut charge = client.remote.memory.charge(Kind::Responses);
-        if charge.reserve(needed, needed).is_ok() {
-            return Ok((found, text_bytes, charge));
-        }
-        // Free the page before waiting. Otherwise waiting calls could hold all the memory that they wait for.
-        drop(found);
-        charge.retry().await?;
-    }
-    Err(ApiError::TooManyRequests.into())
-}
-
-fn write(pairs: &[KeyValue], revision: i64, next: Option<String>, text_bytes: usize) -> String {
-    let next = next.map(|next| format!(r#","next":{:#}"#, Json::Text(next)));
-    let next = next.unwrap_or_default();
-    let mut text = String::with_capacity(FIELD_BYTES + text_bytes + next.len());
+/// Formats a key with its value and metadata, in pieces.
+pub fn pair(pair: KeyValue) -> impl Iterator<Item = String> + Send {
+    let (mut value, mut end) = (None, String::new());
     // Ignore the results: writing to a `String` cannot fail.
-    let _ = write!(text, r#"{{"revision":{revision},"keys":["#);
-    for (at, shown) in pairs.iter().enumerate() {
-        let comma = if at > 0 { "," } else { "" };
-        let _ = write!(text, "{comma}{:#}", pair(shown));
-    }
-    let _ = writeln!(text, "]{next}}}");
-    text.shrink_to_fit();
-    text
-}
-
-/// Returns an upper bound on the bytes that [`pair`] has in JSON.
-fn pair_bytes(pair: &KeyValue) -> usize {
-    let escaped = |byte: &u8| -> usize {
-        match *byte {
-            b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
-            byte if byte < b' ' => 6,
-            _ => 1,
-        }
-    };
-    let shown = |bytes: &[u8]| -> usize {
-        match std::str::from_utf8(bytes) {
-            Ok(_) => bytes.iter().map(escaped).sum(),
-            Err(_) => bytes.len().div_ceil(3) * 4,
-        }
-    };
-    FIELD_BYTES + shown(&pair.key[..]) + shown(&pair.value[..])
-}
-
-/// Formats a key with its value and metadata. Valid UTF-8 is shown as text, other bytes as base64.
-pub fn pair(pair: &KeyValue) -> Json {
-    let mut fields = vec![bytes("key", &pair.key)];
     if pair.version > 0 {
-        fields.push(bytes("value", &pair.value));
-        fields.push(("version".to_string(), Json::Int(pair.version)));
-        fields.push((
-            "create_revision".to_string(),
-            Json::Int(pair.create_revision),
-        ));
+        value = Some(field(",\"value", pair.value));
+        let (version, created) = (pair.version, pair.create_revision);
+        let _ = write!(end, r#","version":{version},"create_revision":{created}"#);
     }
-    fields.push(("mod_revision".to_string(), Json::Int(pair.mod_revision)));
+    let _ = write!(end, r#","mod_revision":{}"#, pair.mod_revision);
     if pair.lease != 0 {
-        fields.push(("lease".to_string(), Json::text(go::lease_id(pair.lease))));
+        let _ = write!(end, r#","lease":"{}""#, go::lease_id(pair.lease));
     }
-    Json::Object(fields)
+    end.push('}');
+    let key = field("{\"key", pair.key);
+    key.chain(value.into_iter().flatten()).chain([end])
 }
 
-fn bytes(name: &str, bytes: &[u8]) -> (String, Json) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (name.to_string(), Json::text(text)),
-        Err(_) => (format!("{name}_base64"), Json::bytes(bytes)),
-    }
+/// Formats a field whose text up to the end of its name is `start`. Valid UTF-8 is shown as text, other bytes as base64.
+fn field(start: &'static str, bytes: Bytes) -> impl Iterator<Item = String> + Send {
+    let is_text = std::str::from_utf8(&bytes).is_ok();
+    let suffix = if is_text { "" } else { "_base64" };
+    let pieces = slices(bytes, is_text).map(move |slice| {
+        if !is_text {
+            return BASE64_STANDARD.encode(slice);
+        }
+        let mut quoted = String::new();
+        let _ = write_text(
+            &String::from_utf8_lossy(&slice),
+            Escape::Needed,
+            &mut quoted,
+        );
+        quoted[1..quoted.len() - 1].to_string()
+    });
+    let start = format!("{start}{suffix}\":\"");
+    once(start).chain(pieces).chain(["\"".to_string()])
+}
+
+/// Splits `bytes` into slices of [`PIECE_BYTES`]. With `is_text`, a slice extends to the end of its last character.
+fn slices(mut bytes: Bytes, is_text: bool) -> impl Iterator<Item = Bytes> + Send {
+    std::iter::from_fn(move || {
+        let mut end = bytes.len().min(PIECE_BYTES);
+        while is_text && matches!(bytes.get(end), Some(0x80..=0xbf)) {
+            end += 1;
+        }
+        (end > 0).then(|| bytes.split_to(end))
+    })
 }
 
 /// Returns the response to a delete, with the number of deleted keys.
@@ -167,19 +141,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_bytes_cover_the_json_of_every_byte() {
-        for byte in 0..=u8::MAX {
-            let shown = KeyValue {
-                key: [byte; 100].into_iter().collect(),
-                value: vec![byte; 1000].into(),
-                version: i64::MAX,
-                create_revision: i64::MAX,
-                mod_revision: i64::MAX,
-                lease: i64::MAX,
-            };
-            let text = format!("{:#},", pair(&shown));
-            assert!(text.len() <= pair_bytes(&shown), "byte {byte}");
-        }
+    fn long_keys_and_values_are_formatted_in_small_pieces() {
+        let (key, value) = (vec![0xff_u8; 100_000], "a€\x01".repeat(100_000));
+        let shown = KeyValue {
+            key: key.clone().into(),
+            value: value.clone().into(),
+            version: 1,
+            ..KeyValue::default()
+        };
+        let found = RangeResponse {
+            kvs: vec![shown; 2],
+            more: true,
+            ..RangeResponse::default()
+        };
+        let asked = KeyRequest {
+            key: vec![0xff],
+            ..KeyRequest::default()
+        };
+        let pieces: Vec<String> = page(found, &asked).flatten().collect();
+        assert!(pieces.iter().all(|piece| piece.len() <= 6 * PIECE_BYTES));
+        let page: serde_json::Value = serde_json::from_str(&pieces.concat()).expect("JSON");
+        assert!(page["keys"][1]["key_base64"] == BASE64_STANDARD.encode(&key));
+        assert!(page["keys"][1]["value"] == value);
+        let next = format!(
+            "/v1/kv/%FF?prefix&limit=0&revision=0&after={}",
+            encode(&key)
+        );
+        assert!(page["next"] == next);
     }
 
     #[test]
@@ -193,12 +181,13 @@ mod tests {
             lease: 0x1f,
         };
         let want = r#"{"key":"a","value_base64":"/w==","version":1,"create_revision":2,"mod_revision":2,"lease":"000000000000001f"}"#;
-        assert_eq!(pair(&shown).to_string(), want);
+        assert_eq!(pair(shown).collect::<String>(), want);
         shown = KeyValue {
             key: "a".into(),
             mod_revision: 3,
             ..KeyValue::default()
         };
-        assert_eq!(pair(&shown).to_string(), r#"{"key":"a","mod_revision":3}"#);
+        let want = r#"{"key":"a","mod_revision":3}"#;
+        assert_eq!(pair(shown).collect::<String>(), want);
     }
 }

@@ -1,5 +1,7 @@
 //! Parses a request under `/v1/kv/`: its key, query parameters and conditions.
 
+use std::fmt::Write;
+
 use http::HeaderMap;
 use http::HeaderName;
 use http::header;
@@ -193,12 +195,15 @@ fn decode(text: &str) -> Result<Vec<u8>, Detailed> {
 
 /// Percent-encodes bytes for a URL.
 pub fn encode(bytes: &[u8]) -> String {
-    let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(byte);
-    let show = |byte: &u8| match plain(byte) {
-        true => char::from(*byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    bytes.iter().map(show).collect()
+    let mut text = String::with_capacity(bytes.len());
+    for &byte in bytes {
+        if byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte) {
+            text.push(char::from(byte));
+        } else {
+            let _ = write!(text, "%{byte:02X}");
+        }
+    }
+    text
 }
 
 #[cfg(test)]
