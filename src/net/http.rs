@@ -28,6 +28,7 @@ use super::outgoing;
 use super::remote::Remote;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
+use super::stream::TimedWrites;
 use super::tls;
 use super::tls::Acceptor;
 use super::unread::FRAME_OVERHEAD;
@@ -261,7 +262,7 @@ impl<S: Service> Connection<S> {
             let connection = self
                 .settings
                 .http1()
-                .serve_connection(TokioIo::new(io), handler);
+                .serve_connection(TokioIo::new(TimedWrites::new(io)), handler);
             let mut connection = Box::pin(connection.with_upgrades());
             tokio::select! {
                 ended = connection.as_mut() => return Ok(ended?),

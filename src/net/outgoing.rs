@@ -35,7 +35,7 @@ const PONG_DELAY: Duration = Duration::from_millis(10);
 
 /// A connection is closed if its client reads nothing for this long. With TLS, reading less than one packet may count
 /// as reading nothing.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size of an HTTP/2 PING acknowledgement in bytes: a frame header, and 8 bytes of payload.
 const PONG_BYTES: usize = 17;
