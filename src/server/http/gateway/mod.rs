@@ -148,7 +148,7 @@ impl Gateway {
         &self,
         method: Method,
         parts: Parts,
-        request: &Q,
+        request: Q,
         remote: &Arc<Remote>,
     ) -> Result<(A, Charge), Status>
     where
@@ -156,12 +156,12 @@ impl Gateway {
         A: prost::Message + Default,
     {
         let (parts, timeout) = metadata::translate(parts, method)?;
-        let body = Full::new(message::encode(request, Encoding::Identity)?);
+        let body = Full::new(frame(request, &remote.memory)?);
         let called = self
             .grpc
             .unary(method, parts.headers, body, timeout, remote);
-        let (frame, _, charge) = called.await?;
-        let answer = A::decode(frame.slice(message::PREFIX..));
+        let (response, _, charge) = called.await?;
+        let answer = A::decode(response.slice(message::PREFIX..));
         let answer = answer.map_err(|error| Detailed::Bug {
             reason: error.to_string(),
         })?;
@@ -190,6 +190,11 @@ impl Gateway {
     }
 }
 
+/// Replaces a request with its gRPC frame. The frame is charged to `account`, because its call may not read it at once.
+fn frame(request: impl prost::Message, account: &Arc<Account>) -> Result<Bytes, Status> {
+    Ok(account.received(message::encode(&request, Encoding::Identity)?))
+}
+
 /// Waits for data from the client, with the timeout for incomplete requests.
 pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::time::timeout(message::RECEIVE_TIMEOUT, sent)
@@ -205,8 +210,19 @@ async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
     blocking_if(is_large, move || read(takes, &text, &account)).await
 }
 
+/// Estimates the memory to convert JSON to protobuf. An object or a negative number can need several times its text.
+fn parsing_bytes(text: &[u8]) -> usize {
+    const ITEM_BYTES: usize = 24;
+    let items = text.iter().filter(|byte| matches!(byte, b'{' | b'-'));
+    text.len() + items.count() * ITEM_BYTES
+}
+
 /// Converts a JSON message to a gRPC frame. The frame is charged to `account`, because its call may not read it at once.
 fn read(of: &'static Type, text: &[u8], account: &Arc<Account>) -> Result<Bytes, Status> {
+    // Many large requests can be parsed at the same time, each on its own thread.
+    let is_large = text.len() >= LARGE_BYTES;
+    let parsing = is_large.then(|| account.try_charge(Kind::Requests, parsing_bytes(text)));
+    let _parsing = parsing.transpose()?;
     let bytes = json::read(of, text, message::PREFIX);
     let bytes = bytes.map_err(|reason| Detailed::InvalidJson { reason })?;
     let encoded = Encoded {
@@ -272,4 +288,30 @@ fn status_code(code: Code) -> StatusCode {
         Code::DeadlineExceeded => 504,
     };
     StatusCode::from_u16(number).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parsing_many_empty_objects_needs_memory() {
+        let [account] = crate::net::memory::tests::accounts(10 << 20);
+        let of = paths::find("/v3/kv/txn").expect("a route").takes;
+        let objects = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(200_000));
+        assert!(read(of, objects.as_bytes(), &account).is_err());
+        let blanks = format!("{{{}}}", " ".repeat(objects.len()));
+        assert!(read(of, blanks.as_bytes(), &account).is_ok());
+    }
+
+    #[test]
+    fn a_value_is_charged_until_its_call_reads_it() {
+        let [account] = crate::net::memory::tests::accounts(10 << 20);
+        let put = crate::proto::etcdserverpb::PutRequest {
+            value: vec![7; 100_000],
+            ..Default::default()
+        };
+        let frame = frame(put, &account).expect("a frame");
+        assert_eq!(account.used(Kind::Requests), frame.len());
+    }
 }

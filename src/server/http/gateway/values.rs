@@ -111,12 +111,12 @@ impl Values {
     /// already scanned. Its memory stays charged until it is dropped.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
-        // If few bytes follow the value, copy them to a new buffer. Otherwise they would keep the large buffer
-        // allocated.
-        if self.text.len() < value.len() {
+        // The remaining bytes keep the whole buffer allocated, so it stays charged. Once they are less than half of it,
+        // copy them to a new buffer.
+        if self.text.len() * 2 < self.charge.bytes() {
             self.text = BytesMut::from(&self.text[..]);
+            self.charge.set(self.text.len());
         }
-        self.charge.set(self.text.len());
         self.seen = 0;
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
@@ -216,5 +216,19 @@ mod tests {
         // A JSON value that never ends must cause an error instead of being read forever.
         let endless = std::iter::repeat_n(piece("["), 1000);
         assert!(values(endless.collect(), 100)[0].is_err());
+    }
+
+    #[tokio::test]
+    async fn a_buffer_stays_charged_until_it_is_freed() {
+        let text = Bytes::from("{}".repeat(30_000));
+        let body = StreamBody::new(stream::iter([Ok(Frame::data(text))])).boxed_unsync();
+        let [account] = accounts(1 << 30);
+        let mut values = Values::new(body, 1 << 20, account.charge(Kind::Requests));
+        for charged in [60_000, 29_998] {
+            for _ in 0..10_000 {
+                values.first().await.expect("a value");
+            }
+            assert_eq!(account.used(Kind::Requests), charged);
+        }
     }
 }

@@ -61,7 +61,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    async fn call<Q, A>(&self, method: Method, request: &Q) -> Result<(A, Charge), Status>
+    async fn call<Q, A>(&self, method: Method, request: Q) -> Result<(A, Charge), Status>
     where
         Q: prost::Message,
         A: prost::Message + Default,
@@ -105,7 +105,7 @@ async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, 
         revision: asked.revision,
         ..Default::default()
     };
-    let (found, charge): (RangeResponse, _) = client.call(Method::Range, &request).await?;
+    let (found, charge): (RangeResponse, _) = client.call(Method::Range, request).await?;
     let pair = found.kvs.into_iter().next();
     let revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
     if let Some(failed) = asked.conditions.iter().find(|it| !it.holds(revision)) {
@@ -251,7 +251,7 @@ async fn change(
         success: operations(operation),
         failure: operations(Operation::RequestRange(look)),
     };
-    let (done, _): (TxnResponse, _) = client.call(Method::Txn, &request).await?;
+    let (done, _): (TxnResponse, _) = client.call(Method::Txn, request).await?;
     let revision = done.header.map_or(0, |header| header.revision);
     let first = done.responses.into_iter().next();
     Ok(match first.and_then(|first| first.response) {

@@ -43,7 +43,7 @@ pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Bod
         limit: asked.limit,
         ..Default::default()
     };
-    let (found, charge): (RangeResponse, _) = client.call(Method::Range, &request).await?;
+    let (found, charge): (RangeResponse, _) = client.call(Method::Range, request).await?;
     let source = charge.unsent(found.encoded_len() + found.kvs.len() * size_of::<KeyValue>());
     let chunks = Chunks::new(page(found, asked), source, Kind::Responses);
     let body = chunks.body().await?;
