@@ -22,12 +22,12 @@ use http::request::Parts;
 use http_body_util::BodyExt;
 use http_body_util::Full;
 use http_body_util::combinators::UnsyncBoxBody;
-use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::Status;
 
 use self::chunks::Chunks;
 use self::values::Values;
+use self::websocket::Slots;
 use super::JSON;
 use super::answer;
 use crate::error::Detailed;
@@ -68,7 +68,7 @@ const MAX_SOCKETS: usize = 4096;
 pub struct Gateway {
     member: Arc<Member>,
     grpc: Arc<Grpc>,
-    sockets: Arc<Semaphore>,
+    sockets: Slots,
 }
 
 /// Answers a request whose path begins with `/v3/`.
@@ -90,9 +90,7 @@ impl Gateway {
         Gateway {
             member,
             grpc,
-            sockets: Arc::new(Semaphore::new(
-                MAX_SOCKETS.min(net::connection_limit() / net::UPGRADED_SHARE),
-            )),
+            sockets: Slots::new(MAX_SOCKETS.min(net::connection_limit() / net::UPGRADED_SHARE)),
         }
     }
 

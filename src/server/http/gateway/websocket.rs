@@ -25,6 +25,7 @@ use http_body_util::BodyExt;
 use http_body_util::StreamBody;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
@@ -42,6 +43,7 @@ use tracing::debug;
 use super::super::error;
 use super::super::origins::origin_allowed;
 use super::Gateway;
+use crate::net::ClientKey;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::CONNECTIONS;
@@ -68,6 +70,33 @@ const FRAGMENT_BYTES: usize = 128 << 10;
 
 /// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
 const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
+
+/// Limits the number of open WebSockets.
+pub struct Slots {
+    limit: usize,
+    /// The client of each WebSocket. A WebSocket is open while its task holds a second reference.
+    clients: Mutex<Vec<Arc<ClientKey>>>,
+}
+
+impl Slots {
+    pub fn new(limit: usize) -> Slots {
+        let clients = Mutex::default();
+        Slots { limit, clients }
+    }
+
+    /// A client must leave a quarter as many slots free as it holds, so that it cannot lock out other clients.
+    fn acquire(&self, client: ClientKey) -> Option<Arc<ClientKey>> {
+        let mut clients = self.clients.lock();
+        clients.retain(|slot| Arc::strong_count(slot) > 1);
+        let own = clients.iter().filter(|slot| ***slot == client).count();
+        if clients.len() + own.div_ceil(4) >= self.limit {
+            return None;
+        }
+        let slot = Arc::new(client);
+        clients.push(slot.clone());
+        Some(slot)
+    }
+}
 
 /// Returns true if the request asks for an upgrade to a WebSocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -101,7 +130,7 @@ pub fn accept(
             "websocket: request origin not allowed",
         );
     }
-    let Ok(place) = gateway.sockets.clone().try_acquire_owned() else {
+    let Some(slot) = gateway.sockets.acquire(remote.client) else {
         return error(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many open WebSockets; close some or try again later",
@@ -129,7 +158,7 @@ pub fn accept(
             () = CONNECTIONS.evicted(remote.client) => {}
             () = stop.cancelled() => {}
         }
-        drop(place);
+        drop(slot);
     });
     accepted(&key, with_token)
 }
@@ -342,5 +371,16 @@ mod tests {
             let token = token(&headers);
             assert_eq!(token.as_ref().and_then(|value| value.to_str().ok()), want);
         }
+    }
+
+    #[test]
+    fn one_address_cannot_take_all_websockets() {
+        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(crate::net::client_key);
+        let slots = Slots::new(100);
+        let held: Vec<_> = std::iter::from_fn(|| slots.acquire(one)).collect();
+        assert_eq!(held.len(), 80);
+        assert!(slots.acquire(other).is_some());
+        drop(held);
+        assert!(slots.acquire(one).is_some());
     }
 }
