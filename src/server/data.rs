@@ -70,6 +70,10 @@ impl Data {
         }
     }
 
+    pub fn is_charged(&self) -> bool {
+        self.charge.is_some()
+    }
+
     /// Releases the charge. Consuming the bytes then does not count as reading by the client.
     pub fn uncharged(mut self) -> Data {
         self.charge = None;

@@ -35,9 +35,13 @@ use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
 use crate::console::Console;
+use crate::error::ApiError;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Service;
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::release::VERSION;
 
@@ -103,13 +107,15 @@ impl Http {
         if request.version() == Version::HTTP_11 && !headers.contains_key(header::HOST) {
             return missing_host();
         }
-        if self.surface != Surface::Client {
+        if self.surface == Surface::Peer {
             return self.route(request, remote).await;
         }
+        let is_client = self.surface == Surface::Client;
         let origin = headers.get(header::ORIGIN).cloned();
         // With TLS, no host check is needed: a DNS rebinding attacker has no certificate for its host name on this
         // server.
         let refusal = match remote.is_secure {
+            _ if !is_client => None,
             true => self.name_refusal(request.uri().path(), &remote),
             false => self.host_refusal(&request),
         };
@@ -121,16 +127,28 @@ impl Http {
                 .await
                 .map(Body::text);
         }
-        let mut response = match refusal {
-            Some(refusal) => return refusal,
-            None if request.method() == Method::OPTIONS => Response::new(Body::empty()),
-            None => self.route_charged(request, remote).await,
+        let has_cors = is_client && refusal.is_none();
+        // Health checks and metrics are charged too. The bytes that each connection always gets are enough for them.
+        let mut response = match remote.memory.open_call(head_bytes(&request)) {
+            Err(error) => overloaded(&request, error),
+            Ok(call) => {
+                let response = match refusal {
+                    Some(refusal) => refusal,
+                    None if is_client && request.method() == Method::OPTIONS => {
+                        Response::new(Body::empty())
+                    }
+                    None => self.route(request, remote).await,
+                };
+                response.map(|body| keep_charge(body, call))
+            }
         };
-        allow_origin(
-            &self.member.config.cors,
-            origin.as_ref(),
-            response.headers_mut(),
-        );
+        if has_cors {
+            allow_origin(
+                &self.member.config.cors,
+                origin.as_ref(),
+                response.headers_mut(),
+            );
+        }
         response
     }
 
@@ -177,32 +195,6 @@ impl Http {
         Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
     }
 
-    /// Routes a client's request, and charges the call to the memory budget. Metrics and health checks are exempt.
-    async fn route_charged(
-        &self,
-        request: Request<RequestBody>,
-        remote: Arc<Remote>,
-    ) -> Response<Body> {
-        let path = request.uri().path();
-        let is_v2 = path.starts_with("/v2/");
-        let mut call = None;
-        if !is_probe(path) {
-            match remote.memory.open_call(head_bytes(&request)) {
-                Ok(charge) => call = Some(charge),
-                Err(error) if is_v2 => return v2::unavailable(error),
-                Err(error) => return gateway::refuse(&error.into()),
-            }
-        }
-        let response = self.route(request, remote).await;
-        // A small response has no charge for its size, so it keeps the call's charge until the client has read it.
-        response.map(|body| match (body, call) {
-            (Body::Text(Some(text)), Some(call)) if text.remaining() < SMALL_BYTES => {
-                Body::Text(Some(text.charged(call)))
-            }
-            (body, _) => body,
-        })
-    }
-
     async fn route(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         let path = match request.uri().path().strip_prefix("/v3beta/") {
             Some(rest) => format!("/v3/{rest}"),
@@ -213,10 +205,10 @@ impl Http {
             return keys::answer_for(gateway, key, request, &remote).await;
         }
         if let Cow::Owned(clean) = clean_path(&path) {
-            return moved(request.method(), &clean, request.uri().query());
+            return moved(&request, &clean, &remote.memory);
         }
         if path == "/v3" && self.gateway.is_some() {
-            return moved(request.method(), "/v3/", request.uri().query());
+            return moved(&request, "/v3/", &remote.memory);
         }
         if self.surface == Surface::Peer {
             return peer::serve(self.member.clone(), request, path).await;
@@ -236,7 +228,16 @@ impl Http {
             }
             surface => self.route_client(&request, &path, surface).await,
         };
-        answer.map(|body| body.charged(&remote.memory))
+        // The size of the metrics is known only now. A connection without unread responses always gets them.
+        let memory = &remote.memory;
+        if path == "/metrics"
+            && memory.used(Kind::Responses) > 0
+            && !memory.has_capacity(Kind::Responses)
+        {
+            let text = ApiError::TooManyRequests.to_string();
+            return error(StatusCode::SERVICE_UNAVAILABLE, &text);
+        }
+        answer.map(|body| body.charged(memory))
     }
 
     async fn route_client(
@@ -254,6 +255,29 @@ impl Http {
             "/debug/vars" if client => self.variables(),
             _ => pages(Some(&self.member), request, path).await,
         }
+    }
+}
+
+/// Rejects a call for which the memory budget has no memory. With HTTP/2, the response has no body: a client could leave
+/// thousands of bodies unread, and none of them would be charged.
+fn overloaded<B>(request: &Request<B>, error: ApiError) -> Response<Body> {
+    let response = match request.uri().path().starts_with("/v2/") {
+        true => v2::unavailable(error),
+        false => gateway::refuse(&error.into()),
+    };
+    match request.version() {
+        Version::HTTP_2 => response.map(|_| Body::empty()),
+        _ => response,
+    }
+}
+
+/// Moves the charge of a call to a response that is small or has no charge yet, until the client has read it.
+fn keep_charge(body: Body, call: Charge) -> Body {
+    match body {
+        Body::Text(Some(text)) if text.remaining() < SMALL_BYTES || !text.is_charged() => {
+            Body::Text(Some(text.charged(call)))
+        }
+        body => body,
     }
 }
 
@@ -337,13 +361,13 @@ fn method_not_allowed(allowed: &'static str) -> Response<Body> {
 }
 
 /// Like Go's `http.Redirect`, which sends a body only for `GET`.
-fn moved(method: &Method, path: &str, query: Option<&str>) -> Response<Body> {
-    let location = match query {
+fn moved<B>(request: &Request<B>, path: &str, account: &Arc<Account>) -> Response<Body> {
+    let location = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_string(),
     };
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
-    let mut response = match *method {
+    let mut response = match *request.method() {
         Method::GET => {
             let shown = location.replace('&', "&amp;");
             let text = format!("<a href=\"{shown}\">Temporary Redirect</a>.\n\n");
@@ -356,7 +380,10 @@ fn moved(method: &Method, path: &str, query: Option<&str>) -> Response<Body> {
             response
         }
     };
-    if let Ok(location) = HeaderValue::from_str(&location) {
+    // HTTP/2 queues the header while the client does not read, and a compressed request for it can have a few bytes.
+    let mut charge = account.charge(Kind::Requests);
+    charge.set(location.len());
+    if let Ok(location) = HeaderValue::from_maybe_shared(charge.attach(location.into())) {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
@@ -430,5 +457,29 @@ mod tests {
         assert_eq!(parameters(query, "exclude").collect::<Vec<_>>(), ["A", "B"]);
         assert_eq!(parameters(query, "verbose").count(), 1);
         assert_eq!(parameters("", "verbose").count(), 0);
+    }
+
+    #[test]
+    fn an_unread_redirect_is_charged() {
+        let [account] = crate::net::memory::tests::accounts(1 << 30);
+        let request = Request::get(format!("/./?{}", "&".repeat(4000)));
+        let request = request.body(()).expect("a request");
+        let call = account.open_call(0).expect("memory");
+        let (head, body) = moved(&request, "/", &account).into_parts();
+        let body = keep_charge(body, call);
+        assert!(account.used(Kind::Requests) > 24_000);
+        drop(body);
+        assert_eq!(account.used(Kind::Requests), 4002);
+        drop(head);
+        assert_eq!(account.used(Kind::Requests), 0);
+    }
+
+    #[test]
+    fn a_call_without_memory_leaves_no_body_in_an_http2_stream() {
+        for (version, is_empty) in [(Version::HTTP_11, false), (Version::HTTP_2, true)] {
+            let request = Request::get("/v3/kv/put").version(version).body(());
+            let response = overloaded(&request.expect("a request"), ApiError::TooManyRequests);
+            assert_eq!(matches!(response.body(), Body::Text(None)), is_empty);
+        }
     }
 }
