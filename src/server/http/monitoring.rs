@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use std::time::Instant;
 
+use bytes::Bytes;
 use http::HeaderMap;
 use http::HeaderValue;
 use http::Response;
 use http::StatusCode;
 use http::header;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -27,42 +30,56 @@ use crate::runtime::threads::run_on;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Renders the metrics, one scrape at a time and on a blocking thread: it takes milliseconds, and any client can send
-/// many requests.
-async fn scrape(member: Option<Arc<Member>>) -> String {
+/// many requests. All requests that `arrived` before a scrape started share its page, so a flood of them delays none.
+async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) -> Bytes {
     static SCRAPES: Semaphore = Semaphore::const_new(1);
-    let _permit = SCRAPES.acquire().await;
+    /// The last plain page and the last compressed page, each with the start time of its scrape.
+    static PAGES: [Mutex<Option<(Instant, Bytes)>>; 2] = [Mutex::new(None), Mutex::new(None)];
+    let permit = SCRAPES.acquire().await;
+    let (slot, started) = (&PAGES[usize::from(is_zipped)], Instant::now());
+    let last = slot.lock().clone();
+    if let Some((_, page)) = last.filter(|(started, _)| *started >= arrived) {
+        return page;
+    }
     match &member {
         Some(member) => measure(member),
         None => process::measure(),
     }
-    let render = || {
+    let render = move || {
         metrics::SCRAPES_IN_FLIGHT.inc();
         let text = metrics::text();
         metrics::SCRAPES_IN_FLIGHT.dec();
-        text
+        let page = match is_zipped {
+            true => Bytes::from(gzip(text.as_bytes())),
+            false => Bytes::from(text),
+        };
+        *slot.lock() = Some((started, page.clone()));
+        // The blocking thread holds the permit, because it continues if the request is cancelled.
+        drop(permit);
+        page
     };
     blocking(render).await
 }
 
 pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
-    let text = match member {
-        // Scrape on the monitor thread. Any other thread could block while it holds the only scrape permit, and so stop
-        // all scrapes.
-        Some(member) => run_on(&member.node.threads().monitor, scrape(Some(member.clone()))).await,
-        None => scrape(None).await,
-    };
-    good.inc();
-    let zipped = headers
+    let is_zipped = headers
         .get_all(header::ACCEPT_ENCODING)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .any(|value| value.split(',').any(|item| item.trim().starts_with("gzip")));
-    if !zipped {
-        return answer(StatusCode::OK, EXPOSITION, text);
+    let scraped = scrape(member.cloned(), is_zipped, Instant::now());
+    let page = match member {
+        // Scrape on the monitor thread. Any other thread could block while it holds the only scrape permit, and so stop
+        // all scrapes.
+        Some(member) => run_on(&member.node.threads().monitor, scraped).await,
+        None => scraped.await,
+    };
+    good.inc();
+    if !is_zipped {
+        return answer(StatusCode::OK, EXPOSITION, page);
     }
-    let short = blocking(move || gzip(text.as_bytes())).await;
-    let mut response = answer(StatusCode::OK, EXPOSITION, short);
+    let mut response = answer(StatusCode::OK, EXPOSITION, page);
     let gzip = HeaderValue::from_static("gzip");
     response
         .headers_mut()
@@ -216,5 +233,14 @@ mod tests {
             "b",
         ];
         assert_eq!(shown, expected);
+    }
+
+    #[tokio::test]
+    async fn waiting_requests_share_a_scrape_and_later_ones_do_not() {
+        let arrived = Instant::now();
+        let first = scrape(None, true, arrived).await;
+        assert_eq!(scrape(None, true, arrived).await.as_ptr(), first.as_ptr());
+        let later = scrape(None, true, Instant::now()).await;
+        assert_ne!(later.as_ptr(), first.as_ptr());
     }
 }
