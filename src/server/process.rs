@@ -20,7 +20,11 @@ pub fn use_small_pages() {
 /// Returns the number of open files and their limit.
 pub fn files() -> (u64, u64) {
     let open = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
-    (open, limit_of(Resource::Nofile))
+    (open, file_limit())
+}
+
+pub fn file_limit() -> u64 {
+    limit_of(Resource::Nofile)
 }
 
 /// Returns this process's soft limit for `resource`, or `u64::MAX` if there is no limit.
@@ -39,6 +43,11 @@ pub fn measure() {
         gauge.set(limit);
     }
     metrics::PROCESS_VIRTUAL_MAX.set(limit_of(Resource::As) as f64);
+    measure_usage();
+}
+
+/// Updates the gauges of memory, CPU time and threads. Unlike counting the open files, this is fast with many connections.
+pub fn measure_usage() {
     if let Some(stat) = Stat::read() {
         metrics::PROCESS_CPU.set(stat.cpu_seconds);
         metrics::PROCESS_VIRTUAL.set(stat.virtual_bytes);

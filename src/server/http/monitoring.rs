@@ -119,8 +119,8 @@ impl Http {
             "leadtransferee": "0",
         });
         let arguments = without_secrets(std::env::args());
-        let (_, limit) = process::files();
-        process::measure();
+        let limit = process::file_limit();
+        process::measure_usage();
         let memory = json!({
             "Alloc": metrics::PROCESS_RESIDENT.get(),
             "Sys": metrics::PROCESS_VIRTUAL.get(),
