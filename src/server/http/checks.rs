@@ -56,7 +56,7 @@ pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Respon
     let excluded: Vec<&str> = parameters(query, "exclude")
         .filter(|_| root.only.is_none())
         .collect();
-    for unknown in excluded.iter().filter(|name| !root.checks.contains(name)) {
+    if let Some(unknown) = unknown(&excluded, root.checks) {
         warn!(checks = unknown, "some health checks cannot be excluded");
     }
     let chosen: Vec<&'static str> = match root.only {
@@ -101,6 +101,14 @@ pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Respon
     let nosniff = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(NOSNIFF, nosniff);
     response
+}
+
+/// Lists the excluded names that are not checks, for one log line. A URL can have thousands, so most are omitted.
+fn unknown(excluded: &[&str], checks: &[&str]) -> Option<String> {
+    const MAX_CHARS: usize = 200;
+    let unknown = excluded.iter().filter(|name| !checks.contains(name));
+    let unknown: Vec<&str> = unknown.copied().collect();
+    (!unknown.is_empty()).then(|| unknown.join(",").chars().take(MAX_CHARS).collect())
 }
 
 fn note(kind: &str, name: &str, good: bool) {
@@ -215,5 +223,15 @@ mod tests {
         for (path, want) in cases {
             assert_eq!(only(path), want, "{path}");
         }
+    }
+
+    #[test]
+    fn unknown_exclusions_make_one_short_log_line() {
+        assert_eq!(unknown(LIVE, READY), None);
+        assert_eq!(
+            unknown(&["a", "non_learner", "b"], READY).as_deref(),
+            Some("a,b")
+        );
+        assert!(unknown(&["x"; 1000], READY).is_some_and(|line| line.len() < 1000));
     }
 }
