@@ -157,6 +157,7 @@ mod tests {
     use crate::auth::Caller;
     use crate::error::ApiError;
     use crate::lease::LeaseId;
+    use crate::net::memory::Kind;
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -321,7 +322,8 @@ mod tests {
             let request = LeaseTimeToLiveRequest { id: 7, keys: true };
             let forwarded = node.time_to_live_here(&request).await;
             assert!(forwarded.expect("it leads").keys.is_empty());
-            let response = node.time_to_live(request).await;
+            let mut memory = node.limits().memory.charge(Kind::Responses);
+            let response = node.time_to_live(request, &mut memory).await;
             assert_eq!(response.expect("it leads").keys, [b"k"]);
         })
         .await;

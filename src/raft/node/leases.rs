@@ -14,6 +14,7 @@ use crate::lease::LeaseId;
 use crate::lease::Renewal;
 use crate::machine::Command;
 use crate::metrics;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
@@ -66,10 +67,11 @@ impl Node {
         }
     }
 
-    /// Returns the remaining TTL of a lease. The response has the leader's header.
+    /// Returns the remaining TTL of a lease. The response has the leader's header. Its keys are charged to `memory`.
     pub async fn time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
+        memory: &mut Charge,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
         let here = || async {
             let answered = self.time_to_live_here(&request).await;
@@ -79,12 +81,10 @@ impl Node {
         let Answer::TimeToLive(mut response) = answer else {
             return Err(ApiError::LeaderChanged.into());
         };
-        // List the keys on this member, which has reserved the memory for them.
+        // List the keys on this member, so that they are charged to the client's connection.
         if request.keys && response.granted_ttl > 0 {
             self.read_index().await?;
-            while self.query_local(|machine| machine.add_lease_keys(&mut response)) {
-                tokio::task::yield_now().await;
-            }
+            self.read_lease_keys(&mut response, memory).await?;
         }
         Ok(response)
     }

@@ -34,6 +34,7 @@ use crate::net::memory::SMALL_BYTES;
 use crate::proto::encoded::Encoded;
 use crate::proto::encoded::LONGEST_BYTES;
 use crate::proto::encoded::too_long;
+use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
@@ -55,9 +56,6 @@ const MAX_REPLY_BYTES: usize = 256 << 20;
 const SCAN_BYTES: usize = 1 << 10;
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
-
-/// How many keys of a lease are counted in one step. A step then takes well under a millisecond.
-const COUNTED_KEYS: usize = 4096;
 
 /// A range result with this many keys or more is decoded on a blocking thread, so that it does not delay other tasks.
 const BLOCKING_DECODE_KEYS: usize = 4096;
@@ -258,22 +256,33 @@ impl Node {
         })
     }
 
-    /// Returns the memory needed for a response with the keys of a lease. Counts in steps, because there may be
-    /// millions.
-    pub async fn lease_keys_memory(&self, id: LeaseId) -> usize {
-        let (mut memory, mut from) = (0, Vec::new());
+    /// Adds the keys of a lease to `response`, and charges them to `memory` after each step.
+    pub(super) async fn read_lease_keys(
+        &self,
+        response: &mut LeaseTimeToLiveResponse,
+        memory: &mut Charge,
+    ) -> Result<(), ApiError> {
+        let (id, mut bytes) = (LeaseId(response.id), 0);
         loop {
-            {
-                let machine = self.machine();
-                let mut keys = machine.lessor.keys_from(id, &from).into_iter().flatten();
-                let step = keys.by_ref().take(COUNTED_KEYS);
-                memory += step.map(|key| response_memory(1, key.len())).sum::<usize>();
-                let Some(next) = keys.next().map(|key| key.to_vec()) else {
-                    return memory;
-                };
-                from = next;
+            let known = response.keys.len();
+            let (more, all) =
+                self.query_local(|it| (it.add_lease_keys(response), it.lessor.key_count(id)));
+            let keys = response.keys.len();
+            bytes += response
+                .keys
+                .iter()
+                .skip(known)
+                .map(Vec::len)
+                .sum::<usize>();
+            let needed = response_memory(keys, bytes);
+            match memory.reserve(needed, extrapolate(needed, keys, all)) {
+                Ok(()) if more => tokio::task::yield_now().await,
+                Ok(()) => return Ok(()),
+                Err(_) => {
+                    (response.keys, bytes) = (Vec::new(), 0);
+                    memory.retry().await?;
+                }
             }
-            tokio::task::yield_now().await;
         }
     }
 

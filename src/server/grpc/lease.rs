@@ -24,6 +24,7 @@ use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::command;
 use crate::proto::etcdserverpb::*;
+use crate::raft::response_memory;
 use crate::rpc::Inbound;
 use crate::runtime::blocking::blocking_if;
 use crate::server::data::Data;
@@ -80,10 +81,11 @@ pub async fn time_to_live(
     let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
     is_user.await?;
     if request.keys {
-        let size = node.lease_keys_memory(LeaseId(request.id)).await;
-        session.memory.wait(size).await?;
+        // Wait for the minimum memory first, so that few calls copy the keys of a large lease at the same time.
+        let keys = node.query_local(|it| it.lessor.key_count(LeaseId(request.id)));
+        session.memory.wait(response_memory(keys, 0)).await?;
     }
-    let response = node.time_to_live(request).await?;
+    let response = node.time_to_live(request, &mut session.memory).await?;
     Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
 }
 
@@ -195,5 +197,39 @@ impl Renewals {
             Who::Anonymous => Who::Anonymous,
             who => self.who.get_or_init(|| who).clone(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::net::memory::Kind;
+    use crate::net::memory::tests::accounts;
+    use crate::server::alone;
+
+    #[tokio::test]
+    async fn keys_that_a_lease_gets_while_a_call_waits_are_charged() {
+        alone::with_member("lease-keys-memory", async |node, _| {
+            let server = alone::server(node);
+            let mut session = alone::session(&server);
+            let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
+            granted.expect("granted");
+            let attach = |key: &[u8]| node.change_local(|it| it.lessor.attach(key, LeaseId(7)));
+            attach(b"k");
+            let [account] = accounts(100 << 20);
+            let mut all_memory = account.charge(Kind::Responses);
+            all_memory.set(100 << 20);
+            session.memory = account.charge(Kind::Responses);
+            let request = LeaseTimeToLiveRequest { id: 7, keys: true };
+            let mut call = Box::pin(time_to_live(&mut session, request));
+            assert!(call.as_mut().now_or_never().is_none());
+            attach(&vec![b'a'; 1 << 20]);
+            drop(all_memory);
+            assert_eq!(call.await.expect("listed").keys.len(), 2);
+            assert!(account.used(Kind::Responses) >= 1 << 20);
+        })
+        .await;
     }
 }
