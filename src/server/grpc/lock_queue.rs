@@ -245,7 +245,7 @@ impl Attempt<'_> {
     /// Creates this call's key in the lock queue. If another call with the same lease has already created the key, uses
     /// that key.
     async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
-        // Calls with the same lease compete for their key, so this loop can take long.
+        // This loop can take long if keys of the queue are deleted all the time.
         while !self.cancelled.is_cancelled() {
             let queued = QueueEntry::take(self.client.clone(), self.lease, name, value);
             let (turn, line) = queued.await.inspect_err(|status| {
@@ -258,10 +258,12 @@ impl Attempt<'_> {
             let first = line.first.as_ref();
             let is_first = first.is_none_or(|kv| kv.create_revision == since);
             let granted = self.keys().at(&self.key).granted == Some(since);
+            // Ignore writes of other calls with the same lease. Otherwise only one of them would succeed in each round.
+            let same_key = TargetUnion::CreateRevision(since);
             let written = match line.own {
                 None => Some(since),
                 Some(own) if granted && own.value == value => None,
-                Some(own) => match self.rewrite(&own, value, first).await? {
+                Some(_) => match self.rewrite(same_key, value, first).await? {
                     // If this call's key is first in the queue, another member may already have granted the lock to the
                     // same client. So do not mark the key to be deleted on cancellation.
                     Some(header) => (!is_first).then_some(header.revision),
@@ -279,11 +281,11 @@ impl Attempt<'_> {
     }
 
     /// Writes this call's key in the lock queue again, to change its mod revision. An earlier, cancelled call deletes
-    /// the key only at the old mod revision. Returns `None` if the key has changed, or if the lock holder's key `first`
-    /// was deleted.
+    /// the key only at the old mod revision. Returns `None` if the key does not match `own`, or if the lock holder's
+    /// key `first` was deleted.
     async fn rewrite(
         &self,
-        own: &KeyValue,
+        own: TargetUnion,
         value: &[u8],
         first: Option<&KeyValue>,
     ) -> Result<Option<ResponseHeader>, Status> {
@@ -293,7 +295,7 @@ impl Attempt<'_> {
             lease: self.lease,
             ..PutRequest::default()
         };
-        let mut request = put_if(put, TargetUnion::ModRevision(own.mod_revision));
+        let mut request = put_if(put, own);
         if let Some(kv) = first {
             let target = TargetUnion::CreateRevision(kv.create_revision);
             request.compare.push(compare(&kv.key, target));
@@ -320,9 +322,10 @@ impl Attempt<'_> {
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
             let is_safe = self.keys().at(&self.key).is_safe(kv);
+            let unchanged = TargetUnion::ModRevision(kv.mod_revision);
             let header = match is_safe {
                 true => own.header,
-                false => match self.rewrite(kv, &kv.value, None).await? {
+                false => match self.rewrite(unchanged, &kv.value, None).await? {
                     None => continue,
                     written => written,
                 },
@@ -514,6 +517,7 @@ impl LocalWatch {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use futures_util::future::join_all;
 
     use super::*;
     use crate::runtime::wait::until;
@@ -598,6 +602,26 @@ mod tests {
             let (_, line) = taken.expect("queued");
             assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
             assert!(line.first.is_some());
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn calls_with_the_same_lease_do_not_make_each_other_retry() {
+        alone::with_member("lock-same-lease", async |node, _| {
+            let server = alone::server(node);
+            let (mut session, member) = (alone::session(&server), &server.member);
+            let granted = lease::grant(&mut session, LeaseGrantRequest { id: 7, ttl: TTL }).await;
+            granted.expect("granted");
+            alone::put(node, b"n/1", 1).await;
+            let (revision, index) = (member.header().revision, node.status().last_index);
+            let calls = (0..20).map(|_| acquire(&session, b"n".to_vec(), 7, Vec::new()));
+            tokio::select! {
+                _ = join_all(calls) => panic!("the lock is held"),
+                () = until("all calls wrote", || member.header().revision == revision + 20) => {}
+            }
+            // Concurrent proposals share a log entry, but each round of retries would need two more.
+            assert!(node.status().last_index - index < 30);
         })
         .await;
     }
