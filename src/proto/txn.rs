@@ -14,6 +14,9 @@ use prost::encoding::WireType;
 use prost::encoding::check_wire_type;
 use prost::encoding::decode_key;
 use prost::encoding::decode_varint;
+use prost::encoding::encode_key;
+use prost::encoding::encode_varint;
+use prost::encoding::encoded_len_varint;
 use prost::encoding::merge_loop;
 use prost::encoding::message;
 use prost::encoding::skip_field;
@@ -47,9 +50,11 @@ pub struct TxnResponse {
 
 impl Message for TxnRequest {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        message::encode_repeated(1, &self.compare, buf);
-        message::encode_repeated(2, &self.success, buf);
-        message::encode_repeated(3, &self.failure, buf);
+        // Measure each nested transaction once. prost would measure it again for each enclosing message, which can take
+        // 0.3 s on the consensus thread.
+        let mut lengths = Vec::new();
+        measure(self, &mut lengths);
+        encode_measured(self, &mut lengths.into_iter(), buf);
     }
 
     fn merge_field(
@@ -71,6 +76,51 @@ impl Message for TxnRequest {
     fn clear(&mut self) {
         *self = TxnRequest::default();
     }
+}
+
+/// Returns the encoded length of `txn`. Appends the lengths of its nested transactions to `lengths`, in encoding order.
+fn measure(txn: &TxnRequest, lengths: &mut Vec<usize>) -> usize {
+    let mut total = message::encoded_len_repeated(1, &txn.compare);
+    for operation in txn.success.iter().chain(&txn.failure) {
+        let Some(Request::RequestTxn(inner)) = &operation.request else {
+            total += field_len(operation.encoded_len());
+            continue;
+        };
+        let at = lengths.len();
+        lengths.push(0);
+        let length = measure(inner, lengths);
+        lengths[at] = length;
+        total += field_len(field_len(length));
+    }
+    total
+}
+
+/// Encodes `txn` with the `lengths` from [`measure`].
+fn encode_measured(
+    txn: &TxnRequest,
+    lengths: &mut impl Iterator<Item = usize>,
+    buf: &mut impl BufMut,
+) {
+    message::encode_repeated(1, &txn.compare, buf);
+    for (tag, operations) in [(2, &txn.success), (3, &txn.failure)] {
+        for operation in operations {
+            let Some(Request::RequestTxn(inner)) = &operation.request else {
+                message::encode(tag, operation, buf);
+                continue;
+            };
+            let length = lengths.next().expect("each transaction was measured");
+            for (tag, length) in [(tag, field_len(length)), (INNER, length)] {
+                encode_key(tag, WireType::LengthDelimited, buf);
+                encode_varint(length as u64, buf);
+            }
+            encode_measured(inner, lengths, buf);
+        }
+    }
+}
+
+/// Returns the encoded length of a field that has a number below 16, and holds a message of `length` bytes.
+fn field_len(length: usize) -> usize {
+    1 + encoded_len_varint(length as u64) + length
 }
 
 impl Message for TxnResponse {
@@ -379,6 +429,47 @@ mod tests {
             let error = TxnRequest::decode(&bytes[..]).expect_err("too deep");
             assert!(error.to_string().contains(TOO_DEEP), "{error}");
         }
+    }
+
+    fn nested(txn: TxnRequest) -> RequestOp {
+        RequestOp {
+            request: Some(Request::RequestTxn(txn)),
+        }
+    }
+
+    #[test]
+    fn nested_transactions_of_both_branches_are_encoded_with_their_own_lengths() {
+        let txn = TxnRequest {
+            compare: vec![Compare::default()],
+            success: vec![nested(request(30)), nested(TxnRequest::default())],
+            failure: vec![RequestOp::default(), nested(request(2))],
+        };
+        let bytes = txn.encode_to_vec();
+        assert_eq!(bytes.len(), txn.encoded_len());
+        assert_eq!(TxnRequest::decode(&bytes[..]), Ok(txn));
+    }
+
+    #[test]
+    fn encoding_time_does_not_grow_with_the_depth() {
+        // The shortest of several runs, because other tests use the CPU too.
+        let time = |txn: &TxnRequest| {
+            let runs = (0..5).map(|_| {
+                let start = std::time::Instant::now();
+                std::hint::black_box(txn.encode_to_vec());
+                start.elapsed()
+            });
+            runs.min().expect("there are runs")
+        };
+        let wide = TxnRequest {
+            success: vec![nested(request(0)); 1000],
+            ..Default::default()
+        };
+        let shallow = time(&wide);
+        let deep = time(&(1..MAX_DEPTH).fold(wide, |txn, _| TxnRequest {
+            success: vec![nested(txn)],
+            ..Default::default()
+        }));
+        assert!(deep < 10 * shallow, "{deep:?} against {shallow:?}");
     }
 
     #[test]
