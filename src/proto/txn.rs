@@ -48,6 +48,20 @@ pub struct TxnResponse {
     pub responses: Vec<ResponseOp>,
 }
 
+impl TxnRequest {
+    /// Returns the memory in bytes of all comparisons and operations, including nested ones, without keys and values.
+    pub fn allocated_bytes(&self) -> usize {
+        let operations = self.success.iter().chain(&self.failure);
+        let nested = operations.map(|operation| match &operation.request {
+            Some(Request::RequestTxn(txn)) => txn.allocated_bytes(),
+            _ => 0,
+        });
+        self.compare.capacity() * size_of::<Compare>()
+            + (self.success.capacity() + self.failure.capacity()) * size_of::<RequestOp>()
+            + nested.sum::<usize>()
+    }
+}
+
 impl Message for TxnRequest {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         // Measure each nested transaction once. prost would measure it again for each enclosing message, which can take

@@ -37,6 +37,8 @@ use self::entry::Peer;
 use self::entry::StoredMembership;
 use self::entry::Vote;
 use crate::error::Fault;
+use crate::machine::Command;
+use crate::machine::command;
 use crate::raft::sole_voter;
 use crate::raft::sole_voter::SoleVoter;
 use crate::storage::wal::Done;
@@ -502,9 +504,14 @@ impl Log {
 }
 
 /// Estimates the memory that an entry takes in addition to its encoded size.
-fn decoded_bytes(entry: &Entry) -> usize {
-    let batch = entry.payload.batch.as_ref();
-    128 + batch.map_or(0, |batch| batch.proposals().len() * 256)
+pub fn decoded_bytes(entry: &Entry) -> usize {
+    let proposals = entry.payload.batch.iter().flat_map(|it| it.proposals());
+    let sizes = proposals.map(|proposal| match command::of(proposal) {
+        // A transaction can take a hundred times its encoded size.
+        Some(Command::Txn(txn)) => 256 + txn.allocated_bytes(),
+        _ => 256,
+    });
+    128 + sizes.sum::<usize>()
 }
 
 /// Returns the first entry of a cluster of one. The entry also sets a new incarnation, because with

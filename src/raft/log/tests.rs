@@ -21,7 +21,10 @@ use openraft::testing::log::Suite;
 use super::entry::Types;
 use super::store::LogStore;
 use super::*;
+use crate::proto::etcdserverpb::RequestOp;
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::kvpb;
+use crate::proto::txn::TxnRequest;
 use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Payload;
 use crate::raft::log::entry::Snapshot;
@@ -227,6 +230,35 @@ async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
     assert!(left(&store) < 100, "{} stayed in memory", left(&store));
     let all = store.try_get_log_entries(..).await.expect("all of them");
     assert_eq!(all.len(), 401);
+}
+
+#[tokio::test]
+async fn transactions_count_against_the_memory_limit_with_their_decoded_size() {
+    let scratch = Scratch::new();
+    let mut store = scratch.open(1 << 20);
+    let txn = |success| TxnRequest {
+        success,
+        ..Default::default()
+    };
+    // The operations take 4 KB in the log, and over 100 KB in memory.
+    let nested = RequestOp {
+        request: Some(Request::RequestTxn(txn(vec![RequestOp::default(); 2000]))),
+    };
+    let proposal = kvpb::Proposal {
+        request: Some(kvpb::InternalRaftRequest {
+            command: Some(Command::Txn(txn(vec![nested]))),
+            ..Default::default()
+        }),
+        origin: None,
+    };
+    for index in 0..30 {
+        let payload = Payload::normal(Batch::new(vec![proposal.clone()]));
+        let appended = store.blocking_append([Entry::new(log_id(1, index), payload)]);
+        appended.await.expect("no disk error");
+        store.log.set_applied(index);
+    }
+    let left = store.log.state.lock().tail.len();
+    assert!(left <= 10, "{left} entries stayed in memory");
 }
 
 #[tokio::test]

@@ -43,6 +43,7 @@ use super::sender::Sender;
 use super::wire::Lane;
 use crate::proto::kvpb::Append;
 use crate::raft::log::Log;
+use crate::raft::log::decoded_bytes;
 use crate::raft::log::entry::LogId;
 use crate::raft::log::entry::Peer;
 use crate::raft::log::entry::Snapshot;
@@ -252,7 +253,8 @@ impl InFlight {
         log.raise_committed(request.leader_commit.map_or(0, |id| id.index()));
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
-        let bytes = bytes(&append);
+        // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
+        let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
         let (followed, sent) = (link.followed.clone(), link.followed.next());
         let (to, term) = (link.to, request.vote.leader_id().term());
         let answer = read_answer(to, link.ask(Ask::Append(append)));
