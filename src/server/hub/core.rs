@@ -524,8 +524,8 @@ impl Core {
             if wanted.is_empty() {
                 continue;
             }
-            if watcher.outbox.accepts(wanted.len()) {
-                let events = encoded.take(&wanted, watcher.prev_kv);
+            let encode = || encoded.take(&wanted, watcher.prev_kv);
+            if let Some(events) = watcher.outbox.admit(encode) {
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
                 self.pairs += wanted.len();
@@ -628,11 +628,11 @@ impl Core {
             self.pairs += events.len();
             if !wanted.is_empty() {
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
-                if !watcher.outbox.accepts(wanted.len()) {
+                let encode = || encoded.take(&wanted, watcher.prev_kv);
+                let Some(events) = watcher.outbox.admit(encode) else {
                     self.place(id);
                     continue;
-                }
-                let events = encoded.take(&wanted, watcher.prev_kv);
+                };
                 watcher.deliver(&header, events, self.fragment_bytes);
             }
             watcher.next = to.max(next);

@@ -52,6 +52,10 @@ impl Events {
             Events::Many(events) => events,
         }
     }
+
+    pub fn bytes(&self) -> usize {
+        self.as_slice().iter().map(Bytes::len).sum()
+    }
 }
 
 /// Encodes a header as the field of a response.
@@ -92,9 +96,8 @@ impl Frame {
             0 => 0,
             id => 1 + encoded_len_varint(id as u64),
         };
-        let events: usize = self.events.as_slice().iter().map(Bytes::len).sum();
         let fragment = if self.fragment { FRAGMENT.len() } else { 0 };
-        self.header.len() + id + self.control.len() + fragment + events
+        self.header.len() + id + self.control.len() + fragment + self.events.bytes()
     }
 
     /// Splits a response into fragments smaller than `limit`. The last one is not marked as a fragment.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::frame::Events;
 use super::frame::Frame;
 use crate::metrics;
 use crate::net::memory::Account;
@@ -38,9 +39,12 @@ const FRAME_OVERHEAD: usize = 128;
 /// The memory charge of a response queue is rounded down to a multiple of this size, so that a single small event
 /// rarely changes it.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
-/// A response with at most this many events is queued even if the client is short of memory. Each stream copies its
-/// small events, and this many copies take about 64 KiB.
+/// A small response with at most this many events is queued even if the client is short of memory. Each stream copies
+/// its small events, and this many copies take about 64 KiB.
 const FEW_EVENTS: usize = 128;
+/// A response with fewer bytes of events than this is small. The smallest slice of history usually fits, with its
+/// previous values.
+pub const SMALL_RESPONSE_BYTES: usize = 256 << 10;
 /// How often streams that wait for the memory budget are checked again.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -178,9 +182,18 @@ impl Outbox {
         !self.is_exhausted() && self.check(Queue::has_capacity)
     }
 
-    /// Like [`Outbox::has_capacity`], for a response with this many events.
-    pub fn accepts(&self, events: usize) -> bool {
-        (events <= FEW_EVENTS || self.events.has_capacity(Kind::Events)) && self.has_capacity()
+    /// Returns true if the client may use more of the budget for events.
+    pub fn has_memory(&self) -> bool {
+        self.events.has_capacity(Kind::Events)
+    }
+
+    /// Returns the events from `encode` if they may be queued. A client that is short of memory gets only a single
+    /// event, or a few small ones.
+    pub fn admit(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
+        let events = self.has_capacity().then(encode)?;
+        let count = events.as_slice().len();
+        let is_small = count == 1 || count <= FEW_EVENTS && events.bytes() < SMALL_RESPONSE_BYTES;
+        (is_small || self.has_memory()).then_some(events)
     }
 
     /// Returns true if the budget for events is used up, and the client has unread ones.
@@ -192,7 +205,7 @@ impl Outbox {
     /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
     pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
-        if queue.is_light() || queue.has_capacity() && self.events.has_capacity(Kind::Events) {
+        if queue.is_light() || queue.has_capacity() && self.has_memory() {
             return Poll::Ready(());
         }
         queue.request_waker = Some(cx.waker().clone());
@@ -202,7 +215,7 @@ impl Outbox {
     /// Returns true if the queue is almost empty and the client has budget for events. Otherwise the hub is notified
     /// later.
     pub fn is_light(&self) -> bool {
-        if !self.events.has_capacity(Kind::Events) {
+        if !self.has_memory() {
             self.drained.hold(self.stream);
             return false;
         }
@@ -304,7 +317,6 @@ impl Drop for Outbox {
 mod tests {
     use bytes::Bytes;
 
-    use super::super::frame::Events;
     use super::*;
     use crate::net::memory::tests::accounts;
     use crate::runtime::sync::explore;
@@ -351,9 +363,27 @@ mod tests {
         let queues = unread(&drained, &slow, 11);
         assert!(!outbox(&slow).has_capacity());
         assert!(outbox(&other).has_capacity() && !outbox(&other).is_light());
-        assert!(outbox(&other).accepts(FEW_EVENTS) && !outbox(&other).accepts(FEW_EVENTS + 1));
         drop(queues);
         assert!(outbox(&slow).has_capacity() && outbox(&other).is_light());
+    }
+
+    #[test]
+    fn an_exhausted_budget_admits_one_event_or_a_few_small_ones() {
+        let ([slow, other], drained) = (accounts(100 << 20), Arc::<Drained>::default());
+        let outbox = Outbox::new(0, drained.clone(), Some(other));
+        let admits = |(count, bytes): (usize, usize)| {
+            let events = Events::new(vec![Bytes::from(vec![7; bytes]); count]);
+            outbox.admit(|| events).is_some()
+        };
+        let cases = [
+            (1, 1 << 20),
+            (FEW_EVENTS, 1),
+            (FEW_EVENTS + 1, 1),
+            (2, 1 << 20),
+        ];
+        assert_eq!(cases.map(admits), [true; 4]);
+        let _unread = unread(&drained, &slow, 11);
+        assert_eq!(cases.map(admits), [true, true, false, false]);
     }
 
     #[test]
