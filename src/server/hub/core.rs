@@ -129,6 +129,9 @@ pub struct Core {
     behind: [Backlog; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
+    /// True if the client that gets the current slice of history is short of memory. The slice is then sent to only
+    /// one watcher, and only if the response is small.
+    is_short: bool,
     /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
     /// Watchers that need this or an earlier revision stay out of the `SHORT_HISTORY` queue.
     large: i64,
@@ -153,6 +156,7 @@ impl Core {
             matching: Matching::new(),
             behind: Default::default(),
             current_queue: LONG_HISTORY,
+            is_short: false,
             large: 0,
             compacted: 0,
             pairs: 0,
@@ -440,8 +444,7 @@ impl Core {
             return Vec::new();
         }
         let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
-        let most = watchers_per_slice(events);
-        for (next, id) in self.behind[self.current_queue].take(to, most) {
+        for (next, id) in self.take_behind(to, watchers_per_slice(events)) {
             let watcher = &self.watchers[id];
             // Include a watcher even if its response queue is full, because the queue may drain while the previous
             // values are loaded.
@@ -597,13 +600,25 @@ impl Core {
             let behind = &mut self.behind[self.current_queue];
             while let Some((next, stream)) = behind.select() {
                 let of = self.streams.get(&stream);
-                if of.is_some_and(|of| of.outbox.is_light()) {
+                if let Some(of) = of.filter(|of| of.outbox.is_light()) {
+                    self.is_short = !of.outbox.has_memory();
                     return Some(next);
                 }
                 behind.park(stream);
             }
         }
         None
+    }
+
+    /// Returns true if the slice for the last result of [`Core::wanted`] can only be sent as a small response.
+    pub fn is_short(&self) -> bool {
+        self.is_short
+    }
+
+    /// Removes and returns up to `most` of the watchers that get the current slice, which ends before revision `to`.
+    fn take_behind(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
+        let most = if self.is_short { 1 } else { most };
+        self.behind[self.current_queue].take(to, most)
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
@@ -615,7 +630,7 @@ impl Core {
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
-        for (next, id) in self.behind[self.current_queue].take(to, most) {
+        for (next, id) in self.take_behind(to, most) {
             self.yield_if_due().await;
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
@@ -629,7 +644,11 @@ impl Core {
             if !wanted.is_empty() {
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
                 let encode = || encoded.take(&wanted, watcher.prev_kv);
-                let Some(events) = watcher.outbox.admit(encode) else {
+                let admitted = match self.is_short {
+                    true => watcher.outbox.admit_small(encode),
+                    false => watcher.outbox.admit(encode),
+                };
+                let Some(events) = admitted else {
                     self.place(id);
                     continue;
                 };

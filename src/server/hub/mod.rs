@@ -30,6 +30,7 @@ use self::core::before;
 use self::frame::Frame;
 use self::outbox::Drained;
 use self::outbox::Outbox;
+use self::outbox::SMALL_RESPONSE_BYTES;
 use self::previous::Previous;
 use self::previous::load_previous;
 pub use self::watcher::range;
@@ -451,8 +452,12 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
-        let bytes =
-            (BUDGET.available(Kind::Events) / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
+        let (available, per_revision) = match self.core.is_short() {
+            // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
+            true => (0, SMALL_RESPONSE_BYTES),
+            false => (BUDGET.available(Kind::Events), revision_bytes()),
+        };
+        let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
         let slice = match self.tail.read_back(from, tip, revisions, bytes).await {
             Err(fault) if fault.is_damage() => {
@@ -469,12 +474,13 @@ impl HubTask {
             }
             Slice::Replaced => return Ok(true),
         };
+        // Cancel watchers first: the previous values must be loaded for the same watchers that get the slice.
+        self.recheck_if_auth_changed().await;
         let wanted = self.core.with_previous_behind(&events, next).await;
-        let loading = load_previous(&self.node, wanted, bytes, revision_bytes());
+        let loading = load_previous(&self.node, wanted, bytes, per_revision);
         let Some((loaded, to)) = loading.await? else {
             return Ok(true);
         };
-        self.recheck_if_auth_changed().await;
         let mut previous = Previous::new(&self.node, loaded);
         let encode = &mut |event: &Event| previous.encode(event);
         self.core.catch_up(&events, next.min(to), encode).await;

@@ -2,7 +2,8 @@
 //!
 //! The hub pushes responses until the queue is full. The stream's watchers then fall behind, and the stream notifies
 //! the hub when the queue is almost empty ("light"). Queued events are charged to the client's connection. While the
-//! connection has no memory budget left, its streams get no history and accept only a few requests.
+//! connection has no memory budget left, its streams accept only a few requests. They then get history only in small
+//! responses, and only after the client has read the earlier ones.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -105,6 +106,8 @@ struct Queue {
     request_waker: Option<Waker>,
     /// True if the hub waits for this response queue to become almost empty, and must then be notified.
     starved: bool,
+    /// True if the stream's next response from history is not small, and must wait for memory.
+    needs_memory: bool,
     /// Whether the stream stays open, or ends with a status after the queued responses.
     end: End,
 }
@@ -153,6 +156,7 @@ impl Outbox {
             reader: None,
             request_waker: None,
             starved: false,
+            needs_memory: false,
             end: End::Open,
         };
         Outbox {
@@ -196,6 +200,15 @@ impl Outbox {
         (is_small || self.has_memory()).then_some(events)
     }
 
+    /// Returns the events from `encode` if they may be queued and are small. If they are not small, the stream gets no
+    /// more history until there is memory, so that the hub does not load them again and again.
+    pub fn admit_small(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
+        let events = self.has_capacity().then(encode)?;
+        let is_small = events.bytes() < SMALL_RESPONSE_BYTES;
+        self.queue.lock().needs_memory = !is_small;
+        is_small.then_some(events)
+    }
+
     /// Returns true if the budget for events is used up, and the client has unread ones.
     pub fn is_exhausted(&self) -> bool {
         self.events.is_exhausted(Kind::Events)
@@ -212,10 +225,12 @@ impl Outbox {
         Poll::Pending
     }
 
-    /// Returns true if the queue is almost empty and the client has budget for events. Otherwise the hub is notified
-    /// later.
+    /// Returns true if the queue is almost empty, and the client has budget for events or has read its earlier ones.
+    /// Otherwise the hub is notified later.
     pub fn is_light(&self) -> bool {
-        if !self.has_memory() {
+        if self.has_memory() {
+            self.queue.lock().needs_memory = false;
+        } else if self.events.used(Kind::Events) > LIGHT_BYTES || self.queue.lock().needs_memory {
             self.drained.hold(self.stream);
             return false;
         }
@@ -357,12 +372,12 @@ mod tests {
     }
 
     #[test]
-    fn an_exhausted_budget_stops_new_events_only_for_clients_with_unread_ones() {
+    fn an_exhausted_budget_stops_events_only_for_clients_with_unread_ones() {
         let ([slow, other], drained) = (accounts(100 << 20), Arc::<Drained>::default());
         let outbox = |client: &Arc<Account>| Outbox::new(0, drained.clone(), Some(client.clone()));
         let queues = unread(&drained, &slow, 11);
-        assert!(!outbox(&slow).has_capacity());
-        assert!(outbox(&other).has_capacity() && !outbox(&other).is_light());
+        assert!(!outbox(&slow).has_capacity() && !outbox(&slow).is_light());
+        assert!(outbox(&other).has_capacity() && outbox(&other).is_light());
         drop(queues);
         assert!(outbox(&slow).has_capacity() && outbox(&other).is_light());
     }

@@ -15,6 +15,7 @@ use crate::auth::Caller;
 use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::mvcc::record;
+use crate::net::memory::tests::accounts;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -445,6 +446,50 @@ async fn previous_values_of_one_revision_are_bounded() {
             .map(|it| previous.encode(it) != it.encoded())
             .collect();
         assert_eq!(has_value, [true, false, false]);
+    })
+    .await;
+}
+
+/// Another client holds the whole budget for events. The large deletion must wait, and must keep its previous values.
+#[tokio::test]
+async fn an_exhausted_budget_delays_only_large_responses_from_history() {
+    with_member("watch-exhausted", async |node, _| {
+        for key in ["k1", "k2"] {
+            let put = Command::Put(PutRequest {
+                key: key.into(),
+                value: vec![7; SMALL_RESPONSE_BYTES],
+                ..PutRequest::default()
+            });
+            node.propose(put, Caller::default()).await.expect("stored");
+        }
+        delete_names(node).await;
+        put_names(node, 1).await;
+        let now = node.query_local(|it| it.store.revision());
+        let [slow, client] = accounts(100 << 20);
+        let mut unread = slow.charge(Kind::Events);
+        unread.set(100 << 20);
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let mut streams = Vec::new();
+        for start_revision in [now - 1, now] {
+            let opened = hub.open(Some(client.clone()), client.clone()).await;
+            let (watch, stream) = opened.expect("a hub");
+            let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), now);
+            created.await.expect("a hub");
+            streams.push(stream);
+        }
+        while task.step().await.expect("the store is readable") {}
+        while task.read_back().await.expect("the store is readable") {}
+        let has_previous = |stream: &Responses| -> Vec<bool> {
+            let events = responses(stream).flat_map(|it| it.events);
+            events.map(|it| it.prev_kv.is_some()).collect()
+        };
+        assert!(has_previous(&streams[0]).is_empty());
+        assert_eq!(has_previous(&streams[1]), [false]);
+
+        drop(unread);
+        task.core.resume(&[streams[0].stream]);
+        assert!(task.read_back().await.expect("the store is readable"));
+        assert_eq!(has_previous(&streams[0])[..2], [true, true]);
     })
     .await;
 }
