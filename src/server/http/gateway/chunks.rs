@@ -29,7 +29,7 @@ const STEP_BYTES: usize = 32 << 10;
 const CHUNK_BYTES: usize = 5 << 20;
 
 /// The memory of a chunk in a send buffer, without its text. HTTP/2 buffers thousands of short lines for each stream.
-const FRAME_BYTES: usize = 512;
+pub const FRAME_BYTES: usize = 512;
 
 /// A text in pieces of a few kilobytes. A piece is `None` if the message is malformed.
 pub type Pieces = Box<dyn Iterator<Item = Option<String>> + Send>;

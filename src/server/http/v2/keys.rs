@@ -46,6 +46,7 @@ use crate::server::data::Data;
 use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
+use crate::server::http::gateway::chunks::FRAME_BYTES;
 use crate::server::http::head_bytes;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
@@ -451,9 +452,14 @@ async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Dat
     let (bytes, mut charge) = (page::event_bytes(&event), account.charge(Kind::Responses));
     if reserve(&mut charge, bytes).is_err() {
         charge.retry().await?;
+    } else if charge.bytes() == 0 {
+        // `reserve` ignores a short text, but HTTP/2 buffers thousands of short events for each watch.
+        let most = FRAME_BYTES + bytes * page::MAX_EXPANSION;
+        charge.wait(most).await?;
     }
     let (page, charge) = serialize(bytes, charge, move || page_of(&event)).await;
-    Ok(Data::from(page).charged(charge))
+    let charge = charge.unsent(FRAME_BYTES + page.len());
+    Ok(Data::from(page).with_charge(charge))
 }
 
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
@@ -542,6 +548,14 @@ mod tests {
         let pages = [0, 0, 1].map(|at| page_of(&events[at]));
         let [first, again, other] = pages.each_ref().map(|page| page.as_ptr());
         assert!(first == again && first != other);
+    }
+
+    #[tokio::test]
+    async fn a_short_event_waits_for_memory() {
+        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let _unread = account.charge(Kind::Responses).unsent(1 << 20);
+        let page = charged_page(Arc::default(), &account);
+        assert!(futures_util::FutureExt::now_or_never(page).is_none());
     }
 
     #[tokio::test]
