@@ -33,6 +33,7 @@ use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Account;
+use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
@@ -70,6 +71,9 @@ const INSUFFICIENT: &str = "Insufficient credentials";
 const QUEUED_EVENTS: usize = 100;
 /// A watch without `stream` ends after its first event, so it needs one slot.
 const QUEUED_EVENTS_ONCE: usize = 1;
+
+/// About this many events can be in the backlogs of all watchers together. Sending them takes about 0.3 s.
+const BACKLOG_EVENTS: usize = 100_000;
 
 /// An event in the queue of a watcher, and the charge for its memory.
 type Queued = (Arc<V2Event>, Charge);
@@ -442,7 +446,11 @@ fn watch(
 fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2Event>) -> bool {
     // Charge only a backlog: thousands of watchers that keep up share one copy of the event.
     let is_empty = queue.capacity() == queue.max_capacity();
-    let bytes = if is_empty { 0 } else { event.encoded_len() };
+    let bytes = match is_empty {
+        true => 0,
+        // The minimum limits the work that a burst of small writes causes for many watchers.
+        false => (BUDGET.share(Kind::Events) / BACKLOG_EVENTS).max(event.encoded_len()),
+    };
     let charge = account.try_charge(Kind::Events, bytes);
     charge.is_ok_and(|charge| queue.try_send((event.clone(), charge)).is_ok())
 }
@@ -516,6 +524,17 @@ mod tests {
         let (queue, _events) = mpsc::channel(QUEUED_EVENTS);
         let queued = [(); 3].map(|()| enqueue(&queue, &account, &event));
         assert_eq!(queued, [true, true, false]);
+    }
+
+    #[test]
+    fn a_burst_of_short_events_has_a_limited_backlog_for_all_watchers() {
+        const WATCHERS: usize = 2000;
+        let [account] = crate::net::memory::tests::accounts(BUDGET.limit());
+        let queues = (0..WATCHERS).map(|_| mpsc::channel::<Queued>(QUEUED_EVENTS));
+        let (queues, event) = (queues.collect::<Vec<_>>(), Arc::<V2Event>::default());
+        let burst = queues.iter().cycle().take(WATCHERS * QUEUED_EVENTS);
+        let queued = burst.filter(|(queue, _)| enqueue(queue, &account, &event));
+        assert!((10 * WATCHERS..BACKLOG_EVENTS).contains(&queued.count()));
     }
 
     #[tokio::test]
