@@ -29,6 +29,7 @@ use super::JSON;
 use super::LARGE_BYTES;
 use super::answer;
 use super::chunks::Chunks;
+use super::chunks::FRAME_BYTES;
 use super::chunks::Texts;
 use super::chunks::streamed;
 use super::first;
@@ -41,6 +42,7 @@ use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 use crate::proto::json;
 use crate::proto::json::Escape;
 use crate::proto::json::Type;
@@ -105,18 +107,30 @@ pub fn answers(response: Response<Body>) -> Result<Answers, Status> {
 
 /// Formats each message as a line. A chunk never has text of two lines.
 fn lines(answers: Answers, of: &'static Type, account: Arc<Account>, kind: Kind) -> Texts {
-    let line = move |message: Data| {
-        let source = account.charge(kind).unsent(message.remaining());
-        let start = std::iter::once(Some("{\"result\":".to_string()));
-        let pieces = start.chain(json::write(of, message, Escape::Html));
-        let pieces = pieces.chain([Some("}\n".to_string())]);
-        Chunks::new(Box::new(pieces), source, kind).texts()
+    let next = move |answers| next_line(answers, of, account.clone(), kind);
+    Box::pin(try_unfold(answers, next).try_flatten())
+}
+
+async fn next_line(
+    mut answers: Answers,
+    of: &'static Type,
+    account: Arc<Account>,
+    kind: Kind,
+) -> Result<Option<(Texts, Answers)>, Status> {
+    let Some(message) = answers.message().await? else {
+        return Ok(None);
     };
-    let messages = try_unfold(answers, |mut answers: Answers| async move {
-        let message = answers.message().await?;
-        Ok::<_, Status>(message.map(|message| (message, answers)))
-    });
-    Box::pin(messages.map_ok(line).try_flatten())
+    let (bytes, mut source) = (message.remaining(), account.charge(kind));
+    // Services reserve no memory for short responses, but a client can leave thousands of renewals unread on each stream.
+    if kind == Kind::Responses && bytes < SMALL_BYTES {
+        source.set_urgent();
+        source.wait(FRAME_BYTES + bytes).await?;
+    }
+    let start = std::iter::once(Some("{\"result\":".to_string()));
+    let pieces = start.chain(json::write(of, message, Escape::Html));
+    let pieces = pieces.chain([Some("}\n".to_string())]);
+    let line = Chunks::new(Box::new(pieces), source.unsent(bytes), kind);
+    Ok(Some((line.texts(), answers)))
 }
 
 /// Waits for the first line, which determines the HTTP status.
@@ -276,6 +290,16 @@ mod tests {
             assert_eq!(line.chunk(), want.as_bytes());
         }
         assert!(lines.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_short_line_waits_for_memory() {
+        let [account] = accounts(1 << 20);
+        let unread = account.charge(Kind::Responses).unsent(1 << 20);
+        let mut lines = snapshot(&[3], &account);
+        assert!(lines.next().now_or_never().is_none());
+        drop(unread);
+        assert!(lines.next().await.is_some_and(|line| line.is_ok()));
     }
 
     #[tokio::test(start_paused = true)]
