@@ -119,25 +119,24 @@ impl Http {
             true => self.name_refusal(request.uri().path(), &remote),
             false => self.host_refusal(&request),
         };
+        let console = self.console.as_ref();
+        let console = console.filter(|_| Console::has(request.uri().path()));
         // The console's responses get no CORS headers, whatever `--cors` allows.
-        if let (Some(console), None) = (&self.console, &refusal)
-            && Console::has(request.uri().path())
-        {
-            return Box::pin(console.answer(request, remote))
-                .await
-                .map(Body::text);
-        }
-        let has_cors = is_client && refusal.is_none();
+        let has_cors = is_client && refusal.is_none() && console.is_none();
         // Health checks and metrics are charged too. The bytes that each connection always gets are enough for them.
         let mut response = match remote.memory.open_call(head_bytes(&request)) {
             Err(error) => overloaded(&request, error),
             Ok(call) => {
-                let response = match refusal {
-                    Some(refusal) => refusal,
-                    None if is_client && request.method() == Method::OPTIONS => {
+                let response = match (refusal, console) {
+                    (Some(refusal), _) => refusal,
+                    (None, Some(console)) => {
+                        let response = Box::pin(console.answer(request, remote)).await;
+                        response.map(Body::text)
+                    }
+                    _ if is_client && request.method() == Method::OPTIONS => {
                         Response::new(Body::empty())
                     }
-                    None => self.route(request, remote).await,
+                    _ => self.route(request, remote).await,
                 };
                 response.map(|body| keep_charge(body, call))
             }
