@@ -27,6 +27,7 @@ use tokio::time::Sleep;
 use tonic::Code;
 use tonic::Status;
 
+use super::head::excerpt;
 use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
@@ -78,7 +79,7 @@ impl Encoding {
             None | Some(b"" | b"identity") => Ok(Encoding::Identity),
             Some(b"gzip") => Ok(Encoding::Gzip),
             Some(name) => {
-                let name = String::from_utf8_lossy(name).into_owned();
+                let name = excerpt(name).into_owned();
                 Err(Detailed::UnknownEncoding { name }.into())
             }
         }
