@@ -31,11 +31,11 @@ use super::stream::Stream;
 use super::stream::TimedWrites;
 use super::tls;
 use super::tls::Acceptor;
+use super::unread::Calls;
 use super::unread::FRAME_OVERHEAD;
 use super::unread::Reader;
 use super::unread::RequestBody;
 use super::unread::Unread;
-use crate::runtime::task::Executor;
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -90,12 +90,12 @@ pub struct Settings {
 }
 
 impl Settings {
-    fn http2(&self) -> http2::Builder<Executor> {
+    fn http2(&self, calls: Calls) -> http2::Builder<Calls> {
         let streams = match self.max_concurrent_streams {
             u32::MAX => STREAMS,
             limit => limit,
         };
-        let mut builder = http2::Builder::new(Executor);
+        let mut builder = http2::Builder::new(calls);
         builder
             .timer(TokioTimer::new())
             .auto_date_header(false)
@@ -246,17 +246,18 @@ impl<S: Service> Connection<S> {
         });
         let stopped = self.stop.cancelled();
         if let Some(unread) = unread {
+            let calls = Calls(unread.clone());
             let (io, sender) = outgoing::gather(Reader::new(io, self.remote, unread));
             let connection = self
                 .settings
-                .http2()
+                .http2(calls)
                 .serve_connection(TokioIo::new(io), handler);
             let mut connection = Box::pin(connection);
             tokio::select! {
-                ended = sender.run(connection.as_mut()) => return Ok(ended??),
+                ended = sender.run(connection.as_mut(), Reader::end_poll) => return Ok(ended??),
                 () = stopped => connection.as_mut().graceful_shutdown(),
             }
-            Ok(sender.run(connection.as_mut()).await??)
+            Ok(sender.run(connection.as_mut(), Reader::end_poll).await??)
         } else {
             // Allow HTTP/1 upgrades, with which connections from other members switch to the peer protocol.
             let connection = self

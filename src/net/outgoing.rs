@@ -76,8 +76,13 @@ pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
 }
 
 impl<IO: AsyncWrite + Unpin> Sender<IO> {
-    /// Runs a connection until it ends, or sending fails.
-    pub async fn run<T>(&self, mut connection: Pin<&mut impl Future<Output = T>>) -> io::Result<T> {
+    /// Runs a connection until it ends, or sending fails. Calls `end_poll` after each poll, with true if the socket is
+    /// full.
+    pub async fn run<T>(
+        &self,
+        mut connection: Pin<&mut impl Future<Output = T>>,
+        end_poll: fn(&mut IO, bool, &mut Context<'_>) -> io::Result<()>,
+    ) -> io::Result<T> {
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
             let mut gathered = self.0.lock();
@@ -88,10 +93,16 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
                     let _ = gathered.poll_send(cx);
                     Poll::Ready(Ok(ended))
                 }
-                Poll::Pending => match gathered.poll_finish(cx) {
-                    Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-                    _ => Poll::Pending,
-                },
+                Poll::Pending => {
+                    if let Poll::Ready(Err(error)) = gathered.poll_finish(cx) {
+                        return Poll::Ready(Err(error));
+                    }
+                    let is_full = gathered.stuck.is_some();
+                    match end_poll(&mut gathered.io, is_full, cx) {
+                        Ok(()) => Poll::Pending,
+                        Err(error) => Poll::Ready(Err(error)),
+                    }
+                }
             }
         })
         .await
@@ -188,6 +199,10 @@ mod tests {
     const ONE: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 1];
     const TWO: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 2, 2, 2, 2, 2, 2, 2];
 
+    fn ignore(_: &mut DuplexStream, _: bool, _: &mut Context<'_>) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns what the peer receives with one read.
     async fn received(peer: &mut DuplexStream) -> Vec<u8> {
         let mut bytes = vec![0; 2 * FULL_BYTES];
@@ -215,7 +230,7 @@ mod tests {
         let connection = pin!(write_parts(stream, parts));
         tokio::select! {
             biased;
-            _ = sender.run(connection) => unreachable!("the connection never ends"),
+            _ = sender.run(connection, ignore) => unreachable!("the connection never ends"),
             bytes = received(&mut far) => bytes,
         }
     }
@@ -255,7 +270,7 @@ mod tests {
             stream.shutdown().await.expect("an open stream");
         });
         let mut all = Vec::new();
-        let (ended, read) = tokio::join!(sender.run(connection), far.read_to_end(&mut all));
+        let (ended, read) = tokio::join!(sender.run(connection, ignore), far.read_to_end(&mut all));
         ended.expect("an open stream");
         read.expect("a complete snapshot");
         assert!(all == expected, "{} bytes of {}", all.len(), expected.len());
@@ -266,7 +281,9 @@ mod tests {
         let (near, far) = tokio::io::duplex(1000);
         let (stream, sender) = gather(near);
         drop(far);
-        let ended = sender.run(pin!(write_parts(stream, &[&[b"lost"]]))).await;
+        let ended = sender
+            .run(pin!(write_parts(stream, &[&[b"lost"]])), ignore)
+            .await;
         assert!(ended.is_err());
     }
 
@@ -287,7 +304,7 @@ mod tests {
         };
         let connection = pin!(write_parts(stream, &[&[LARGE]]));
         let ended = tokio::select! {
-            ended = sender.run(connection) => ended,
+            ended = sender.run(connection, ignore) => ended,
             () = reading => unreachable!("the connection never ends"),
         };
         let error = ended.expect_err("the client has stopped reading");
@@ -300,7 +317,10 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, sender) = gather(near);
         let connection = async move { stream.write_all(&ONE).await };
-        let ended = sender.run(pin!(connection)).await.expect("an open stream");
+        let ended = sender
+            .run(pin!(connection), ignore)
+            .await
+            .expect("an open stream");
         ended.expect("buffer space");
         assert_eq!(received(&mut far).await, ONE);
     }

@@ -6,6 +6,10 @@
 //!
 //! The library discards data for a call that has ended, which makes the count too high. So the count is reset whenever
 //! all calls wait for more data, or have read everything: nothing is buffered then.
+//!
+//! The library also decodes all requests that it can read before the first of their calls runs and is charged. So one
+//! poll of a connection reads only a few of them. And it keeps the last frames of ended calls while the socket is full.
+//! These are charged like unread request data.
 
 use std::future::Future;
 use std::io;
@@ -22,12 +26,14 @@ use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
 use http_body::Body;
 use http_body::Frame;
 use http_body::SizeHint;
 use hyper::body::Incoming;
 use tokio::io::AsyncRead;
+use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 use tokio::time::Instant;
@@ -38,6 +44,7 @@ use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
 use super::remote::Remote;
+use crate::runtime::task::Executor;
 
 /// What the HTTP/2 library needs for each buffered frame, in addition to its payload.
 pub const FRAME_OVERHEAD: usize = 256;
@@ -45,6 +52,16 @@ pub const FRAME_OVERHEAD: usize = 256;
 const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+
+/// One poll of a connection stops reading after this many new calls. The decoded headers of a call can take 36 KiB.
+const CALLS_PER_POLL: usize = 64;
+
+/// One read takes at most this many bytes after the current frame, so that it cannot contain thousands of calls.
+const READ_AHEAD_BYTES: usize = 8 << 10;
+
+/// What the HTTP/2 library keeps for an ended call until its status is sent: the stream, and the headers or trailers.
+const ENDED_CALL_BYTES: usize = 2 << 10;
 
 /// How often a connection that is paused for lack of memory checks whether it may read again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -60,6 +77,22 @@ pub struct Unread {
     /// Counts the signs that a request body may have buffered data: see [`RequestBody::is_active`] and
     /// [`Arrival::has_data`]. Zero means that the calls of this connection have read all received data.
     busy: AtomicUsize,
+    /// The number of calls that have ended since the last poll of the connection.
+    ended: AtomicUsize,
+}
+
+/// Runs the calls of one connection, and counts those that end.
+#[derive(Clone)]
+pub struct Calls(pub Arc<Unread>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        let unread = self.0.clone();
+        let counted = call.map(move |()| {
+            unread.ended.fetch_add(1, Relaxed);
+        });
+        hyper::rt::Executor::execute(&Executor, counted);
+    }
 }
 
 fn frame_bytes(payload: usize) -> usize {
@@ -203,7 +236,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// Finds the DATA frames in the bytes that a client sends.
+/// Finds the DATA and HEADERS frames in the bytes that a client sends.
 struct Scanner {
     /// How many bytes remain of the HTTP/2 preface, or of the current frame's payload.
     skip: usize,
@@ -212,6 +245,8 @@ struct Scanner {
     pending: usize,
     header: [u8; HEADER_BYTES],
     header_len: usize,
+    /// The number of HEADERS frames in the current poll of the connection.
+    calls: usize,
 }
 
 impl Scanner {
@@ -221,6 +256,7 @@ impl Scanner {
             pending: 0,
             header: [0; HEADER_BYTES],
             header_len: 0,
+            calls: 0,
         }
     }
 
@@ -241,6 +277,7 @@ impl Scanner {
             let [high, middle, low, kind, ..] = self.header;
             self.header_len = 0;
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
+            self.calls += usize::from(kind == HEADERS);
             if kind == DATA {
                 self.pending = frame_bytes(self.skip);
             }
@@ -256,6 +293,9 @@ pub struct Reader<IO> {
     remote: Arc<Remote>,
     unread: Arc<Unread>,
     scanner: Scanner,
+    /// The estimated bytes of the calls that have ended while the socket was full. Written bytes are subtracted, so that
+    /// it does not grow for a client that keeps reading large responses.
+    unsent: usize,
     charge: Charge,
     pause: Option<Box<Pause>>,
     /// True if the last read of the socket found no data. Only then is it certain that the HTTP/2 library has processed
@@ -280,16 +320,35 @@ impl<IO> Reader<IO> {
             remote,
             unread,
             scanner: Scanner::new(),
+            unsent: 0,
             pause: None,
             has_waited: false,
         }
+    }
+
+    /// Call this after each poll of the connection. `is_full` is true if the socket has not taken all pending frames.
+    /// Fails if the connection must be closed.
+    pub fn end_poll(&mut self, is_full: bool, cx: &mut Context<'_>) -> io::Result<()> {
+        self.scanner.calls = 0;
+        let ended = self.unread.ended.swap(0, Relaxed);
+        let before = std::mem::take(&mut self.unsent);
+        if is_full {
+            self.unsent = before + ended * ENDED_CALL_BYTES;
+        }
+        // Do not leave the charge to the next read: the library may not read again while the socket is full.
+        let was_paused = self.pause.is_some();
+        if self.unsent.max(before) > 0 && self.poll_charge(cx)?.is_ready() && was_paused {
+            // The pause has ended, and its timer no longer wakes the connection.
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
     }
 
     /// Waits until the memory budget covers the connection's unread request data. Fails if the connection's calls read
     /// nothing for [`PAUSE_TIMEOUT`].
     fn poll_charge(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            let unread = self.unread.bytes.load(Relaxed);
+            let unread = self.unread.bytes.load(Relaxed) + self.unsent;
             // Round the unread bytes down, so that small requests do not change the memory charge.
             if self.charge.resize(unread - unread % SMALL_BYTES).is_ok() {
                 self.pause = None;
@@ -327,8 +386,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
             self.unread.bytes.store(0, Relaxed);
         }
         ready!(self.poll_charge(cx))?;
-        let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        if self.scanner.calls >= CALLS_PER_POLL {
+            // The connection is polled again after the new calls have started.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let (start, most) = (buffer.filled().len(), self.scanner.skip + READ_AHEAD_BYTES);
+        let mut limited = AsyncReadExt::take(&mut self.io, most as u64);
+        ready!(Pin::new(&mut limited).poll_read(cx, buffer))?;
         self.has_waited = false;
         let received = self.scanner.scan(&buffer.filled()[start..]);
         self.unread.bytes.fetch_add(received, Relaxed);
@@ -342,19 +407,9 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Reader<IO> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
+        let written = ready!(Pin::new(&mut self.io).poll_write(cx, bytes))?;
+        self.unsent = self.unsent.saturating_sub(written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -368,11 +423,51 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Reader<IO> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncWriteExt;
+
     use super::*;
 
     fn frame(kind: u8, length: usize) -> Vec<u8> {
         let header = [&(length as u32).to_be_bytes()[1..], &[kind, 0, 0, 0, 0, 1]];
         [header.concat(), vec![0; length]].concat()
+    }
+
+    fn end_poll<IO>(reader: &mut Reader<IO>, is_full: bool) {
+        let ended = reader.end_poll(is_full, &mut Context::from_waker(Waker::noop()));
+        ended.expect("within the budget");
+    }
+
+    #[test]
+    fn one_poll_reads_only_a_part_of_a_flood_of_calls() {
+        let flood = [vec![b'P'; PREFACE_BYTES], frame(HEADERS, 3).repeat(10_000)].concat();
+        let mut reader = Reader::new(&flood[..], Remote::new("@".into()), Arc::default());
+        let mut buffer = vec![0; flood.len()];
+        for _ in 0..3 {
+            let read = reader.read(&mut buffer).now_or_never().expect("a new poll");
+            assert!((1..2 * READ_AHEAD_BYTES).contains(&read.expect("bytes")));
+            assert!(reader.read(&mut buffer).now_or_never().is_none());
+            end_poll(&mut reader, false);
+        }
+    }
+
+    #[tokio::test]
+    async fn ended_calls_are_charged_while_the_socket_is_full() {
+        let (remote, unread) = (Remote::new("@".into()), Arc::<Unread>::default());
+        let mut reader = Reader::new(tokio::io::sink(), remote.clone(), unread.clone());
+        for _ in 0..64 {
+            hyper::rt::Executor::execute(&Calls(unread.clone()), async {});
+        }
+        while unread.ended.load(Relaxed) < 64 {
+            tokio::task::yield_now().await;
+        }
+        end_poll(&mut reader, true);
+        assert_eq!(remote.memory.used(Kind::Unread), 64 * ENDED_CALL_BYTES);
+        let response = vec![0; 32 * ENDED_CALL_BYTES];
+        reader.write_all(&response).await.expect("a sink");
+        end_poll(&mut reader, true);
+        assert_eq!(remote.memory.used(Kind::Unread), 32 * ENDED_CALL_BYTES);
+        end_poll(&mut reader, false);
+        assert_eq!(remote.memory.used(Kind::Unread), 0);
     }
 
     #[test]
