@@ -131,7 +131,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the proposal for a command, and the most bytes that applying it writes. Fails if it is too large.
+    /// Returns the proposal for a command, and the most bytes that it holds or writes. Fails if it is too large.
     fn build_proposal(
         &self,
         command: Command,
@@ -141,6 +141,8 @@ impl Node {
         let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
         let copied = match &command {
             Command::V2(request) => self.machine().v2.copied_bytes(request),
+            // The queue keeps the decoded transaction, even after its call is cancelled.
+            Command::Txn(request) => request.allocated_bytes(),
             _ => 0,
         };
         let extra = match command {

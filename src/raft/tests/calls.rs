@@ -606,6 +606,26 @@ async fn large_deletions_and_revocations_are_charged_until_they_are_applied() {
 }
 
 #[tokio::test]
+async fn transactions_are_charged_with_their_decoded_size_until_they_are_applied() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let empty = RequestOp {
+        request: Some(Request::RequestTxn(TxnRequest::default())),
+    };
+    // The operations take 4 KB when they are encoded.
+    let txn = Command::Txn(TxnRequest {
+        success: vec![empty; 1000],
+        ..Default::default()
+    });
+    let mut proposed = Box::pin(node.propose(txn, Caller::default()));
+    assert!((&mut proposed).now_or_never().is_none());
+    let charged = node.limits().memory.used(memory::Kind::Proposals);
+    assert!(charged > 1000 * size_of::<RequestOp>());
+    proposed.await.expect("applied");
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
