@@ -50,10 +50,15 @@ impl Machine {
         chunks.step(&self.store)
     }
 
+    /// Checks the permissions for a read-only transaction.
+    pub fn check_read_txn(&self, who: &Who, request: &TxnRequest) -> Result<(), ApiError> {
+        self.check_txn(who, request, &mut BTreeSet::new())
+    }
+
     /// Collects the values that the comparisons of a read-only transaction need. Continue with
     /// [`Store::read_txn`](crate::mvcc::Store::read_txn).
     pub fn compared_values(&self, who: &Who, request: &TxnRequest) -> Result<Values, ApiError> {
-        self.check_txn(who, request, &mut BTreeSet::new())?;
+        self.check_read_txn(who, request)?;
         Ok(self.store.values(&txn::stored(request)))
     }
 

@@ -140,7 +140,48 @@ fn without_key(kv: KeyValue) -> KeyValue {
     }
 }
 
+/// Measures stored values without copying them. The index does not know their sizes.
+pub struct ValueSizes {
+    bytes: usize,
+    missing: Vec<Revision>,
+    reader: Reader,
+}
+
+impl ValueSizes {
+    /// The number of values that may have to be read from disk.
+    pub fn missing(&self) -> usize {
+        self.missing.len()
+    }
+
+    /// Returns true if the values have more than `most` bytes. Reads only as many as it takes to decide that. An
+    /// unreadable value counts as empty: [`Values::load`] reports it later.
+    pub fn exceed(mut self, most: usize, view: &dyn View) -> bool {
+        while self.bytes <= most
+            && let Some(at) = self.missing.pop()
+        {
+            self.bytes += self.reader.load(view, at).map_or(0, |kv| kv.len());
+        }
+        self.bytes > most
+    }
+}
+
 impl Store {
+    /// Begins to measure the current value of the first key of each of `ranges`.
+    pub fn value_sizes(&self, ranges: &[(&[u8], &[u8])]) -> ValueSizes {
+        let mut sizes = ValueSizes {
+            bytes: 0,
+            missing: Vec::new(),
+            reader: self.cache.reader(),
+        };
+        for (version, handle) in ranges.iter().filter_map(|(key, _)| self.index.get(key)) {
+            match self.cache.get(handle) {
+                Some((_, value)) => sizes.bytes += value.len(),
+                None => sizes.missing.push(version.modified),
+            }
+        }
+        sizes
+    }
+
     /// Finds the current values in the key `ranges` that are not cached, so that the caller can load them into the
     /// cache.
     pub fn missing_values(&self, ranges: &[(&[u8], &[u8])]) -> Values {

@@ -63,6 +63,10 @@ const BLOCKING_DECODE_KEYS: usize = 4096;
 /// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
 const STREAM_FRACTION: usize = 16;
 
+/// A transaction is heavy if its stored values have more bytes than this. They are copied for each transaction, so a
+/// log entry of 128 light transactions copies at most 16 MiB.
+const LIGHT_VALUE_BYTES: usize = 128 << 10;
+
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
     /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
@@ -210,6 +214,8 @@ impl Node {
         if !txn::is_serializable(request) {
             self.read_index().await?;
         }
+        // Check early too, because measuring the transaction may read values from disk.
+        self.machine().check_read_txn(who, request)?;
         loop {
             let heavy = self.acquire_heavy_permit(request, &self.0.limits.heavy_reads);
             let heavy = heavy.await?;
@@ -292,13 +298,33 @@ impl Node {
         request: &TxnRequest,
         permits: &Arc<Semaphore>,
     ) -> Result<Permit, ApiError> {
-        if !self.machine().store.is_heavy(request) {
+        let is_heavy = self.machine().store.is_heavy(request);
+        if !is_heavy && !self.has_large_values(request).await? {
             return Ok(None);
         }
         let permit = permits.clone().acquire_owned();
         // Box this future, so that the futures of calls that need no permit stay small.
         let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
         Ok(permit.map_err(|_| ApiError::Timeout)?.ok().map(Arc::new))
+    }
+
+    /// Returns true if the stored values that a transaction depends on make it heavy. Checks only single keys,
+    /// because a comparison of the values of a range is always heavy.
+    async fn has_large_values(&self, request: &TxnRequest) -> Result<bool, ApiError> {
+        let stored = txn::stored(request);
+        if stored.is_empty() {
+            return Ok(false);
+        }
+        let sizes = self.machine().store.value_sizes(&stored);
+        let (tables, missing) = (self.tables().clone(), sizes.missing());
+        let measure = move || sizes.exceed(LIGHT_VALUE_BYTES, &*tables);
+        let timeout = self.0.timing.request();
+        // Box this future, so that the futures of calls that load no values stay small.
+        let measured = Box::pin(tokio::time::timeout(
+            timeout,
+            self.load(missing, &None, measure),
+        ));
+        measured.await.map_err(|_| ApiError::Timeout)
     }
 
     /// Reads the rest of a range. The first `used` bytes of `memory` are for other parts of the response.
