@@ -5,6 +5,8 @@
 //! its memory, waits, and restarts.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -67,6 +69,9 @@ const STREAM_FRACTION: usize = 16;
 /// log entry of 128 light transactions copies at most 16 MiB.
 const LIGHT_VALUE_BYTES: usize = 128 << 10;
 
+/// A load of few values counts as slow if it takes this long. One small value from the page cache takes a tenth of it.
+const SLOW_LOAD: Duration = Duration::from_micros(200);
+
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
     /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
@@ -78,6 +83,10 @@ pub struct Limits {
     /// Permits for loading values on blocking threads. There are half as many as tokio has blocking threads, so that a
     /// thread is always free to load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
+    /// Loads of few values use blocking threads until this uptime, in microseconds: see [`Node::load`].
+    diverted_until: AtomicU64,
+    /// Permits for these loads. There are few, because a value is charged only after it is loaded.
+    diverted_loads: Arc<Semaphore>,
     /// Limits the concurrent requests for origins (when and by which client a change was made). One small request can
     /// read a thousand large records from disk.
     pub origins: Arc<Semaphore>,
@@ -91,6 +100,8 @@ impl Default for Limits {
             heavy_writes: permits(1),
             heavy_reads: permits(4),
             loads: permits(256),
+            diverted_until: AtomicU64::new(0),
+            diverted_loads: permits(8),
             origins: permits(2),
         }
     }
@@ -220,7 +231,11 @@ impl Node {
             let heavy = self.acquire_heavy_permit(request, &self.0.limits.heavy_reads);
             let heavy = heavy.await?;
             let values = self.machine().compared_values(who, request)?;
-            let values = self.load_values(values, &heavy).await;
+            let values = match heavy.is_some() || self.tables().is_slow_read(values.missing()) {
+                true => self.load_values(values, &heavy).await,
+                // These values are small. Do not wait in a queue with them, because their copies are not charged.
+                false => values.load(&**self.tables()),
+            };
             let begun = self.machine().store.read_txn(request, values);
             if heavy.is_some() {
                 // Yield, so that the runtime checks its timers before the next heavy transaction starts.
@@ -461,16 +476,33 @@ impl Node {
 
     /// Runs `work`, which loads `missing` values from disk. Uses a blocking thread if the load may be slow. Holds
     /// `permit` until `work` ends.
+    ///
+    /// Even a few values can be large, or on a slow disk. After such a load has blocked this thread, the next loads use
+    /// blocking threads for the same time. A burst of them then cannot stall the thread.
     pub async fn load<T: Send + 'static>(
         &self,
         missing: usize,
         permit: &Permit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if !self.tables().is_slow_read(missing) {
+        if missing == 0 {
             return work();
         }
-        let load = self.0.limits.loads.clone().acquire_owned().await;
+        let (limits, start) = (&self.0.limits, self.0.clock.uptime().0);
+        let until = &limits.diverted_until;
+        let loads = if self.tables().is_slow_read(missing) {
+            &limits.loads
+        } else if start < Duration::from_micros(until.load(Ordering::Relaxed)) {
+            &limits.diverted_loads
+        } else {
+            let done = work();
+            let took = self.0.clock.uptime().0.saturating_sub(start);
+            if took >= SLOW_LOAD {
+                until.fetch_max((start + took * 2).as_micros() as u64, Ordering::Relaxed);
+            }
+            return done;
+        };
+        let load = loads.clone().acquire_owned().await;
         let permits = (permit.clone(), load);
         blocking(move || {
             let _permits = permits;

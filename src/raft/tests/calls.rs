@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::machine::command::Quota;
+use crate::runtime::clock::ManualClock;
 
 #[tokio::test]
 async fn slow_engine_blocks_writes_but_not_other_tasks() {
@@ -639,6 +640,25 @@ async fn a_transaction_that_compares_large_values_needs_a_permit() {
         let permit = node.acquire_heavy_permit(&txn, &permits).await;
         assert_eq!(permit.expect("in time").is_some(), is_heavy, "{bytes}");
     }
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn loads_use_blocking_threads_for_as_long_as_a_slow_load_took() {
+    let scratch = Scratch::new();
+    let (mut environment, _) = environment();
+    let clock = Arc::new(ManualClock::default());
+    environment.clock = clock.clone();
+    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = node.expect("the member starts");
+    let thread = || std::thread::current().id();
+    assert_eq!(node.load(1, &None, thread).await, thread());
+    let (took, slow) = (Duration::from_millis(5), clock.clone());
+    node.load(1, &None, move || slow.advance(took)).await;
+    assert_ne!(node.load(1, &None, thread).await, thread());
+    assert_eq!(node.load(0, &None, thread).await, thread());
+    clock.advance(took);
+    assert_eq!(node.load(1, &None, thread).await, thread());
     node.shutdown().await;
 }
 
