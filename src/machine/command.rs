@@ -160,6 +160,10 @@ pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> 
     }
 }
 
+/// The [`weight`] of a v2 write that repeats a stored value. A refresh writes the value three times, so 16 of them can
+/// write 72 MiB.
+const V2_VALUE_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 16;
+
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
