@@ -191,8 +191,7 @@ impl<S: Service> Connection<S> {
         let Some(mut accepted) = accepted else {
             return Ok(());
         };
-        let address = self.remote.address.clone();
-        self.remote = Remote::secure(address, accepted.common_name);
+        self.remote = self.remote.secure(accepted.common_name);
         let spoken = match accepted.http2 {
             Some(true) => Protocol::Http2,
             Some(false) => Protocol::Http1,

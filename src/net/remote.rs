@@ -14,6 +14,7 @@ use super::memory::Account;
 use super::memory::BUDGET;
 use crate::metrics;
 
+#[derive(Clone)]
 pub struct Remote {
     pub address: String,
     /// The address without its port. Empty for a Unix socket.
@@ -57,15 +58,6 @@ pub fn client_key(from: &str) -> ClientKey {
 
 impl Remote {
     pub fn new(address: String) -> Arc<Remote> {
-        Remote::with(address, false, None)
-    }
-
-    /// The client of an encrypted connection.
-    pub fn secure(address: String, common_name: Option<String>) -> Arc<Remote> {
-        Remote::with(address, true, common_name)
-    }
-
-    fn with(address: String, is_secure: bool, common_name: Option<String>) -> Arc<Remote> {
         let ip = address.parse().map(|it: SocketAddr| it.ip().to_canonical());
         let client = ClientKey::new(ip.as_ref().ok().copied());
         Arc::new(Remote {
@@ -73,9 +65,18 @@ impl Remote {
             calls: metrics::calls_of(&address),
             address,
             client,
-            is_secure,
-            common_name,
+            is_secure: false,
+            common_name: None,
             memory: Arc::new(Account::of(client, &BUDGET)),
+        })
+    }
+
+    /// Returns the same client after its TLS handshake. It keeps its account, by which its connection is ranked.
+    pub fn secure(&self, common_name: Option<String>) -> Arc<Remote> {
+        Arc::new(Remote {
+            is_secure: true,
+            common_name,
+            ..self.clone()
         })
     }
 }

@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn proxy_certificate_does_not_authenticate_forwarded_requests() {
         let mut request = BufferedRequest::new(None);
-        let remote = Remote::secure("127.0.0.1:1".into(), Some("someone".into()));
+        let remote = Remote::new("127.0.0.1:1".into()).secure(Some("someone".into()));
         request.extensions_mut().insert(remote);
         let login = Login::of(&request);
         assert!(matches!(login, Login::Certificate(name) if name == "someone"));
