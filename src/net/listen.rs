@@ -292,7 +292,7 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
-        if let Some(slot) = CONNECTIONS.open(remote.client, is_essential, max_sockets) {
+        if let Some(slot) = CONNECTIONS.open(&remote, is_essential, max_sockets) {
             start(stream, remote, slot);
         }
     }

@@ -158,6 +158,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
     net::memory::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
     let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
+    let _guard = task::spawn("memory guard", net::memory::guard());
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };

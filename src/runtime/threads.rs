@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | main | proposals, apply, the watch hub, background tasks | |
 //! | `consensus` | openraft, and the connections to other members | take the store's lock |
-//! | `monitor` | accepts clients; serves the metrics addresses; handles signals; detects stalls | wait for the store's lock or a disk |
+//! | `monitor` | accepts clients; serves the metrics addresses; handles signals; detects stalls; closes connections near the memory limit | wait for the store's lock or a disk |
 //! | `clients-1` … | client connections. With `--threads=1`, the main thread serves them | |
 //!
 //! Simulations and most unit tests run all of this on one runtime: see [`Threads::current`].

@@ -143,6 +143,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 
 /// Reads frames until one has this type.
 fn read_until(stream: &mut TcpStream, kind: u8) {
@@ -347,6 +348,46 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
     };
     kv.range(first).await.expect("the history remains");
     assert!(peak(&member.server) < member.limit, "{}", member.report());
+}
+
+/// Each WebSocket holds 2 MB without a charge, so a limit on the number of connections is not enough.
+#[tokio::test]
+async fn connections_with_uncharged_buffers_are_closed_and_a_light_one_stays() {
+    let member = Limited::start("memory-uncharged", &[]).await;
+    let port = member.server.client_port();
+    let connect = || TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+    let mut light = connect();
+    let request = create(watch("a", "b"));
+    let sent = light.write_all(&call(1000, "/etcdserverpb.Watch/Watch", &request));
+    sent.expect("an open connection");
+    read_until(&mut light, HEADERS);
+
+    let upgrade = "GET /v3/watch HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+    // The first fragment of a binary message, and the second without its last byte. Mask and payload are zeros.
+    let (length, zeros) = (1_000_000_u64.to_be_bytes(), vec![0_u8; 4 + 1_000_000]);
+    let fragment = |opcode: u8| [&[opcode, 0xff][..], &length[..], &zeros[..]].concat();
+    let mut incomplete = [fragment(2), fragment(0)].concat();
+    incomplete.pop();
+    let send = |_| {
+        let mut stream = connect();
+        // Ignore errors, which occur when the member closes the connection.
+        let _ = stream.write_all(upgrade.as_bytes());
+        let _ = stream.read_exact(&mut [0; 12]);
+        let _ = stream.write_all(&incomplete);
+        stream
+    };
+    let _flood: Vec<_> = (0..member.limit >> 20).map(send).collect();
+    eventually("connections are closed", async || {
+        member.server.log().contains("that use the most memory")
+    })
+    .await;
+    // On a busy machine, the process can grow for a while between two measurements.
+    let most = member.limit + member.limit / 8;
+    assert!(peak(&member.server) < most, "{}", member.report());
+    let sent = light.write_all(&frame(PING, 0, 0, &[0; 8]));
+    sent.expect("an open connection");
+    read_until(&mut light, PING);
 }
 
 /// With a window of zero, no renewal is answered, so the member stops reading the streams.

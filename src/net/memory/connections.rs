@@ -4,7 +4,12 @@
 //! A fixed limit would have to assume that all buffers are full, and would reject many harmless clients. Instead, new
 //! connections are admitted more slowly as memory runs out, from each client in turn. If that is not enough, or if file
 //! descriptors run out, the clients with the most connections lose their newest ones. A client is a [`ClientKey`].
+//!
+//! A few connections can also fill the memory, with buffers that belong to their calls. The size of these buffers is
+//! unknown, but every call is charged. So if the process grows further, the connections with the highest charges are
+//! closed ([`Connections::close_heaviest`]).
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +21,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::net::ClientKey;
+use crate::net::Remote;
 
 /// The memory in bytes that one connection can use outside the memory budget: its buffers, and the small amount that
 /// every connection is always granted.
@@ -40,6 +46,16 @@ const ESSENTIAL_CONNECTIONS: usize = 16;
 /// reserved for essential listeners, in case that thread is blocked.
 const RESERVED_SHARE: usize = 32;
 
+/// A connection with at most this weight in bytes is light. It is enough for 50 small calls.
+const LIGHT_BYTES: usize = 400 << 10;
+
+/// Each round of closing takes half of the weight, but the last one takes all of it. The memory that is then still in
+/// use does not belong to heavy connections.
+const ROUNDS: usize = 3;
+
+/// The number of measurements, 20 ms apart, in which closed connections can free their memory before the next round.
+const PAUSE_MEASUREMENTS: usize = 10;
+
 pub static CONNECTIONS: Connections = Connections::new();
 
 pub struct Connections {
@@ -58,11 +74,18 @@ struct Source {
     is_essential: bool,
 }
 
-/// The connections of one [`Source`], numbered from oldest to newest. Dropping the channel sender of a connection closes
-/// that connection.
+/// Dropping this closes the connection.
+struct Entry {
+    _close: oneshot::Sender<()>,
+    remote: Arc<Remote>,
+    /// The bytes that the connection can buffer even without a call. They add to its weight.
+    buffer_bytes: usize,
+}
+
+/// The connections of one [`Source`], numbered from oldest to newest.
 struct Client {
-    waiting: BTreeMap<u64, oneshot::Sender<()>>,
-    admitted: BTreeMap<u64, oneshot::Sender<()>>,
+    waiting: BTreeMap<u64, Entry>,
+    admitted: BTreeMap<u64, Entry>,
     /// The number of the connection that was opened last.
     newest: u64,
     /// Orders the waiting connections. It has one permit, so only one of them is in [`Connections::queue`].
@@ -83,10 +106,23 @@ impl Client {
     }
 }
 
-struct State {
-    /// The size of the process in bytes above which connections are closed. It is raised if closing connections has not
-    /// made the process small enough.
+/// The progress of [`Connections::close_heaviest`].
+struct Overload {
+    /// Like [`State::tolerated`], for closing by weight.
     tolerated: usize,
+    /// The rounds of closing since the process has exceeded `tolerated`.
+    rounds: usize,
+    /// The size of the process in bytes at the last round.
+    size: usize,
+    /// The measurements that remain until the next round.
+    pause: usize,
+}
+
+struct State {
+    /// The size of the process in bytes above which the number of connections is reduced. It is raised if closing
+    /// connections has not made the process small enough.
+    tolerated: usize,
+    overload: Overload,
     next_number: u64,
     clients: BTreeMap<Source, Client>,
     ranks: BTreeSet<Rank>,
@@ -135,6 +171,33 @@ impl State {
             self.closed += 1;
         }
     }
+
+    /// Of the connections that weigh more than `exempt` bytes, evicts the heaviest, and among equals the newest. Leaves
+    /// half of their weight if `is_half`, and always up to [`LIGHT_BYTES`]. Returns their clients, heaviest first.
+    fn evict_by_weight(&mut self, exempt: usize, is_half: bool) -> Vec<Arc<Remote>> {
+        let mut ranked = Vec::new();
+        for (source, client) in &self.clients {
+            for (number, entry) in &client.admitted {
+                let weight = entry.remote.memory.total() + entry.buffer_bytes;
+                if weight > exempt {
+                    ranked.push((weight, *number, *source));
+                }
+            }
+        }
+        ranked.sort_unstable_by_key(|it| Reverse(*it));
+        let mut left: usize = ranked.iter().map(|it| it.0).sum();
+        let kept = LIGHT_BYTES.max(if is_half { left / 2 } else { 0 });
+        let mut evicted = Vec::new();
+        for (weight, number, source) in ranked {
+            if left <= kept {
+                break;
+            }
+            left -= weight;
+            let entry = self.update(source, |client| client.admitted.remove(&number));
+            evicted.extend(entry.map(|it| it.remote));
+        }
+        evicted
+    }
 }
 
 impl Connections {
@@ -144,6 +207,12 @@ impl Connections {
             queue: Semaphore::const_new(1),
             state: Mutex::new(State {
                 tolerated: 0,
+                overload: Overload {
+                    tolerated: 0,
+                    rounds: 0,
+                    size: 0,
+                    pause: 0,
+                },
                 next_number: 0,
                 clients: BTreeMap::new(),
                 ranks: BTreeSet::new(),
@@ -160,7 +229,7 @@ impl Connections {
     /// the new connection must be closed. Never waits, so that a listener always reaches the next client.
     pub fn open(
         &self,
-        client: ClientKey,
+        remote: &Arc<Remote>,
         is_essential: bool,
         max_sockets: usize,
     ) -> Option<Slot<'_>> {
@@ -169,13 +238,7 @@ impl Connections {
         } else {
             0
         };
-        let mut slot = self.insert(
-            Source {
-                client,
-                is_essential,
-            },
-            exempt,
-        );
+        let mut slot = self.insert(remote, is_essential, exempt, 0);
         let reserved = max_sockets.div_ceil(RESERVED_SHARE);
         let mut state = self.state.lock();
         while state.waiting + state.admitted > max_sockets.saturating_sub(2 * reserved) {
@@ -193,18 +256,30 @@ impl Connections {
     }
 
     /// Counts a connection that has left its listener, such as a WebSocket, while this future runs. The future completes
-    /// when the connection must be closed.
-    pub async fn evicted(&self, client: ClientKey) {
-        let source = Source {
-            client,
-            is_essential: false,
-        };
-        self.insert(source, usize::MAX).evicted().await;
+    /// when the connection must be closed. The connection can hold `buffer_bytes` without a charge.
+    pub async fn evicted(&self, remote: &Arc<Remote>, buffer_bytes: usize) {
+        let mut slot = self.insert(remote, false, usize::MAX, buffer_bytes);
+        slot.evicted().await;
     }
 
-    /// Adds a connection. It has to wait for an admission, unless `source` has fewer than `exempt` connections.
-    fn insert(&self, source: Source, exempt: usize) -> Slot<'_> {
+    /// Adds a connection. It has to wait for an admission, unless its source has fewer than `exempt` connections.
+    fn insert(
+        &self,
+        remote: &Arc<Remote>,
+        is_essential: bool,
+        exempt: usize,
+        buffer_bytes: usize,
+    ) -> Slot<'_> {
+        let source = Source {
+            client: remote.client,
+            is_essential,
+        };
         let (sender, evicted) = oneshot::channel();
+        let entry = Entry {
+            _close: sender,
+            remote: remote.clone(),
+            buffer_bytes,
+        };
         let mut state = self.state.lock();
         let number = state.next_number;
         state.next_number += 1;
@@ -212,10 +287,10 @@ impl Connections {
         let queue = state.update(source, |client| {
             client.newest = number;
             if client.count() < exempt {
-                client.admitted.insert(number, sender);
+                client.admitted.insert(number, entry);
                 return None;
             }
-            client.waiting.insert(number, sender);
+            client.waiting.insert(number, entry);
             Some(client.queue.clone())
         });
         Slot {
@@ -257,6 +332,42 @@ impl Connections {
             }
         }
         std::mem::take(&mut state.closed)
+    }
+
+    /// Closes the heaviest connections if a process of `size` bytes is too large. Returns their clients, heaviest first.
+    pub(super) fn close_heaviest(&self, size: usize, limit: usize) -> Vec<Arc<Remote>> {
+        // Clients can always be charged a sixteenth of the limit, so tolerate that much above the smallest size. Closing
+        // starts after `enforce` has reduced the number of connections, and before writes are rejected.
+        let margin = limit / 16;
+        let mut state = self.state.lock();
+        let are_all_closed = state.sockets == state.waiting + state.admitted;
+        let overload = &mut state.overload;
+        overload.tolerated = overload.tolerated.min(size + margin).max(limit - margin);
+        if size <= overload.tolerated {
+            (overload.rounds, overload.pause) = (0, 0);
+            return Vec::new();
+        }
+        overload.pause = overload.pause.saturating_sub(usize::from(are_all_closed));
+        let (rounds, is_paused) = (overload.rounds, overload.pause > 0);
+        let is_due = match is_paused {
+            true => size > overload.size + margin / 2,
+            false => rounds < ROUNDS,
+        };
+        // Many light connections can together hold as much as a heavy one.
+        let exempt = if size > limit { 0 } else { LIGHT_BYTES };
+        let closed = match is_due {
+            true => state.evict_by_weight(exempt, rounds + 1 < ROUNDS),
+            false => Vec::new(),
+        };
+        let overload = &mut state.overload;
+        if !closed.is_empty() {
+            (overload.rounds, overload.size, overload.pause) =
+                (rounds + 1, size, PAUSE_MEASUREMENTS);
+        } else if !is_paused {
+            // The memory is used by stored data. So the clients that have reconnected may stay.
+            (overload.rounds, overload.tolerated) = (0, size + margin);
+        }
+        closed
     }
 }
 
@@ -328,14 +439,20 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
-    use crate::net::client_key;
+    use crate::net::memory::Charge;
+    use crate::net::memory::Kind;
+    use crate::net::memory::tests::accounts;
 
     const LIMIT: usize = 50 * BUSY_BYTES;
     const FLOOD: &str = "10.0.0.1:1";
     const OPERATOR: &str = "10.0.0.2:1";
 
+    fn remote(from: &str) -> Arc<Remote> {
+        Remote::new(from.into())
+    }
+
     fn open<'a>(connections: &'a Connections, from: &str) -> Option<Slot<'a>> {
-        connections.open(client_key(from), false, usize::MAX)
+        connections.open(&remote(from), false, usize::MAX)
     }
 
     /// Returns `None` if the connection would have to wait.
@@ -347,10 +464,53 @@ mod tests {
         unconstrained(slot.evicted()).now_or_never().is_some()
     }
 
+    /// Opens an admitted connection that is charged `kib` KiB.
+    fn charged(connections: &Connections, kib: usize) -> (Slot<'_>, Charge) {
+        let ([account], mut remote) = (accounts(LIMIT), remote(FLOOD));
+        let mut charge = account.charge(Kind::Requests);
+        charge.set(kib << 10);
+        Arc::get_mut(&mut remote).expect("not shared").memory = account;
+        (connections.insert(&remote, false, usize::MAX, 0), charge)
+    }
+
+    /// Measures `percent` of the limit for as long as one pause lasts. Returns the closed weights in KiB.
+    fn measure(connections: &Connections, percent: usize) -> Vec<usize> {
+        let close = |_| connections.close_heaviest(LIMIT / 100 * percent, LIMIT);
+        let closed = (0..PAUSE_MEASUREMENTS).flat_map(close);
+        closed.map(|it| it.memory.total() >> 10).collect()
+    }
+
+    #[test]
+    fn heaviest_connections_are_closed_first_and_light_ones_only_above_the_limit() {
+        let connections = Connections::new();
+        let _open = [8, 500, 3000, 600, 300, 200, 700].map(|kib| charged(&connections, kib));
+        assert!(measure(&connections, 93).is_empty());
+        assert_eq!(measure(&connections, 94), [3000]);
+        assert!(measure(&connections, 94).is_empty(), "it is still open");
+        assert_eq!(measure(&connections, 98), [700, 600]);
+        assert_eq!(measure(&connections, 102), [500, 300]);
+        assert!(measure(&connections, 110).is_empty());
+    }
+
+    #[test]
+    fn member_that_is_full_of_data_stops_closing_a_client_that_reconnects() {
+        let connections = Connections::new();
+        for _ in 0..ROUNDS {
+            let _client = charged(&connections, 1000);
+            assert_eq!(measure(&connections, 95), [1000]);
+        }
+        let _client = charged(&connections, 1000);
+        for percent in [95, 100, 93, 99, 50] {
+            assert!(measure(&connections, percent).is_empty(), "{percent}");
+        }
+        assert_eq!(measure(&connections, 95), [1000], "the data has shrunk");
+    }
+
     #[test]
     fn newest_connections_are_closed_only_near_the_limit_and_the_oldest_never() {
         let connections = Connections::new();
-        let connect = |_| Box::pin(connections.evicted(client_key(FLOOD)));
+        let flood = remote(FLOOD);
+        let connect = |_| Box::pin(connections.evicted(&flood, 0));
         let mut open: Vec<_> = (0..30).map(connect).collect();
         assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
@@ -376,7 +536,7 @@ mod tests {
         for is_essential in [false, true] {
             let connections = Connections::new();
             let connect = |from: &str| {
-                let slot = connections.open(client_key(from), is_essential, usize::MAX);
+                let slot = connections.open(&remote(from), is_essential, usize::MAX);
                 slot.expect("a free socket")
             };
             let mut slots: Vec<_> = (0..100).filter_map(|_| admit(connect(FLOOD))).collect();
@@ -413,7 +573,7 @@ mod tests {
         let connections = Connections::new();
         connections.admissions.forget_permits(usize::MAX);
         let _flood: Vec<_> = (0..100).map(|_| open(&connections, FLOOD)).collect();
-        let connect = || admit(connections.open(client_key(FLOOD), true, usize::MAX)?);
+        let connect = || admit(connections.open(&remote(FLOOD), true, usize::MAX)?);
         let probes: Vec<_> = std::iter::from_fn(connect).collect();
         assert_eq!(probes.len(), ESSENTIAL_CONNECTIONS);
     }
@@ -422,7 +582,7 @@ mod tests {
     fn client_that_uses_up_the_sockets_loses_one_to_each_other_connection() {
         let connections = Connections::new();
         let connect =
-            |from: &str, is_essential: bool| connections.open(client_key(from), is_essential, 64);
+            |from: &str, is_essential: bool| connections.open(&remote(from), is_essential, 64);
         let mut flood: Vec<_> = std::iter::from_fn(|| connect(FLOOD, false)).collect();
         assert_eq!(flood.len(), 60);
         let operators: Vec<_> = std::iter::from_fn(|| connect(OPERATOR, false)).collect();

@@ -19,6 +19,8 @@ use crate::metrics;
 use crate::runtime::blocking::blocking;
 
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The time between two measurements by [`guard`] while the process has more than half of its limit.
+const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
@@ -84,7 +86,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
     let used = |pool: &super::Pool| pool.used.load(SeqCst);
     let gauges = TABLE.map(|(name, ..)| metrics::BUDGETS.with_label_values(&[name]));
     metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
-    let (mut data, mut cache_percent, mut last_warning) = (0_usize, 100, None);
+    let (mut data, mut cache_percent) = (0_usize, 100);
     loop {
         let mut size = resident();
         let mut is_short = size > limit / 5 * 4;
@@ -114,26 +116,57 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         for pool in &BUDGET.pools {
             pool.released.notify_waiters();
         }
-        let closed = CONNECTIONS.enforce(size, limit);
-        if closed > 0 && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL) {
-            last_warning = Some(Instant::now());
-            warn!(
-                "resident-bytes" = size,
-                "memory-limit" = limit,
-                closed,
-                "too many connections for the memory limit or the limit of open files: closing the newest; use fewer connections, or raise --memory-limit or ulimit -n"
-            );
-        }
-        let is_full = size > limit / 20 * 19;
-        let was_full = BUDGET.is_full.swap(is_full, SeqCst);
-        if is_full && !was_full {
-            warn!(
-                "resident-bytes" = size,
-                "memory-limit" = limit,
-                "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
-            );
-        }
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Closes connections and rejects writes when the process nears its limit, and never returns. Unlike [`enforce`], it
+/// waits neither for the store's lock nor for another thread.
+pub async fn guard() {
+    let limit = BUDGET.limit();
+    let (mut next_count, mut last_warning) = (Instant::now(), None);
+    loop {
+        let mut size = resident();
+        if size > limit / 10 * 9 {
+            // Memory that is already free must not cost a client its connection.
+            mi_collect(true);
+            size = resident();
+        }
+        let heaviest = CONNECTIONS.close_heaviest(size, limit);
+        if let Some(remote) = heaviest.first() {
+            warn!(
+                "resident-bytes" = size,
+                "memory-limit" = limit,
+                closed = heaviest.len(),
+                remote = remote.address,
+                "memory limit nearly reached: closing the connections that use the most memory; check this client, or raise --memory-limit"
+            );
+        }
+        if Instant::now() >= next_count {
+            next_count = Instant::now() + INTERVAL;
+            let closed = CONNECTIONS.enforce(size, limit);
+            if closed > 0 && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL)
+            {
+                last_warning = Some(Instant::now());
+                warn!(
+                    "resident-bytes" = size,
+                    "memory-limit" = limit,
+                    closed,
+                    "too many connections for the memory limit or the limit of open files: closing the newest; use fewer connections, or raise --memory-limit or ulimit -n"
+                );
+            }
+            let is_full = size > limit / 20 * 19;
+            let was_full = BUDGET.is_full.swap(is_full, SeqCst);
+            if is_full && !was_full {
+                warn!(
+                    "resident-bytes" = size,
+                    "memory-limit" = limit,
+                    "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
+                );
+            }
+        }
+        let is_near = size > limit / 2;
+        tokio::time::sleep(if is_near { SHORT_INTERVAL } else { INTERVAL }).await;
     }
 }
 

@@ -41,6 +41,7 @@ use tokio::time::Instant;
 pub use self::connections::CONNECTIONS;
 pub use self::connections::Slot;
 pub use self::limit::enforce;
+pub use self::limit::guard;
 pub use self::limit::set_limit;
 use super::ClientKey;
 use crate::error::ApiError;
@@ -311,6 +312,11 @@ impl Account {
 
     pub fn used(&self, kind: Kind) -> usize {
         self.held.lock().bytes[kind as usize]
+    }
+
+    /// Returns the charged bytes of all kinds.
+    fn total(&self) -> usize {
+        self.held.lock().bytes.iter().sum()
     }
 
     /// Returns true if the connection may use more memory of this kind. The connection must be within its backlog

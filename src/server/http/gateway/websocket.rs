@@ -155,7 +155,7 @@ pub fn accept(
         tokio::select! {
             () = serve => {}
             () = remote.memory.stalled() => {}
-            () = CONNECTIONS.evicted(remote.client) => {}
+            () = CONNECTIONS.evicted(&remote, MAX_MESSAGE_BYTES) => {}
             () = stop.cancelled() => {}
         }
         drop(slot);
