@@ -49,6 +49,10 @@ use crate::runtime::task::spawn;
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
 
+/// The memory in bytes of one frame in the send buffer of an HTTP/2 stream, without its data. Even short frames need a
+/// charge, because HTTP/2 buffers thousands of them for each stream.
+pub const BUFFERED_FRAME_BYTES: usize = 512;
+
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
 const LARGE_BYTES: usize = 64 << 10;
 

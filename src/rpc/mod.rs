@@ -16,6 +16,5 @@ pub use method::RetryPolicy;
 pub use method::Shape;
 pub use watch_ids::WatchIds;
 pub use watch_ids::charge_watch;
-pub use watch_ids::charge_watch_frame;
 pub use watch_ids::reduce_filters;
 pub use watch_ids::request_bytes;

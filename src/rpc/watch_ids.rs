@@ -14,15 +14,6 @@ const WATCH_BYTES: usize = 1024;
 /// it.
 const KEY_COPIES: usize = 5;
 
-/// The memory of one frame in the send buffer of an HTTP/2 stream, without its data.
-const FRAME_BYTES: usize = 512;
-
-/// Charges a frame with `bytes` of watch responses. Even small frames need a charge: HTTP/2 buffers 400 KiB of them for
-/// each stream.
-pub fn charge_watch_frame(account: &Arc<Account>, bytes: usize) -> Charge {
-    account.charge(Kind::Events).unsent(FRAME_BYTES + bytes)
-}
-
 /// Charges a new watch to a connection, if the budget allows it.
 pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
     let bytes = WATCH_BYTES + KEY_COPIES * request_bytes(request);

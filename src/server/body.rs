@@ -19,6 +19,7 @@ use super::data::Data;
 use super::grpc::counted::CountedResponse;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 
 pub enum Body {
     Text(Option<Data>),
@@ -61,10 +62,13 @@ impl Body {
     }
 
     /// Charges the body to the memory budget of a connection until the client has read it. Not used for gRPC responses,
-    /// which their calls charge.
+    /// which their calls charge. Frames below `SMALL_BYTES` are not charged.
     pub fn charged(self, account: &Arc<Account>) -> Body {
         let account = account.clone();
-        let charge = move |data: Data| data.charged_to(&account, Kind::Responses);
+        let charge = move |data: Data| match data.remaining() {
+            ..SMALL_BYTES => data,
+            _ => data.charged(account.charge(Kind::Responses)),
+        };
         match self {
             Body::Text(text) => Body::Text(text.map(charge)),
             Body::Stream(stream) => {

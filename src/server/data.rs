@@ -1,6 +1,5 @@
 //! The buffer for response bytes. Large pieces are shared with other responses, small ones are copied into one buffer.
 
-use std::sync::Arc;
 use std::vec;
 
 use bytes::Buf;
@@ -8,10 +7,8 @@ use bytes::BufMut;
 use bytes::Bytes;
 use bytes::BytesMut;
 
-use crate::net::memory::Account;
 use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
+use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
@@ -56,18 +53,10 @@ impl Data {
         self
     }
 
-    /// Like [`Data::charged`], but does not change the size of the charge.
-    pub fn with_charge(mut self, charge: Charge) -> Data {
-        self.charge = Some(charge);
+    /// Like [`Data::charged`], for one of the many frames of a stream. Also charges its overhead in the send buffer.
+    pub fn charged_frame(mut self, charge: Charge) -> Data {
+        self.charge = Some(charge.unsent(BUFFERED_FRAME_BYTES + self.left));
         self
-    }
-
-    /// Charges the bytes to `account` until the client has read them. Less than `SMALL_BYTES` is not charged.
-    pub fn charged_to(self, account: &Arc<Account>, kind: Kind) -> Data {
-        match self.left {
-            ..SMALL_BYTES => self,
-            _ => self.charged(account.charge(kind)),
-        }
     }
 
     pub fn is_charged(&self) -> bool {

@@ -9,7 +9,7 @@ use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proxy::body::Piece;
-use crate::rpc::charge_watch_frame;
+use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
@@ -52,7 +52,8 @@ impl Unread {
     pub fn pop(&mut self) -> Option<Piece> {
         let piece = self.pieces.pop_front()?;
         self.charge.set(self.charge.bytes() - piece.remaining());
-        let charge = charge_watch_frame(self.charge.account(), piece.remaining());
+        let charge = self.charge.account().charge(Kind::Events);
+        let charge = charge.unsent(BUFFERED_FRAME_BYTES + piece.remaining());
         let (head, events) = piece.into_inner();
         Some(charge.attach(head).chain(events))
     }

@@ -12,7 +12,6 @@ use std::task::Poll;
 use std::time::Duration;
 use std::time::Instant;
 
-use bytes::Buf;
 use bytes::BufMut;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
@@ -41,7 +40,6 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::raft::Arrival;
 use crate::raft::Node;
 use crate::rpc::Inbound;
-use crate::rpc::charge_watch_frame;
 use crate::rpc::reduce_filters;
 use crate::rpc::request_bytes;
 
@@ -94,11 +92,8 @@ impl http_body::Body for Sent {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
         // Give the outgoing frame its own memory charge. The charge of the stream's response queue is released at the
         // next poll, and HTTP/2 polls again while it still buffers the frame.
-        ready.map_ok(|responses| {
-            let data = timed(responses);
-            let charge = charge_watch_frame(&self.1, data.remaining());
-            http_body::Frame::data(data.with_charge(charge))
-        })
+        let charged = |responses| timed(responses).charged_frame(self.1.charge(Kind::Events));
+        ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
     }
 }
 
@@ -314,6 +309,7 @@ async fn tick(ticker: &mut Option<Interval>) {
 mod tests {
     use std::convert::Infallible;
 
+    use bytes::Buf;
     use bytes::Bytes;
     use futures_util::StreamExt;
     use http_body_util::Full;
@@ -474,7 +470,7 @@ mod tests {
             assert!(memory.used(Kind::Events) > 0);
             drop(frame);
             assert_eq!(memory.used(Kind::Events), 0);
-            let _unread = charge_watch_frame(&memory, 1 << 20);
+            let _unread = memory.charge(Kind::Events).unsent(1 << 20);
             assert!(create().now_or_never().is_none());
         })
         .await;

@@ -28,9 +28,6 @@ const STEP_BYTES: usize = 32 << 10;
 /// chunk, so it is enough for the largest value and its previous value.
 const CHUNK_BYTES: usize = 5 << 20;
 
-/// The memory of a chunk in a send buffer, without its text. HTTP/2 buffers thousands of short lines for each stream.
-pub const FRAME_BYTES: usize = 512;
-
 /// A text in pieces of a few kilobytes. A piece is `None` if the message is malformed.
 pub type Pieces = Box<dyn Iterator<Item = Option<String>> + Send>;
 
@@ -96,8 +93,7 @@ async fn next_chunk(rest: Option<Chunks>) -> Result<Option<(Data, Option<Chunks>
 
 fn finish(mut text: String, charge: Charge) -> Data {
     text.shrink_to_fit();
-    let charge = charge.unsent(FRAME_BYTES + text.len());
-    Data::from(Bytes::from(text)).with_charge(charge)
+    Data::from(Bytes::from(text)).charged_frame(charge)
 }
 
 pub fn streamed(first: Data, rest: Texts) -> Body {
@@ -111,6 +107,7 @@ mod tests {
 
     use super::*;
     use crate::net::memory::tests::accounts;
+    use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
     const TEXT_BYTES: usize = 4 << 20;
 
@@ -136,6 +133,9 @@ mod tests {
         let [account] = accounts(1 << 30);
         let body = chunks(account.charge(Kind::Responses)).body().await;
         assert!(matches!(&body, Ok(Body::Text(Some(text))) if text.remaining() == TEXT_BYTES));
-        assert_eq!(account.used(Kind::Responses), FRAME_BYTES + TEXT_BYTES);
+        assert_eq!(
+            account.used(Kind::Responses),
+            BUFFERED_FRAME_BYTES + TEXT_BYTES
+        );
     }
 }

@@ -29,7 +29,6 @@ use super::JSON;
 use super::LARGE_BYTES;
 use super::answer;
 use super::chunks::Chunks;
-use super::chunks::FRAME_BYTES;
 use super::chunks::Texts;
 use super::chunks::streamed;
 use super::first;
@@ -48,6 +47,7 @@ use crate::proto::json::Escape;
 use crate::proto::json::Type;
 use crate::rpc::Method;
 use crate::rpc::Shape;
+use crate::rpc::message::BUFFERED_FRAME_BYTES;
 use crate::rpc::paths::Route;
 use crate::runtime::blocking::blocking;
 use crate::runtime::task::Boxed;
@@ -124,7 +124,7 @@ async fn next_line(
     // Services reserve no memory for short responses, but a client can leave thousands of renewals unread on each stream.
     if kind == Kind::Responses && bytes < SMALL_BYTES {
         source.set_urgent();
-        source.wait(FRAME_BYTES + bytes).await?;
+        source.wait(BUFFERED_FRAME_BYTES + bytes).await?;
     }
     let start = std::iter::once(Some("{\"result\":".to_string()));
     let pieces = start.chain(json::write(of, message, Escape::Html));

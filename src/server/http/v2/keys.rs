@@ -41,13 +41,14 @@ use crate::net::memory::call_bytes;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
+use crate::rpc::message::BUFFERED_FRAME_BYTES;
 use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
-use crate::server::http::gateway::chunks::FRAME_BYTES;
+use crate::server::http::gateway::chunks::streamed;
 use crate::server::http::head_bytes;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
@@ -304,10 +305,9 @@ async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, 
         // A fast client would otherwise keep this thread busy for the whole listing.
         tokio::task::yield_now().await;
         let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
-        Ok::<_, Status>(Some((Frame::data(chunk), (listing, account))))
+        Ok::<_, Status>(Some((chunk, (listing, account))))
     });
-    let frames = stream::iter([Ok::<_, Status>(Frame::data(first))]).chain(rest);
-    Ok(Body::Stream(StreamBody::new(frames).boxed_unsync()))
+    Ok(streamed(first, Box::pin(rest)))
 }
 
 /// Waits for memory, then serializes the next chunk.
@@ -462,12 +462,11 @@ async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Dat
         charge.retry().await?;
     } else if charge.bytes() == 0 {
         // `reserve` ignores a short text, but HTTP/2 buffers thousands of short events for each watch.
-        let most = FRAME_BYTES + bytes * page::MAX_EXPANSION;
+        let most = BUFFERED_FRAME_BYTES + bytes * page::MAX_EXPANSION;
         charge.wait(most).await?;
     }
     let (page, charge) = serialize(bytes, charge, move || page_of(&event)).await;
-    let charge = charge.unsent(FRAME_BYTES + page.len());
-    Ok(Data::from(page).with_charge(charge))
+    Ok(Data::from(page).charged_frame(charge))
 }
 
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
