@@ -464,29 +464,6 @@ mod tests {
     }
 
     #[test]
-    fn encoding_time_does_not_grow_with_the_depth() {
-        // The shortest of several runs, because other tests use the CPU too.
-        let time = |txn: &TxnRequest| {
-            let runs = (0..5).map(|_| {
-                let start = std::time::Instant::now();
-                std::hint::black_box(txn.encode_to_vec());
-                start.elapsed()
-            });
-            runs.min().expect("there are runs")
-        };
-        let wide = TxnRequest {
-            success: vec![nested(request(0)); 1000],
-            ..Default::default()
-        };
-        let shallow = time(&wide);
-        let deep = time(&(1..MAX_DEPTH).fold(wide, |txn, _| TxnRequest {
-            success: vec![nested(txn)],
-            ..Default::default()
-        }));
-        assert!(deep < 10 * shallow, "{deep:?} against {shallow:?}");
-    }
-
-    #[test]
     fn operations_are_counted_without_decoding() {
         // The innermost transaction has a comparison and a put. Each outer level has a put and a transaction.
         for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {

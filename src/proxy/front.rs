@@ -267,6 +267,7 @@ async fn within<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::blocking::SimScheduler;
 
     #[test]
     fn reads_of_one_key_are_recognised() {
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_ordered_read_is_not_decompressed_on_its_connection_thread() {
+    async fn a_large_compressed_read_is_ordered_on_a_blocking_thread() {
         let request = RangeRequest {
             key: vec![7; 1 << 20],
             ..RangeRequest::default()
@@ -298,8 +299,11 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert("grpc-encoding", http::HeaderValue::from_static("gzip"));
         let remote = Remote::new("127.0.0.1:1".into());
+        // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
+        SimScheduler::set(Some(SimScheduler::new(|| std::time::Duration::ZERO)));
         let mut ordered = Box::pin(linearizable(frame.clone(), &headers, &remote));
         assert!(futures_util::FutureExt::now_or_never(&mut ordered).is_none());
         assert_eq!(ordered.await.expect("a frame"), frame);
+        SimScheduler::set(None);
     }
 }

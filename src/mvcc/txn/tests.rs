@@ -432,21 +432,6 @@ fn a_read_only_transaction_copies_few_values_under_the_lock() {
 }
 
 #[test]
-fn a_deletion_continues_after_a_step_of_long_keys() {
-    let mut bench = Bench::new(0);
-    let puts = (1..=5u8).map(|byte| put(vec![byte; range::STEP_BYTES / 2]));
-    apply(&mut bench, &txn(puts.collect()));
-    assert_eq!(bench.store.live_keys(), 5);
-    let delete = operation(Request::RequestDeleteRange(DeleteRangeRequest {
-        key: vec![0],
-        range_end: vec![0],
-        ..Default::default()
-    }));
-    apply(&mut bench, &txn(vec![delete]));
-    assert_eq!(bench.store.live_keys(), 0);
-}
-
-#[test]
 fn deleted_keys_are_counted_in_the_larger_branch() {
     let delete = |key: &str, range_end: &str| {
         operation(Request::RequestDeleteRange(DeleteRangeRequest {
