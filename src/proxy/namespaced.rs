@@ -30,26 +30,15 @@ pub async fn answer(client: &Client, method: Method, message: &Bytes) -> Result<
         Method::Range => write(&kv.range(decode(message)?).await?),
         Method::Put => write(&kv.put(decode(message)?).await?),
         Method::Txn => write(&kv.txn(decode(message)?).await?),
-        Method::DeleteRange => {
-            let response = kv.delete(decode(message)?).await?;
-            write(&response)
-        }
+        Method::DeleteRange => write(&kv.delete(decode(message)?).await?),
         Method::RangeStream => {
-            let response = kv.range_stream(decode(message)?).await?;
-            let response = RangeStreamResponse {
-                range_response: Some(response),
-            };
-            write(&response)
+            let range_response = Some(kv.range_stream(decode(message)?).await?);
+            write(&RangeStreamResponse { range_response })
         }
-        Method::LeaseTimeToLive => {
-            let lease = client.lease();
-            let response = lease.time_to_live(decode(message)?).await?;
-            write(&response)
-        }
+        Method::LeaseTimeToLive => write(&client.lease().time_to_live(decode(message)?).await?),
         Method::Origins => {
             check_origins(message)?;
-            let response = client.origins(decode(message)?).await?;
-            write(&response)
+            write(&client.origins(decode(message)?).await?)
         }
         other => {
             let method = other.name();

@@ -226,7 +226,7 @@ struct Sockets {
 
 impl Sockets {
     fn bind(config: &Config) -> Result<Sockets, String> {
-        let (_, files) = process::files();
+        let files = process::file_limit();
         if files <= RESERVED_FILES {
             return Err(format!(
                 "file descriptor limit[{files}] of etcd process is too low"

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
+use super::super::alone;
 use super::super::alone::with_member;
 use super::super::alone::with_member_on;
 use super::super::data::Joined;
@@ -454,13 +455,8 @@ async fn previous_values_of_one_revision_are_bounded() {
 #[tokio::test]
 async fn an_exhausted_budget_delays_only_large_responses_from_history() {
     with_member("watch-exhausted", async |node, _| {
-        for key in ["k1", "k2"] {
-            let put = Command::Put(PutRequest {
-                key: key.into(),
-                value: vec![7; SMALL_RESPONSE_BYTES],
-                ..PutRequest::default()
-            });
-            node.propose(put, Caller::default()).await.expect("stored");
+        for key in [b"k1", b"k2"] {
+            alone::put(node, key, SMALL_RESPONSE_BYTES).await;
         }
         delete_names(node).await;
         put_names(node, 1).await;

@@ -504,14 +504,13 @@ fn watch_events(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::memory::Budget;
+    use crate::net::memory::tests::accounts;
     use crate::proto::kvpb::V2Node;
 
     #[test]
     fn a_backlog_of_events_is_limited_by_the_budget() {
         // The share for events is 1 MB.
-        static SMALL: Budget = Budget::new(10_000_000);
-        let account = Arc::new(Account::new(&SMALL));
+        let [account] = accounts(10_000_000);
         let node = V2Node {
             value: Some("x".repeat(700_000)),
             ..Default::default()
@@ -528,7 +527,7 @@ mod tests {
     #[test]
     fn a_burst_of_short_events_has_a_limited_backlog_for_all_watchers() {
         const WATCHERS: usize = 2000;
-        let [account] = crate::net::memory::tests::accounts(BUDGET.limit());
+        let [account] = accounts(BUDGET.limit());
         let queues = (0..WATCHERS).map(|_| mpsc::channel::<Queued>(QUEUED_EVENTS));
         let (queues, event) = (queues.collect::<Vec<_>>(), Arc::<V2Event>::default());
         let burst = queues.iter().cycle().take(WATCHERS * QUEUED_EVENTS);
@@ -539,8 +538,7 @@ mod tests {
     #[tokio::test]
     async fn unread_listings_are_limited_by_the_budget() {
         // The share for responses is 5 MB, and each listing has 3 MB.
-        static SMALL: Budget = Budget::new(10_000_000);
-        let account = Arc::new(Account::new(&SMALL));
+        let [account] = accounts(10_000_000);
         let request = V2Request {
             action: V2Action::Set as i32,
             path: "/1/a".into(),
@@ -570,7 +568,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_short_event_waits_for_memory() {
-        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let [account] = accounts(1 << 20);
         let _unread = account.charge(Kind::Responses).unsent(1 << 20);
         let page = charged_page(Arc::default(), &account);
         assert!(futures_util::FutureExt::now_or_never(page).is_none());
@@ -579,8 +577,7 @@ mod tests {
     #[tokio::test]
     async fn an_event_is_not_serialized_without_memory() {
         // The share for responses is 5 MB.
-        static SMALL: Budget = Budget::new(10_000_000);
-        let account = Arc::new(Account::new(&SMALL));
+        let [account] = accounts(10_000_000);
         let node = V2Node {
             value: Some("\x01".repeat(100_000)),
             ..Default::default()

@@ -228,13 +228,12 @@ fn raft_refusal(error: &Error) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::memory::Budget;
+    use crate::net::memory::tests::accounts;
 
     #[test]
     fn invalid_text_is_charged_for_its_decoded_size() {
         // The share for requests is 2 MB.
-        static SMALL: Budget = Budget::new(10_000_000);
-        let account = Arc::new(Account::new(&SMALL));
+        let [account] = accounts(10_000_000);
         let cases = [
             (b'a', 1_000_000, true),
             (0xff, 1000, true),
