@@ -18,8 +18,8 @@ pub const LETTERS: usize = 16;
 /// The default time after its last use at which a token expires.
 const TTL: Duration = Duration::from_secs(300);
 
-/// The maximum number of tokens in memory; they take about 200 MB. Beyond that, old tokens are dropped, and their clients
-/// authenticate again.
+/// The maximum number of tokens in memory; they take about 200 MB. Beyond that, old tokens are dropped, and their
+/// clients authenticate again.
 const MAX_TOKENS: usize = 1 << 20;
 
 /// Beyond this many tokens of one user, its old tokens are dropped. A client that logs in for every request then takes

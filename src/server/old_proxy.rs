@@ -79,7 +79,7 @@ const HOP_BY_HOP_HEADERS: &[&str] = &[
 /// A member's client URL, and the time until which other members are preferred after a failure.
 struct Endpoint {
     url: Url,
-    skip_until: Option<Instant>,
+    failed_until: Option<Instant>,
 }
 
 struct Proxy {
@@ -284,33 +284,36 @@ impl Proxy {
         }
         let new = urls.into_iter().map(|url| Endpoint {
             url,
-            skip_until: None,
+            failed_until: None,
         });
         *endpoints = new.collect();
         // Shuffle, so that the proxies do not all use the same member.
         fastrand::shuffle(&mut endpoints);
     }
 
-    /// Returns the endpoints in the order in which to try them. Those that failed recently come last. They are not left
-    /// out, because a client can provoke failures: a member closes the connection if it does not read a large body.
-    fn ready(&self) -> Vec<Url> {
+    /// Returns the endpoints in the order in which to try them. Recently failed endpoints come last. They are not
+    /// omitted, because a client can cause failures: a member closes the connection if it rejects a large body.
+    fn ordered(&self) -> Vec<Url> {
         let now = Instant::now();
         let endpoints = self.endpoints.lock();
-        let mut ready: Vec<&Endpoint> = endpoints.iter().collect();
-        ready.sort_by_key(|it| it.skip_until.filter(|end| *end > now));
-        ready.iter().map(|endpoint| endpoint.url.clone()).collect()
+        let mut ordered: Vec<&Endpoint> = endpoints.iter().collect();
+        ordered.sort_by_key(|it| it.failed_until.filter(|end| *end > now));
+        ordered
+            .iter()
+            .map(|endpoint| endpoint.url.clone())
+            .collect()
     }
 
     fn mark_failed(&self, url: &Url) {
         let mut endpoints = self.endpoints.lock();
         for endpoint in endpoints.iter_mut().filter(|it| it.url == *url) {
-            endpoint.skip_until = Some(Instant::now() + self.options.failure_wait);
+            endpoint.failed_until = Some(Instant::now() + self.options.failure_wait);
         }
     }
 
     async fn forward(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
-        let ready = self.ready();
-        if ready.is_empty() {
+        let ordered = self.ordered();
+        if ordered.is_empty() {
             let text = "zero endpoints currently available";
             return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
         }
@@ -327,7 +330,7 @@ impl Proxy {
         // Mark the request as forwarded. Otherwise members would authenticate it by the proxy's certificate.
         let mark = HeaderValue::from_static("");
         head.headers.insert(VIA_GATEWAY, mark);
-        match self.send_to_any(&ready, &head, &body).await {
+        match self.send_to_any(&ordered, &head, &body).await {
             Ok(response) => pass_back(response),
             Err(asked) => {
                 let text = format!("unable to get response from {asked} endpoint(s)");
@@ -339,12 +342,12 @@ impl Proxy {
     /// Tries the endpoints in order. If none responds, returns how many were tried.
     async fn send_to_any(
         &self,
-        ready: &[Url],
+        ordered: &[Url],
         head: &Parts,
         body: &Bytes,
     ) -> Result<Response<Incoming>, usize> {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-        for (before, url) in ready.iter().enumerate() {
+        for (before, url) in ordered.iter().enumerate() {
             let request = Request::builder().method(&head.method).uri(path);
             let request = request.body(Full::new(body.clone()));
             let Ok(mut request) = request else { break };
@@ -363,7 +366,7 @@ impl Proxy {
                 return Err(before + 1);
             }
         }
-        Err(ready.len())
+        Err(ordered.len())
     }
 
     /// Sends the request. Sets `may_have_arrived` as soon as the member may have received it.
@@ -450,10 +453,10 @@ mod tests {
     fn failed_endpoints_are_tried_last() {
         let proxy = proxy();
         proxy.set_endpoints(urls(&json!(["http://127.0.0.1:1", "http://127.0.0.1:2"])));
-        let mut order = proxy.ready();
+        let mut order = proxy.ordered();
         proxy.mark_failed(&order[0]);
         order.reverse();
-        assert_eq!(proxy.ready(), order);
+        assert_eq!(proxy.ordered(), order);
     }
 
     #[tokio::test]
@@ -461,11 +464,11 @@ mod tests {
         let proxy = proxy();
         let unreachable_url = Url::parse("http://127.0.0.1:1").expect("an address");
         let lost = lost().await;
-        let ready = [unreachable_url, lost.clone(), lost];
+        let ordered = [unreachable_url, lost.clone(), lost];
         for (method, asked) in [(Method::GET, 3), (Method::HEAD, 3), (Method::POST, 2)] {
             let (mut head, ()) = Request::new(()).into_parts();
             head.method = method;
-            let answer = proxy.send_to_any(&ready, &head, &Bytes::new()).await;
+            let answer = proxy.send_to_any(&ordered, &head, &Bytes::new()).await;
             assert_eq!(answer.err(), Some(asked));
         }
     }

@@ -46,7 +46,7 @@ pub fn measure() {
     measure_usage();
 }
 
-/// Updates the gauges of memory, CPU time and threads. Unlike counting the open files, this is fast with many connections.
+/// Updates the gauges of memory, CPU time and threads. Does not count the open files, which can be slow.
 pub fn measure_usage() {
     if let Some(stat) = Stat::read() {
         metrics::PROCESS_CPU.set(stat.cpu_seconds);

@@ -217,7 +217,7 @@ impl Running {
             if settled.await.is_err() {
                 warn!("this member cannot vote yet; accepting clients anyway");
             }
-            // Leases expire only while clients can renew them: from now on, until the shutdown closes their connections.
+            // Expire leases only while clients can renew them: from now until the shutdown begins.
             member.node.restart_leases();
             let leases = leases::run(member.clone(), member.stop.clone());
             self.background.spawn_graceful("leases", leases);

@@ -162,7 +162,7 @@ impl Credentials {
         self.certified.as_ref()?.common_name.as_deref()
     }
 
-    /// The memory that the token takes.
+    /// The size of the token in bytes.
     pub fn bytes(&self) -> usize {
         self.token.as_ref().map_or(0, HeaderValue::len)
     }

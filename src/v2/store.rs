@@ -50,8 +50,8 @@ pub const MAX_TTL_SECONDS: u64 = 9_223_372_036;
 /// Maximum number of nodes that one log entry expires.
 const EXPIRE_BATCH: usize = 250;
 
-/// One log entry expires no further node after this many bytes of values and of [`OVERHEAD_BYTES`] for each record.
-/// That takes some milliseconds.
+/// A log entry stops expiring nodes after this many bytes, which take a few milliseconds. Each deleted record counts
+/// as [`OVERHEAD_BYTES`], in addition to the values.
 const EXPIRE_BYTES: usize = 4 << 20;
 
 /// Bytes charged to the quota for each write, in addition to its path and value.

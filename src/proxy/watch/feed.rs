@@ -295,7 +295,7 @@ impl Reader {
             .waiting
             .insert(self.number, (self.notifier.clone(), self.watcher));
         if state.waiting.len() == state.readers {
-            state.history.clear_if_short();
+            state.history.clear_if_memory_is_short();
         }
         ReadResult::Nothing
     }

@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
-/// Bytes of events to keep for slow readers. The newest batch is kept even if it is larger.
+/// Bytes of events to keep for slow readers. The newest batch may be larger, if the budget has memory for it.
 const KEPT_BYTES: usize = 1 << 20;
 
 /// The events of one response from the cluster. A revision is never split across batches.
@@ -111,8 +111,8 @@ impl History {
         self.charge.set(0);
     }
 
-    /// Discards the events if memory is short. Call it when all readers have read them.
-    pub fn clear_if_short(&mut self) {
+    /// Call this only when all readers have read all events.
+    pub fn clear_if_memory_is_short(&mut self) {
         if !self.charge.account().has_capacity(Kind::Events) {
             self.clear();
         }
@@ -229,7 +229,9 @@ mod tests {
         }
         assert!(histories[0].covers(1) && !histories[99].covers(1));
         assert!(account.used(Kind::Events) <= 11 << 20);
-        histories.iter_mut().for_each(History::clear_if_short);
+        histories
+            .iter_mut()
+            .for_each(History::clear_if_memory_is_short);
         assert!(account.has_capacity(Kind::Events));
     }
 }

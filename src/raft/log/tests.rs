@@ -233,7 +233,7 @@ async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
 }
 
 #[tokio::test]
-async fn transactions_count_against_the_memory_limit_with_their_decoded_size() {
+async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 20);
     let txn = |success| TxnRequest {

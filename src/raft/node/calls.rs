@@ -131,7 +131,7 @@ impl Node {
         Ok(())
     }
 
-    /// Returns the proposal for a command, and the most bytes that it holds or writes. Fails if it is too large.
+    /// Returns the proposal for a command, and an upper bound on its bytes in memory. Fails if it is too large.
     fn build_proposal(
         &self,
         command: Command,
@@ -204,8 +204,8 @@ impl Node {
         Err(result)
     }
 
-    /// Fails if the memory cannot hold the `deletion` bytes that a command needs for its deleted keys, or if the command
-    /// adds keys whose deletion could not fit. Such a deletion would kill every member, and again after each restart.
+    /// Fails if the `deletion` bytes for the deleted keys of a command do not fit into memory. Also fails if the
+    /// command adds keys whose later deletion would not fit. Such a deletion kills every member, also after a restart.
     fn check_memory(&self, command: &Command, deletion: usize) -> Result<(), Unlisted> {
         // Rejecting a revocation would not help, because the lease expires in any case.
         if deletion > BUDGET.headroom() && !matches!(command, Command::LeaseRevoke(_)) {

@@ -33,7 +33,7 @@ const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
 
-/// The forwarded renewals that timed out on this member. See [`Node::scan_leases`].
+/// The forwarded renewals that timed out on this member, with their term and auth epoch. See [`Node::scan_leases`].
 #[derive(Default)]
 pub(super) struct LateRenewals(Mutex<BTreeMap<LeaseId, (u64, u64)>>);
 

@@ -28,8 +28,8 @@ use crate::raft::peers::link::Ask;
 use crate::raft::state::Applied;
 use crate::runtime::clock::Uptime;
 
-/// The number of the leader's responses that are kept: for about a minute of requests. Requests that have waited in
-/// their streams come here out of order, and each would otherwise need its own round trip.
+/// This many responses of the leader are kept, which covers about a minute. Watch requests that have waited in their
+/// streams are handled out of order, and each would otherwise need its own round trip.
 const KEPT_ANSWERS: usize = 1024;
 
 /// The state of this member when a watch request arrived.

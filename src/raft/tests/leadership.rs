@@ -74,7 +74,7 @@ async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     net.stop(leader).await;
 }
 
-/// The client cancels the removal while it is in openraft's queue. A transfer would then block all writes for ever.
+/// The client cancels the removal while it is in openraft's queue. A transfer would then block all writes forever.
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_member_whose_removal_is_queued() {
     let (scratch, net) = (Scratch::new(), Net::default());

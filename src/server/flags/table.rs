@@ -124,7 +124,7 @@ pub const FLAGS: &[Flag] = &[
     row("discovery-srv", Text, "", Full, CLUSTERING, "DNS domain whose SRV records contain the members."),
     row("discovery-srv-name", Text, "", Full, CLUSTERING, "Suffix of the SRV service names."),
     row("proxy", Choice(&["off", "readonly", "on"]), "off", Full, CLUSTERING, "Run as an HTTP proxy for clients of the v2 API, not as a member. It forwards requests to --initial-cluster."),
-    row("proxy-failure-wait", Uint, "5000", Full, CLUSTERING, "Time for which --proxy tries a member that failed last, in milliseconds."),
+    row("proxy-failure-wait", Uint, "5000", Full, CLUSTERING, "Time for which --proxy prefers other members after a member has failed, in milliseconds."),
     row("proxy-refresh-interval", Uint, "30000", Full, CLUSTERING, "Time between two updates of the member list with --proxy, in milliseconds."),
     row("proxy-dial-timeout", Uint, "1000", Full, CLUSTERING, "Timeout for connections to members with --proxy, in milliseconds."),
     row("proxy-write-timeout", Uint, "5000", Inert, CLUSTERING, "No effect: sending a request has no timeout."),

@@ -369,8 +369,8 @@ impl Attempt<'_> {
 #[derive(Clone)]
 pub struct LocalClient {
     session: Arc<Session>,
-    /// The account for unread events. `None` if the member reads them at once: the client's other unread events must not
-    /// delay a lock.
+    /// The account for unread events. `None` if the member reads them at once: the client's other unread events must
+    /// not delay a lock.
     events: Option<Arc<Account>>,
 }
 

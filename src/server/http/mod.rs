@@ -123,7 +123,7 @@ impl Http {
         let console = console.filter(|_| Console::has(request.uri().path()));
         // The console's responses get no CORS headers, whatever `--cors` allows.
         let has_cors = is_client && refusal.is_none() && console.is_none();
-        // Health checks and metrics are charged too. The bytes that each connection always gets are enough for them.
+        // Health checks and metrics are charged too. They fit into the bytes that each connection always gets.
         let mut response = match remote.memory.open_call(head_bytes(&request)) {
             Err(error) => overloaded(&request, error),
             Ok(call) => {
@@ -257,8 +257,8 @@ impl Http {
     }
 }
 
-/// Rejects a call for which the memory budget has no memory. With HTTP/2, the response has no body: a client could leave
-/// thousands of bodies unread, and none of them would be charged.
+/// Rejects a call that does not fit into the memory budget. With HTTP/2, the response has no body, because a client
+/// could leave thousands of uncharged bodies unread.
 fn overloaded<B>(request: &Request<B>, error: ApiError) -> Response<Body> {
     let response = match request.uri().path().starts_with("/v2/") {
         true => v2::unavailable(error),

@@ -3,9 +3,9 @@
 //! While its outbox is full, a stream is skipped ("parked"). This is tracked per stream, because a stream may have very
 //! many watchers.
 //!
-//! Slices of history start in turns at the lowest revision, and at the stream that has waited longest. The first rule
-//! gathers watchers, so that they share slices. The second keeps a flood of watches of old revisions from blocking all
-//! watchers of later ones.
+//! Slices of history start alternately at the lowest revision, and at the stream that has waited longest. The first
+//! rule lets watchers reach the same revision, so that they share slices. The second rule prevents a flood of watches
+//! of old revisions from blocking the watchers of later ones.
 //!
 //! A stream is in `ready` and in `waiting` exactly once if it has watchers and is not parked, and otherwise not at all.
 

@@ -9,8 +9,8 @@
 //! All changes up to `tip` were dispatched to the synced watchers. So no event is skipped or repeated when a watcher
 //! changes its state.
 //!
-//! The `async` methods wait for nothing. They only yield, because the hub shares its thread with apply, and there may
-//! be millions of watchers. They must not be cancelled while the hub is still in use.
+//! The `async` methods never wait. They only yield, because the hub shares its thread with apply, and there may be
+//! millions of watchers. Do not cancel them while the hub is still in use.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -131,7 +131,7 @@ pub struct Core {
     current_queue: usize,
     /// True if the client that gets the current slice of history is short of memory. The slice is then sent to only
     /// one watcher, and only if the response is small.
-    is_short: bool,
+    lacks_memory: bool,
     /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
     /// Watchers that need this or an earlier revision stay out of the `SHORT_HISTORY` queue.
     large: i64,
@@ -156,7 +156,7 @@ impl Core {
             matching: Matching::new(),
             behind: Default::default(),
             current_queue: LONG_HISTORY,
-            is_short: false,
+            lacks_memory: false,
             large: 0,
             compacted: 0,
             pairs: 0,
@@ -601,7 +601,7 @@ impl Core {
             while let Some((next, stream)) = behind.select() {
                 let of = self.streams.get(&stream);
                 if let Some(of) = of.filter(|of| of.outbox.is_light()) {
-                    self.is_short = !of.outbox.has_memory();
+                    self.lacks_memory = !of.outbox.has_memory();
                     return Some(next);
                 }
                 behind.park(stream);
@@ -610,14 +610,14 @@ impl Core {
         None
     }
 
-    /// Returns true if the slice for the last result of [`Core::wanted`] can only be sent as a small response.
-    pub fn is_short(&self) -> bool {
-        self.is_short
+    /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
+    pub fn lacks_memory(&self) -> bool {
+        self.lacks_memory
     }
 
     /// Removes and returns up to `most` of the watchers that get the current slice, which ends before revision `to`.
     fn take_behind(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
-        let most = if self.is_short { 1 } else { most };
+        let most = if self.lacks_memory { 1 } else { most };
         self.behind[self.current_queue].take(to, most)
     }
 
@@ -644,7 +644,7 @@ impl Core {
             if !wanted.is_empty() {
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
                 let encode = || encoded.take(&wanted, watcher.prev_kv);
-                let admitted = match self.is_short {
+                let admitted = match self.lacks_memory {
                     true => watcher.outbox.admit_small(encode),
                     false => watcher.outbox.admit(encode),
                 };

@@ -452,7 +452,7 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
-        let (available, per_revision) = match self.core.is_short() {
+        let (available, per_revision) = match self.core.lacks_memory() {
             // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
             true => (0, SMALL_RESPONSE_BYTES),
             false => (BUDGET.available(Kind::Events), revision_bytes()),

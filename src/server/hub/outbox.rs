@@ -261,8 +261,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            // Count at most `SMALL_BYTES` of the last batch of responses as read by the client. The batch's own memory
-            // charge counts the rest as the client reads it.
+            // Count at most `SMALL_BYTES` of the last batch of responses as read by the client. The batch also has its
+            // own memory charge, which counts its bytes as the client reads them.
             self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;

@@ -78,7 +78,7 @@ struct ValidPasswords {
 #[derive(Default)]
 struct Cached {
     valid: [u8; 32],
-    /// The last wrong password. Repeating it is no new guess: a client may still have an old password.
+    /// The last wrong password. Repeating it does not count as a guess, because a client may have an old password.
     last_wrong: [u8; 32],
     /// True after a wrong guess, until a login with a permit has the valid password.
     is_guessed: bool,
@@ -95,7 +95,7 @@ impl ValidPasswords {
         digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    /// Returns true if the password is cached as valid. After a wrong guess, that takes a permit to check a password.
+    /// Returns true if the password is cached as valid. After a wrong guess, the caller also needs a permit for bcrypt.
     /// Otherwise a client could cancel all logins that do not succeed at once, and guess without waiting for bcrypt.
     fn has(&self, password: &str, secret: &Secret, has_permit: bool) -> bool {
         let digest = self.digest(password, secret);

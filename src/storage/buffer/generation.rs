@@ -18,7 +18,8 @@ pub(super) type Change = (Bytes, Option<Bytes>);
 
 /// The newest change of each key of one table.
 ///
-/// New revisions arrive in key order, so they are appended to a list. That needs no search, and half the memory of a map.
+/// New revisions arrive in key order, so they are appended to a list. That needs no search, and half the memory of a
+/// map.
 #[derive(Default)]
 struct Changes {
     map: BTreeMap<Bytes, Option<Bytes>>,

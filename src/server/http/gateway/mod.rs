@@ -59,7 +59,7 @@ pub use self::stream::Answers;
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Requests of this size in bytes or larger are parsed on a blocking thread.
+/// Requests and v2 responses with this many bytes or more are converted on a blocking thread.
 pub const LARGE_BYTES: usize = 128 << 10;
 
 /// Maximum number of WebSockets that are open at the same time.

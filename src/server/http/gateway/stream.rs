@@ -121,7 +121,7 @@ async fn next_line(
         return Ok(None);
     };
     let (bytes, mut source) = (message.remaining(), account.charge(kind));
-    // Services reserve no memory for short responses, but a client can leave thousands of renewals unread on each stream.
+    // Services reserve no memory for short responses, but a stream can have thousands of unread renewals.
     if kind == Kind::Responses && bytes < SMALL_BYTES {
         source.set_urgent();
         source.wait(BUFFERED_FRAME_BYTES + bytes).await?;

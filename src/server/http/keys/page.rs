@@ -96,7 +96,7 @@ pub fn pair(pair: KeyValue) -> impl Iterator<Item = String> + Send {
     key.chain(value.into_iter().flatten()).chain([end])
 }
 
-/// Formats a field whose text up to the end of its name is `start`. Valid UTF-8 is shown as text, other bytes as base64.
+/// Formats a field. `start` is its JSON up to the end of its name. UTF-8 is shown as text, other bytes as base64.
 fn field(start: &'static str, bytes: Bytes) -> impl Iterator<Item = String> + Send {
     let is_text = std::str::from_utf8(&bytes).is_ok();
     let suffix = if is_text { "" } else { "_base64" };

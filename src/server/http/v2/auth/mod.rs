@@ -285,8 +285,8 @@ async fn read_many<T: Send + 'static>(
     member: &Arc<Member>,
     work: impl FnOnce(&Member) -> T + Send + 'static,
 ) -> T {
-    static PERMITS: Semaphore = Semaphore::const_new(1);
-    let (member, permit) = (member.clone(), PERMITS.acquire().await);
+    static V2_USER_READS: Semaphore = Semaphore::const_new(1);
+    let (member, permit) = (member.clone(), V2_USER_READS.acquire().await);
     blocking(move || {
         let _permit = permit;
         work(&member)
