@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::error::Fault;
-use crate::raft::log::Log;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Types;
 use crate::raft::log::retention::Retention;
@@ -29,13 +28,10 @@ use crate::raft::state::schedule::SnapshotSchedule;
 use crate::raft::state::snapshot::Incoming;
 use crate::raft::state::space::Space;
 use crate::raft::state::space::Writes;
-use crate::raft::state::waiters::Waiters;
 
 pub struct Components {
     pub applier: Arc<Applier>,
     pub installer: Arc<Installer>,
-    pub waiters: Arc<Waiters>,
-    pub schedule: Arc<SnapshotSchedule>,
     pub retention: Arc<Retention>,
     /// Receives a message each time that an applied proposal finds this member over its quota.
     pub full: mpsc::UnboundedReceiver<Option<Answer>>,
@@ -47,15 +43,13 @@ impl Components {
         // The channel is unbounded, because applying entries must not block. It stays short: only proposals from before
         // the NOSPACE alarm send a message.
         let (out_of_space, full) = mpsc::unbounded_channel();
-        let waiters = Arc::new(Waiters::default());
-        let schedule = SnapshotSchedule::resume(options, purged(log), state.index());
-        let schedule = Arc::new(schedule);
+        let purged = log.bounds().1.map(|id| id.index());
         let applier = Arc::new(Applier {
             identity: opened.identity,
             state: state.clone(),
             log: log.clone(),
-            waiters: waiters.clone(),
-            schedule: schedule.clone(),
+            waiters: Arc::default(),
+            schedule: Arc::new(SnapshotSchedule::resume(options, purged, state.index())),
             clock: environment.clock.clone(),
             out_of_space,
             warn_apply: options.warn_apply,
@@ -83,8 +77,6 @@ impl Components {
         Components {
             applier,
             installer: Arc::new(installer),
-            waiters,
-            schedule,
             retention: Arc::new(Retention::new(options.kept_log_bytes, max_log_bytes)),
             full,
         }
@@ -139,12 +131,6 @@ impl Components {
         has_started.store(true, Ordering::Release);
         Ok(raft)
     }
-}
-
-/// Returns the index of the last purged entry.
-fn purged(log: &Log) -> Option<u64> {
-    let (_, purged) = log.bounds();
-    purged.map(|id| id.index())
 }
 
 pub fn cannot_start(error: &dyn std::fmt::Display) -> Fault {

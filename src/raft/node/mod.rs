@@ -6,7 +6,6 @@
 mod alarms;
 mod calls;
 mod components;
-mod consensus;
 mod election;
 mod given_up;
 mod leaders;
@@ -28,9 +27,11 @@ use std::sync::atomic::AtomicU64;
 
 use openraft::Config;
 use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use parking_lot::Mutex;
+use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
@@ -42,7 +43,6 @@ use tracing::info;
 
 use self::components::Components;
 use self::components::cannot_start;
-use self::consensus::Consensus;
 use self::given_up::GivenUp;
 use self::leaders::Leaders;
 use self::leases::LateRenewals;
@@ -50,7 +50,6 @@ use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::QUORUM_TIMEOUT;
 use self::reads::Reads;
-use self::space::DiskAlarms;
 pub use self::stalls::Stall;
 pub use self::watches::Arrival;
 use self::watches::WatchStarts;
@@ -64,6 +63,7 @@ use super::options::Environment;
 use super::options::Options;
 use super::options::Rules;
 use super::peers::Peers;
+use super::peers::link::Introducer;
 use super::peers::link::Links;
 use super::placement::Placement;
 use super::propose;
@@ -84,9 +84,13 @@ use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
 use crate::error::Fault;
+use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
+use crate::runtime::supervisor::Group;
+use crate::runtime::supervisor::Supervisor;
 use crate::runtime::supervisor::Tasks;
+use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
 
@@ -128,7 +132,8 @@ struct Inner {
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
-    disk_alarms: DiskAlarms,
+    /// The IDs of the members that have an alarm for a full disk. [`Node::watch_free_space`] updates them.
+    disk_alarms: RwLock<Vec<u64>>,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
     /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
@@ -155,38 +160,27 @@ struct Queues {
     reads: mpsc::Sender<oneshot::Sender<()>>,
 }
 
-/// The receivers of the [`Queues`].
-struct QueueReceivers {
-    proposals: mpsc::Receiver<Pending>,
-    forwarded: mpsc::Receiver<Forwarded>,
-    reads: mpsc::Receiver<oneshot::Sender<()>>,
-}
-
-impl Queues {
-    fn new() -> (Queues, QueueReceivers) {
-        let proposals = mpsc::channel(propose::QUEUED_PROPOSALS);
-        let forwarded = mpsc::channel(queue::MAX_FORWARDED);
-        let reads = mpsc::channel(reads::QUEUED_READS);
-        let queues = Queues {
-            proposals: proposals.0,
-            forwarded: forwarded.0,
-            reads: reads.0,
-        };
-        let receivers = QueueReceivers {
-            proposals: proposals.1,
-            forwarded: forwarded.1,
-            reads: reads.1,
-        };
-        (queues, receivers)
-    }
-}
-
 /// The parts of an assembled member that are needed only to start openraft and the background tasks.
 struct Startup {
     plan: Option<Plan>,
     placement: Arc<Placement>,
     components: Components,
-    receivers: QueueReceivers,
+    proposals: mpsc::Receiver<Pending>,
+    forwarded: mpsc::Receiver<Forwarded>,
+    reads: mpsc::Receiver<oneshot::Sender<()>>,
+}
+
+/// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
+/// also adds what this member knows about the receiver.
+fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
+    Arc::new(move |to, is_first, request| {
+        request.incarnation = state.incarnation();
+        request.introduction = is_first.then(|| Introduction {
+            process: start,
+            start: state.cluster().last_start(to),
+            applied: peers.applied(to),
+        });
+    })
 }
 
 /// Opens the member's storage on a blocking thread, and applies `--force-new-cluster`. `options` and `environment` move
@@ -217,12 +211,12 @@ impl Node {
         let config = config::config(&options.timing, options.snapshot_catchup_entries)?;
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;
-        let (node, startup) = Node::assemble(config, options, environment, opened).await?;
+        let (node, mut startup) = Node::assemble(config, options, environment, opened).await?;
         if node.is_given_up() {
             node.set_given_up(!is_forced);
         }
-        node.run(startup.plan, &startup.placement).await?;
-        node.start_tasks(startup.components, startup.receivers);
+        node.run(startup.plan.take(), &startup.placement).await?;
+        node.start_tasks(startup);
         if is_forced {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
             // Before that, a former leader could append further entries.
@@ -238,7 +232,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Builds a member on top of its storage. openraft and the background tasks do not run yet.
+    /// Builds a member on top of its storage, and applies the committed entries of the log. openraft and the background
+    /// tasks do not run yet.
     async fn assemble(
         config: Config,
         options: Options,
@@ -248,25 +243,53 @@ impl Node {
         let given_up = GivenUp::read(environment.disk.clone(), opened.dir.member.clone())?;
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let components = Components::new(&opened, &options, &environment);
-        let consensus =
-            Consensus::build(config, options.timing, &environment, &opened, &components).await?;
-        let (queues, receivers) = Queues::new();
+        let (identity, timing) = (opened.identity, options.timing);
+        let threads = environment.threads.clone().unwrap_or_else(Threads::current);
+        let tasks = Supervisor::new(threads).group(Group::Node);
+        let placement = Placement::new(tasks.threads.clone());
+        let peers = Arc::<Peers>::default();
+        let links = Arc::new(Links::new(
+            identity,
+            introducer(opened.start, opened.state.clone(), peers.clone()),
+            environment.connect.clone(),
+            timing.election,
+            tasks.clone(),
+        ));
+        let raft = components.build(config, &links, &placement).await?;
+        let term = raft.metrics().borrow_watched().current_term;
+        let role = Arc::new(Role::new(identity.member_id, term));
+        let leaders = Leaders {
+            member_id: identity.member_id,
+            heartbeat: timing.heartbeat,
+            election: timing.election,
+            raft: raft.clone(),
+            log: opened.log.clone(),
+            state: opened.state.clone(),
+            role: role.clone(),
+            silent_at: AtomicU64::new(0),
+            clock: environment.clock.clone(),
+            fatal: environment.fatal.clone(),
+            stop: tasks.stop.clone(),
+        };
+        let (send_proposals, proposals) = mpsc::channel(propose::QUEUED_PROPOSALS);
+        let (send_forwarded, forwarded) = mpsc::channel(queue::MAX_FORWARDED);
+        let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
         let node = Node(Arc::new(Inner {
-            identity: opened.identity,
+            identity,
             version: options.version,
-            timing: options.timing,
-            requests: Requests::new(&options.timing, &environment.clock),
+            timing,
+            requests: Requests::new(&timing, &environment.clock),
             clock: environment.clock,
             fatal: environment.fatal,
-            raft: consensus.raft,
+            raft,
             log: opened.log,
             state: opened.state,
             installer: components.installer.clone(),
             checkpoint: opened.checkpoint,
-            role: consensus.role,
-            leaders: consensus.leaders,
-            links: consensus.links,
-            peers: consensus.peers,
+            role,
+            leaders: Arc::new(leaders),
+            links,
+            peers,
             start: opened.start,
             is_new,
             given_up,
@@ -277,22 +300,28 @@ impl Node {
             handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
             free_space: opened.free_space,
-            disk_alarms: DiskAlarms::default(),
+            disk_alarms: RwLock::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
             late_renewals: LateRenewals::default(),
             watch_starts: WatchStarts::new(),
             max_request_bytes: options.max_request_bytes,
-            queues,
+            queues: Queues {
+                proposals: send_proposals,
+                forwarded: send_forwarded,
+                reads: send_reads,
+            },
             limits: Limits::default(),
-            tasks: consensus.tasks,
+            tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
         let startup = Startup {
             plan: opened.plan,
-            placement: consensus.placement,
+            placement,
             components,
-            receivers,
+            proposals,
+            forwarded,
+            reads,
         };
         Ok((node, startup))
     }
@@ -331,18 +360,18 @@ impl Node {
         Ok(())
     }
 
-    fn start_tasks(&self, components: Components, receivers: QueueReceivers) {
-        let inner = &self.0;
+    fn start_tasks(&self, startup: Startup) {
+        let (inner, components) = (&self.0, startup.components);
         let proposer = Proposer {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
-            waiters: components.waiters,
+            waiters: components.applier.waiters.clone(),
             terms: inner.state.term.subscribe(),
             role: inner.role.clone(),
             links: inner.links.clone(),
             clock: inner.clock.clone(),
-            queue: receivers.proposals,
-            forwarded: receivers.forwarded,
+            queue: startup.proposals,
+            forwarded: startup.forwarded,
             stop: inner.tasks.stop.clone(),
         };
         let reads = Reads {
@@ -351,14 +380,14 @@ impl Node {
             links: inner.links.clone(),
             timeout: inner.timing.election.max(QUORUM_TIMEOUT),
             applied: inner.state.applied.subscribe(),
-            queue: receivers.reads,
+            queue: startup.reads,
             stop: inner.tasks.stop.clone(),
         };
         let purger = Purger {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
             state: inner.state.clone(),
-            schedule: components.schedule,
+            schedule: components.applier.schedule.clone(),
             retention: components.retention,
             clock: inner.clock.clone(),
         };

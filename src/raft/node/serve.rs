@@ -119,13 +119,6 @@ impl Node {
             }
         }
     }
-}
-
-impl Node {
-    /// Queues forwarded proposals. During a shutdown they are dropped, which fails the request.
-    async fn take_forwarded(&self, forwarded: queue::Forwarded) {
-        let _ = self.0.queues.forwarded.send(forwarded).await;
-    }
 
     /// Records that `leader` has just sent entries or a snapshot chunk. A live leader shows that the cluster still
     /// works, so this also clears the mark that the cluster was given up.
@@ -513,7 +506,8 @@ impl Connection {
             bytes: forward.entry.len(),
             taken,
         };
-        self.node.take_forwarded(forwarded).await;
+        // During a shutdown the proposals are dropped, which fails the request.
+        let _ = self.node.0.queues.forwarded.send(forwarded).await;
         let taken = result.await.map_err(stopped)?;
         Ok(Answer::Forwarded(Forwarded { taken }))
     }

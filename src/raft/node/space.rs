@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use parking_lot::RwLock;
 use tracing::error;
 use tracing::info;
 use tracing::warn;
@@ -21,24 +20,6 @@ use crate::telemetry::raw;
 
 /// How often free disk space is measured. A fast disk writes 20 MB in this time, less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
-
-/// The IDs of the members that have an alarm for a full disk. [`Node::watch_free_space`] updates them.
-#[derive(Default)]
-pub(super) struct DiskAlarms(RwLock<Vec<u64>>);
-
-impl DiskAlarms {
-    fn set(&self, members: Vec<u64>) {
-        *self.0.write() = members;
-    }
-
-    fn is_empty(&self) -> bool {
-        self.0.read().is_empty()
-    }
-
-    fn members(&self) -> Vec<u64> {
-        self.0.read().clone()
-    }
-}
 
 impl Node {
     pub(super) async fn watch_free_space(self) {
@@ -56,7 +37,7 @@ impl Node {
                      compact and defragment"
                 );
             }
-            self.0.disk_alarms.set(full);
+            *self.0.disk_alarms.write() = full;
             let is_low = self.is_disk_low();
             match (was_low, is_low) {
                 (false, true) => {
@@ -97,7 +78,7 @@ impl Node {
 
     /// Returns true while the cluster cannot write because of full disks.
     pub fn lacks_space(&self) -> bool {
-        !self.0.disk_alarms.is_empty()
+        !self.0.disk_alarms.read().is_empty()
     }
 
     /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.
@@ -124,7 +105,7 @@ impl Node {
     }
 
     pub fn add_disk_alarms(&self, alarms: &mut Vec<AlarmMember>) {
-        for member_id in self.0.disk_alarms.members() {
+        for &member_id in self.0.disk_alarms.read().iter() {
             let alarm = AlarmMember {
                 member_id,
                 alarm: AlarmType::Nospace as i32,
