@@ -475,6 +475,17 @@ impl Newcomer {
         answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
+    fn ask_all(
+        &self,
+        own: Identity,
+        lane: Lane,
+        ask: Ask,
+    ) -> FuturesUnordered<impl Future<Output = io::Result<Answer>>> {
+        let ids = self.others.iter();
+        ids.map(|id| self.ask(own, *id, lane, ask.clone()))
+            .collect()
+    }
+
     /// Joins the running cluster as the member that has this member's address, or as its replacement.
     ///
     /// `known` is the result of `find`. It may be outdated, so `find` is called again before each further attempt.
@@ -583,7 +594,7 @@ impl Newcomer {
     async fn replace(&self, former: &Newcomer) -> Verdict {
         let id = former.own.member_id;
         let replace = Change::Replace(id);
-        match former.ask_leader(self.own, replace, true).await {
+        match former.request_admission(self.own, replace).await {
             Verdict::Open(reason) => Verdict::Open(format!(
                 "member {id:x} has run before and cannot be replaced yet: {reason}. The other members must have a \
                  quorum, the old process must be down, and the leader must reach this process at its peer URL"
@@ -593,24 +604,16 @@ impl Newcomer {
     }
 
     /// Asks the leader to admit this member. Sends the request to all other members, because the leader is unknown.
-    pub async fn request_admission(&self, own: Identity, change: Change) -> Verdict {
-        self.ask_leader(own, change, false).await
-    }
-
-    /// Sends `change` to all other members, and returns the leader's verdict. With `at_address`, the leader also checks
-    /// that this process is at the address of the member that it replaces.
-    async fn ask_leader(&self, own: Identity, change: Change, at_address: bool) -> Verdict {
+    /// For a replacement, the leader also checks that this process is at the address of the replaced member.
+    async fn request_admission(&self, own: Identity, change: Change) -> Verdict {
+        let at_address = matches!(change, Change::Replace(_));
         let change = MemberChange {
             change: Some(change),
             new_id: own.member_id,
             at_address,
             ..MemberChange::default()
         };
-        let asked = self.others.iter().map(|id| {
-            let change = Ask::Change(change.clone());
-            self.ask(own, *id, Lane::Control, change)
-        });
-        let mut answers: FuturesUnordered<_> = asked.collect();
+        let mut answers = self.ask_all(own, Lane::Control, Ask::Change(change));
         let mut reason = "no other member responds".to_string();
         let mut is_refused = false;
         while let Some(answer) = answers.next().await {
@@ -637,11 +640,7 @@ impl Newcomer {
     /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
     pub async fn is_rejected(&self, member: Identity) -> bool {
         // Send a ping instead of a greeting: a waiting founder would count the sender of a greeting as another founder.
-        let asked = self.others.iter().map(|id| {
-            let ping = Ask::Ping(Ping {});
-            self.ask(member, *id, Lane::Hello, ping)
-        });
-        let mut answers: FuturesUnordered<_> = asked.collect();
+        let mut answers = self.ask_all(member, Lane::Hello, Ask::Ping(Ping {}));
         while let Some(answer) = answers.next().await {
             match answer {
                 Ok(Answer::Refusal(refusal)) if refusal.removed => return true,
@@ -654,11 +653,7 @@ impl Newcomer {
 
     /// Returns true if another member is the leader, and has a quorum without this member.
     pub async fn have_leader(&self) -> bool {
-        let asked = self.others.iter().map(|id| {
-            let read = Ask::ReadIndex(ReadIndex {});
-            self.ask(self.own, *id, Lane::Control, read)
-        });
-        let mut answers: FuturesUnordered<_> = asked.collect();
+        let mut answers = self.ask_all(self.own, Lane::Control, Ask::ReadIndex(ReadIndex {}));
         while let Some(answer) = answers.next().await {
             if let Ok(Answer::ReadIndex(_)) = answer {
                 return true;
