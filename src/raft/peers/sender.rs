@@ -24,6 +24,7 @@ use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
 use crate::raft::log::retention::Retention;
 use crate::raft::state::State;
+use crate::raft::state::snapshot::ActiveTransfer;
 use crate::runtime::blocking::blocking;
 use crate::text;
 
@@ -58,15 +59,6 @@ pub struct Sender {
     is_full: bool,
     /// The revision of the compaction for which the transfer was canceled.
     compaction: Option<i64>,
-}
-
-/// Lowers the gauge of running transfers when it is dropped, also if openraft cancels the transfer.
-struct InFlight(prometheus::IntGauge);
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.dec();
-    }
 }
 
 /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
@@ -106,8 +98,8 @@ impl Sender {
         let to = format!("{:x}", self.to);
         let start = Instant::now();
         info!(to, "sending merged snapshot");
-        let in_flight = InFlight(metrics::SNAPSHOT_SEND_INFLIGHTS.with_label_values(&[&to]));
-        in_flight.0.inc();
+        let in_flight =
+            ActiveTransfer::new(metrics::SNAPSHOT_SEND_INFLIGHTS.with_label_values(&[&to]));
         let sent = self.transfer(link).await;
         drop(in_flight);
         let took = start.elapsed();

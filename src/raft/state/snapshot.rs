@@ -94,31 +94,25 @@ pub struct Receiver {
     offset: u64,
     synced: u64,
     start: Instant,
-    metrics: TransferMetrics,
+    _active: ActiveTransfer,
+    durations: Histogram,
     /// The directory lock. Dropped last, because the next owner of the directory may use the same file names.
     lock: Arc<DirLock>,
 }
 
-/// Counts a transfer in the metrics until it is dropped.
-struct TransferMetrics {
-    transfers: IntGauge,
-    durations: Histogram,
-}
+/// Counts a transfer in a gauge until it is dropped, also if the transfer is cancelled.
+pub struct ActiveTransfer(IntGauge);
 
-impl TransferMetrics {
-    fn from(member: &str) -> TransferMetrics {
-        let transfers = metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[member]);
-        transfers.inc();
-        TransferMetrics {
-            transfers,
-            durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[member]),
-        }
+impl ActiveTransfer {
+    pub fn new(gauge: IntGauge) -> ActiveTransfer {
+        gauge.inc();
+        ActiveTransfer(gauge)
     }
 }
 
-impl Drop for TransferMetrics {
+impl Drop for ActiveTransfer {
     fn drop(&mut self) {
-        self.transfers.dec();
+        self.0.dec();
     }
 }
 
@@ -146,7 +140,10 @@ impl Receiver {
             offset: 0,
             synced: 0,
             start: Instant::now(),
-            metrics: TransferMetrics::from(from),
+            _active: ActiveTransfer::new(
+                metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[from]),
+            ),
+            durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[from]),
             lock,
         })
     }
@@ -195,7 +192,7 @@ impl Receiver {
         timer.observe_duration();
         let took = self.start.elapsed().as_secs_f64();
         metrics::SNAP_DB_SAVE.observe(took);
-        self.metrics.durations.observe(took);
+        self.durations.observe(took);
         info!(
             revision = status.revision,
             "incoming-snapshot-size-bytes" = status.size,
