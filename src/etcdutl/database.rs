@@ -30,7 +30,6 @@ use crate::mvcc::HashKv;
 use crate::mvcc::Store;
 use crate::storage::Batch;
 use crate::storage::View;
-use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk;
 use crate::storage::disk::DirLock;
@@ -228,14 +227,7 @@ impl Member {
             // first.
             successor::recover(&RealDisk, snap)?;
             let kind = engine::find(snap)?.unwrap_or_default();
-            Tables::open(
-                engine::open(kind, snap)?,
-                buffer::Options::default(),
-                // Tell the storage engine that the whole Raft log is durable, so that it never waits for the log.
-                // Offline tools apply no log entries.
-                Box::new(|| u64::MAX),
-                Box::new(|_| {}),
-            )
+            Tables::open_offline(engine::open(kind, snap)?)
         };
         Ok(Member {
             tables: open().map_err(Failure::error)?,

@@ -85,6 +85,17 @@ pub struct Tables {
 }
 
 impl Tables {
+    /// Opens the tables of a member that does not run. They never wait for a log. A failure of the engine is reported
+    /// only by the next flush.
+    pub fn open_offline(engine: impl Into<OpenEngine>) -> Result<Tables> {
+        Tables::open(
+            engine,
+            Options::default(),
+            Box::new(|| u64::MAX),
+            Box::new(|_| {}),
+        )
+    }
+
     /// Starts the engine thread. `durable` returns the index up to which this member's log has been synced;
     /// `fatal` is called once, with the reason, when the engine fails.
     pub fn open(

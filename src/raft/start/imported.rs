@@ -18,7 +18,6 @@ use crate::raft::identity::Identity;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Vote;
 use crate::storage::Batch;
-use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
@@ -30,9 +29,9 @@ use crate::storage::wal::Wal;
 /// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.
 const TERM_GAP: u64 = 1_000_000;
 
-/// An import flushes the storage engine after this many batches of about a megabyte each, to detect a failed engine
-/// early.
-const FLUSH_BATCHES: usize = 64;
+/// An import or a restore flushes the storage engine after this many batches of about a megabyte each, to detect a
+/// failed engine early.
+pub(super) const FLUSH_BATCHES: usize = 64;
 
 /// A member whose files are being written. The caller deletes them unless [`Imported::finish`] succeeds.
 pub struct Imported {
@@ -54,20 +53,8 @@ impl Imported {
         applied: Position,
     ) -> Result<Imported, Fault> {
         let dir = DataDir::open(&RealDisk, data_dir, wal_dir)?;
-        let options = wal::Options {
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
-            ..wal::Options::default()
-        };
-        // The fault callbacks of the log and the tables do nothing, because `close` and `flush` return the same faults.
-        let (log, _) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
-        log.purge(applied);
-        let tables = Tables::open(
-            engine::open(engine, &dir.snap)?,
-            buffer::Options::default(),
-            Box::new(|| u64::MAX),
-            Box::new(|_| {}),
-        )?;
+        let log = create_log(&dir.wal, identity, applied)?;
+        let tables = Tables::open_offline(engine::open(engine, &dir.snap)?)?;
         Ok(Imported {
             member_id: identity.member_id,
             applied,
@@ -103,15 +90,37 @@ impl Imported {
     /// Completes the import: writes the final batch `last`, which records the applied index, and syncs the tables and
     /// the log. `term` is etcd's last term.
     pub fn finish(self, last: Batch, committed: Position, term: u64) -> Result<(), Fault> {
-        let leader = RaftLeaderId::new(term + TERM_GAP, self.member_id);
-        let vote = entry::encode_vote(&Vote::from_leader_id(leader, false));
-        self.log.save_vote(vote, Box::new(|_| {}));
-        let committed = entry::log_id(committed.term, committed.index);
-        self.log.save_committed(entry::encode_log_id(&committed));
-        self.log.close()?;
+        close_log(&self.log, term + TERM_GAP, self.member_id, committed)?;
         self.tables.write(last, self.applied.index);
         self.tables.flush()?;
         self.tables.close()?;
         pair::check(&RealDisk, &self.dir)
     }
+}
+
+/// Creates an empty log that continues after `start`.
+pub(super) fn create_log(dir: &Path, identity: Identity, start: Position) -> Result<Wal, Fault> {
+    let options = wal::Options {
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+        ..wal::Options::default()
+    };
+    // The log's fault callback does nothing, because `close` returns the same fault.
+    let (log, _) = Wal::open(Arc::new(RealDisk), dir, options, Box::new(|_| {}))?;
+    log.purge(start);
+    Ok(log)
+}
+
+/// Saves a vote for `member` in `term` and the commit index, and closes the log.
+pub(super) fn close_log(
+    log: &Wal,
+    term: u64,
+    member: u64,
+    committed: Position,
+) -> Result<(), Fault> {
+    let vote = Vote::from_leader_id(RaftLeaderId::new(term, member), false);
+    log.save_vote(entry::encode_vote(&vote), Box::new(|_| {}));
+    let committed = entry::log_id(committed.term, committed.index);
+    log.save_committed(entry::encode_log_id(&committed));
+    log.close()
 }

@@ -12,15 +12,13 @@ use std::fs;
 use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
-use std::sync::Arc;
 
-use openraft::vote::RaftLeaderId;
-use openraft::vote::RaftVote;
 use tracing::info;
 
 use super::data_dir::DataDir;
 use super::data_dir::LOST_AND_FOUND;
 use super::data_dir::member_dirs;
+use super::imported;
 use super::initial::Initial;
 use super::initial::Plan;
 use super::pair;
@@ -34,23 +32,15 @@ use crate::machine::snapshot::Status;
 use crate::raft::identity::Identity;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Membership;
-use crate::raft::log::entry::Vote;
 use crate::storage::Batch;
-use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
 use crate::storage::prefetch;
-use crate::storage::wal;
 use crate::storage::wal::Position;
-use crate::storage::wal::Wal;
 
 /// The Raft term of the first membership entries of a restored cluster.
 const TERM: u64 = 1;
-
-/// A restore flushes the storage engine after this many batches of about a megabyte each, to detect a failed engine
-/// early.
-const FLUSH_BATCHES: usize = 64;
 
 /// The options of a restore.
 #[derive(Clone, Debug)]
@@ -192,20 +182,14 @@ impl Planned {
             index: self.plan.members.len() as u64,
         };
         self.write_log(&dir.wal, identity, start)?;
-        let tables = Tables::open(
-            engine::open(self.restore.engine, &dir.snap)?,
-            buffer::Options::default(),
-            Box::new(|| u64::MAX),
-            // The fault callback of the tables does nothing, because the next flush returns the same fault.
-            Box::new(|_| {}),
-        )?;
+        let tables = Tables::open_offline(engine::open(self.restore.engine, &dir.snap)?)?;
         info!("Trimming membership information from the backend...");
         let mut batches = 0;
         let found = snapshot(&mut |mut records| {
             founding::forget_cluster(&mut records);
             tables.write(records, 0);
             batches += 1;
-            match batches % FLUSH_BATCHES {
+            match batches % imported::FLUSH_BATCHES {
                 0 => tables.flush(),
                 _ => Ok(()),
             }
@@ -244,22 +228,10 @@ impl Planned {
 
     /// Creates an empty log that continues after `start`.
     fn write_log(&self, dir: &Path, identity: Identity, start: Position) -> Result<(), Fault> {
-        let options = wal::Options {
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
-            ..wal::Options::default()
-        };
-        // The log's fault callback does nothing, because `close` returns the same fault.
-        let (log, _) = Wal::open(Arc::new(RealDisk), dir, options, Box::new(|_| {}))?;
-        log.purge(start);
+        let log = imported::create_log(dir, identity, start)?;
         // Save a vote for an arbitrary member, so that no election can succeed in this term.
         let first = self.plan.members.keys().next();
-        let leader = RaftLeaderId::new(start.term, first.copied().unwrap_or_default());
-        let vote = Vote::from_leader_id(leader, false);
-        log.save_vote(entry::encode_vote(&vote), Box::new(|_| {}));
-        let position = entry::log_id(start.term, start.index);
-        log.save_committed(entry::encode_log_id(&position));
-        log.close()
+        imported::close_log(&log, start.term, first.copied().unwrap_or_default(), start)
     }
 
     /// Logs the revision bump and the new members, as etcdutl does. `latest` is the snapshot's last revision.

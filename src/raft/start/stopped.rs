@@ -24,7 +24,6 @@ use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
@@ -84,8 +83,7 @@ impl Stopped {
         let snap = &self.dir.snap;
         let was_replaced = successor::recover(&RealDisk, snap)?;
         let engine = engine::open(engine::find(snap)?.unwrap_or_default(), snap)?;
-        let options = buffer::Options::default();
-        let tables = Tables::open(engine, options, Box::new(|| u64::MAX), Box::new(|_| {}))?;
+        let tables = Tables::open_offline(engine)?;
         tables.check()?;
         let mut machine =
             Machine::restore_from(None, prefetch::loader(&tables), &Default::default())?;
