@@ -8,7 +8,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::config;
-use super::config::Checked;
 use super::config::Config;
 use super::config::LogRefusal;
 use super::file;
@@ -83,18 +82,15 @@ pub fn configure(
         return Err(early(os_text(&error)));
     }
     let checked = Config::check(&typed);
-    if let Ok(checked) = &checked {
+    if checked.is_ok() {
         let default_warnings = config::default_warnings(&typed, voice);
         let default_warnings = default_warnings.iter().filter(|_| !telemetry::is_plain());
-        for warning in default_warnings.chain(&checked.warnings) {
+        for warning in default_warnings.chain(&config::warnings(&typed)) {
             warn!("{warning}");
         }
     }
     log_command_line();
-    match checked {
-        Ok(Checked { config, .. }) => complete(config).map_err(ConfigError::DataDir),
-        Err(reason) => Err(ConfigError::Flags(reason)),
-    }
+    complete(checked.map_err(ConfigError::Flags)?).map_err(ConfigError::DataDir)
 }
 
 /// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.

@@ -27,7 +27,7 @@ pub struct Embedded {
 /// Parses a command line that does not include the program name.
 pub fn configure(words: &[String]) -> Result<Config, String> {
     match flags::parse(words) {
-        Ok(flags::Request::Run(typed)) => Ok(Config::check(&typed)?.config),
+        Ok(flags::Request::Run(typed)) => Config::check(&typed),
         _ => Err(format!("{words:?} start no member")),
     }
 }

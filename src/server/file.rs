@@ -499,13 +499,11 @@ peer-transport-security:
 snapshot-count: 10000
 ";
         let typed = read(text).expect("a good file");
-        let checked = Config::check(&typed).expect("a good configuration");
-        assert_eq!(checked.config.progress_interval.as_secs(), 5);
-        assert!(checked.config.gates.initial_corrupt_check);
-        let renamed = checked
-            .warnings
-            .iter()
-            .filter(|it| it.contains("was renamed"));
+        let config = Config::check(&typed).expect("a good configuration");
+        assert_eq!(config.progress_interval.as_secs(), 5);
+        assert!(config.gates.initial_corrupt_check);
+        let warnings = crate::server::config::warnings(&typed);
+        let renamed = warnings.iter().filter(|it| it.contains("was renamed"));
         assert_eq!(renamed.count(), 2);
     }
 
@@ -584,9 +582,9 @@ discovery-config: {client: {max-request-bytes: 5}}
     #[test]
     fn the_example_starts_a_member() {
         let typed = read(include_str!("../../docs/deploy/kv.yaml")).expect("a good file");
-        let checked = Config::check(&typed).expect("a good configuration");
-        assert_eq!(checked.config.name, "kv-1");
-        assert!(checked.config.bootstrap_members(&|_| None).is_ok());
+        let config = Config::check(&typed).expect("a good configuration");
+        assert_eq!(config.name, "kv-1");
+        assert!(config.bootstrap_members(&|_| None).is_ok());
     }
 
     #[test]

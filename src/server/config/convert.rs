@@ -104,7 +104,6 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         keepalive_interval: duration(typed, "grpc-keepalive-interval"),
         keepalive_timeout: duration(typed, "grpc-keepalive-timeout"),
         reuse_port: typed.bool("socket-reuse-port"),
-        reuse_address: typed.bool("socket-reuse-address"),
         retention,
         corrupt_check: duration(typed, "corrupt-check-time"),
         compact_hash_check,

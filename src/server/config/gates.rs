@@ -1,7 +1,5 @@
 //! Resolves `--feature-gates`.
 
-use std::collections::BTreeMap;
-
 use super::FlagValues;
 use crate::server::flags::GATES;
 
@@ -20,41 +18,34 @@ pub struct Gates {
 
 /// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
 pub fn read(typed: &FlagValues) -> Result<Gates, String> {
-    let mut gates: BTreeMap<&'static str, bool> =
-        GATES.iter().map(|(name, _, on)| (*name, *on)).collect();
-    let given: Vec<(&str, bool)> = typed
-        .list("feature-gates")
-        .iter()
-        .filter_map(|gate| gate.split_once('='))
-        .map(|(name, on)| (name, on == "true"))
-        .collect();
-    for (all, stage) in [("AllAlpha", "ALPHA"), ("AllBeta", "BETA")] {
-        if let Some((_, on)) = given.iter().rev().find(|(name, _)| *name == all) {
-            let staged = GATES.iter().filter(|(_, of, _)| *of == stage);
-            gates.extend(staged.map(|(name, ..)| (*name, *on)));
-        }
+    let given = |gate: &str| {
+        let last_first = typed.list("feature-gates").iter().rev();
+        let mut pairs = last_first.filter_map(|item| item.split_once('='));
+        pairs.find_map(|(name, on)| (name == gate).then_some(on == "true"))
+    };
+    let mut gates = GATES.to_vec();
+    for (name, stage, on) in &mut gates {
+        let all = match *stage {
+            "ALPHA" => given("AllAlpha"),
+            "BETA" => given("AllBeta"),
+            _ => None,
+        };
+        *on = given(name).or(all).unwrap_or(*on);
     }
-    for (name, on) in given {
-        if let Some((gate, ..)) = GATES.iter().find(|(gate, ..)| *gate == name) {
-            gates.insert(gate, on);
-        }
-    }
-    if gates["LeaseCheckpointPersist"] && !gates["LeaseCheckpoint"] {
+    let is_on = |gate: &str| gates.iter().any(|&(name, _, on)| name == gate && on);
+    if is_on("LeaseCheckpointPersist") && !is_on("LeaseCheckpoint") {
         return Err(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint"
                 .into(),
         );
     }
-    let reported = GATES
-        .iter()
-        .map(|&(name, stage, _)| (name, stage, gates[name]));
     Ok(Gates {
-        compact_hash_check: gates["CompactHashCheck"],
-        initial_corrupt_check: gates["InitialCorruptCheck"],
-        lease_checkpoint: gates["LeaseCheckpoint"],
-        set_member_local_addr: gates["SetMemberLocalAddr"],
-        stop_grpc_service_on_defrag: gates["StopGRPCServiceOnDefrag"],
-        reported: reported.collect(),
+        compact_hash_check: is_on("CompactHashCheck"),
+        initial_corrupt_check: is_on("InitialCorruptCheck"),
+        lease_checkpoint: is_on("LeaseCheckpoint"),
+        set_member_local_addr: is_on("SetMemberLocalAddr"),
+        stop_grpc_service_on_defrag: is_on("StopGRPCServiceOnDefrag"),
+        reported: gates,
     })
 }
 

@@ -13,47 +13,37 @@ pub enum LogRefusal {
     Flags(String),
 }
 
-impl From<String> for LogRefusal {
-    fn from(reason: String) -> LogRefusal {
-        LogRefusal::Flags(reason)
-    }
-}
-
-impl From<&str> for LogRefusal {
-    fn from(reason: &str) -> LogRefusal {
-        LogRefusal::Flags(reason.into())
-    }
-}
-
 /// Converts the logging flags to options.
 pub fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
+    let refuse = |reason: &str| Err(LogRefusal::Flags(reason.into()));
     match typed.text("logger") {
         // `capnslog` was the default logger in etcd 3.4.
         "zap" | "capnslog" => {}
-        other => return Err(format!("unknown logger option {other:?}").into()),
+        other => return refuse(&format!("unknown logger option {other:?}")),
     }
     let outputs = typed.list("log-outputs").to_vec();
     if outputs.is_empty() {
-        return Err("--log-outputs is empty; use stderr, stdout or a file name".into());
+        return refuse("--log-outputs is empty; use stderr, stdout or a file name");
     }
     if outputs.len() > 1 && outputs.iter().any(|name| name == "default") {
-        return Err(r#"multi logoutput for "default" is not supported yet"#.into());
+        return refuse(r#"multi logoutput for "default" is not supported yet"#);
     }
     let format = match typed.text("log-format") {
         "json" | "" => telemetry::Format::Json,
         "console" => telemetry::Format::Console,
         other => {
             let text = format!("unknown log format: {other}, supported values json, console");
-            return Err(text.into());
+            return refuse(&text);
         }
     };
     let level = typed.text("log-level");
     let level = telemetry::Level::parse(level).ok_or(LogRefusal::Level(level.into()))?;
+    let json = typed.text("log-rotation-config-json");
     Ok(telemetry::Options {
         level,
         format,
         rotation: match typed.bool("enable-log-rotation") {
-            true => Some(rotation(&outputs, typed.text("log-rotation-config-json"))?),
+            true => Some(rotation(&outputs, json).map_err(LogRefusal::Flags)?),
             false => None,
         },
         outputs,

@@ -41,6 +41,7 @@ pub use self::auth_token::AuthToken;
 pub use self::auth_token::JwtOptions;
 pub use self::bootstrap::resolved;
 pub use self::check::default_warnings;
+pub use self::check::warnings;
 pub use self::defaults::derive_defaults;
 pub use self::defaults::use_default_host;
 pub use self::logging::LogRefusal;
@@ -105,7 +106,6 @@ pub struct Config {
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
     pub reuse_port: bool,
-    pub reuse_address: bool,
     pub retention: Retention,
     /// How often the leader compares the members' data. Zero disables the check.
     pub corrupt_check: Duration,
@@ -164,20 +164,11 @@ pub struct Config {
     pub logged: Logged,
 }
 
-/// A validated configuration and its warnings.
-pub struct Checked {
-    pub config: Config,
-    pub warnings: Vec<String>,
-}
-
 impl Config {
     /// Validates all flags in the same order as etcd, and returns the first error.
-    pub fn check(typed: &FlagValues) -> Result<Checked, String> {
+    pub fn check(typed: &FlagValues) -> Result<Config, String> {
         check::combinations(typed)?;
-        Ok(Checked {
-            config: convert::convert(typed)?,
-            warnings: check::warnings(typed),
-        })
+        convert::convert(typed)
     }
 
     /// Returns the source address for peer connections if `SetMemberLocalAddr` is on: the first advertised peer IP
@@ -229,10 +220,7 @@ pub mod tests {
     }
 
     pub fn config(line: &str) -> Config {
-        match Config::check(&typed(line)) {
-            Ok(checked) => checked.config,
-            Err(error) => panic!("{line}: {error}"),
-        }
+        Config::check(&typed(line)).unwrap_or_else(|error| panic!("{line}: {error}"))
     }
 
     /// The server must accept the flags in the help text of each earlier etcd release: all at once, and one by one.
@@ -250,8 +238,7 @@ pub mod tests {
             derive_defaults(&mut typed);
             use_default_host(&mut typed, Some("10.0.0.7"));
             let log = logging(&typed).map_err(|refusal| refusal.to_string());
-            let checked = log.and_then(|_| Config::check(&typed));
-            checked.map(|checked| checked.config)
+            log.and_then(|_| Config::check(&typed))
         };
         for release in ["3.3", "3.4", "3.5", "3.6"] {
             let had = |releases: &str| {
