@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::FLAGS;
 use super::FlagValues;
 use super::FoundFlag;
-use super::Support;
 use super::former::FORMER;
 use crate::text::go;
 
@@ -43,49 +42,31 @@ pub fn read_environment(
 ) -> Result<Vec<Note>, Conflict> {
     let mut notes = Vec::new();
     let mut known = BTreeSet::new();
-    for flag in FLAGS.iter().filter(|flag| flag.support != Support::InFiles) {
-        let name = variable(flag.name);
+    let current = FLAGS.iter().map(|it| (it.name, FoundFlag::Flag(it)));
+    let former = FORMER.iter().map(|it| (it.name, FoundFlag::Former(it)));
+    for (name, flag) in current.chain(former).filter(|(_, flag)| flag.is_typed()) {
+        let name = variable(name);
         let value = environment.iter().find(|(key, _)| *key == name);
         known.insert(name.clone());
         let Some((_, value)) = value else { continue };
-        if flag.name == "version" {
-            notes.push(Note::Unset);
-            continue;
+        match flag {
+            FoundFlag::Flag(flag) if flag.name == "version" => notes.push(Note::Unset),
+            FoundFlag::Flag(flag) if typed.is_explicit(flag.name) => {
+                return Err(Conflict::Shadowed(name));
+            }
+            _ if value.is_empty() => {}
+            // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command
+            // line sets the flag that replaced it, ignore the variable without an error.
+            FoundFlag::Former(former) if former.flag().is_some_and(|it| typed.is_explicit(it)) => {
+                notes.push(Note::Unknown(format!("{name}={value}")));
+            }
+            _ => {
+                let taken = typed.take(flag, value);
+                taken.map_err(|reason| invalid(&name, value, &reason))?;
+                let value = value.clone();
+                notes.push(Note::Used { name, value });
+            }
         }
-        if typed.is_explicit(flag.name) {
-            return Err(Conflict::Shadowed(name));
-        }
-        if value.is_empty() {
-            continue;
-        }
-        typed
-            .set(flag, value)
-            .map_err(|reason| invalid(&name, value, &reason))?;
-        notes.push(Note::Used {
-            name,
-            value: value.clone(),
-        });
-    }
-    for former in FORMER {
-        let name = variable(former.name);
-        let value = environment.iter().find(|(key, _)| *key == name);
-        known.insert(name.clone());
-        let Some((_, value)) = value.filter(|(_, value)| !value.is_empty()) else {
-            continue;
-        };
-        // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command line
-        // sets the flag that replaced it, ignore the variable without an error.
-        if former.flag().is_some_and(|flag| typed.is_explicit(flag)) {
-            notes.push(Note::Unknown(format!("{name}={value}")));
-            continue;
-        }
-        typed
-            .take(FoundFlag::Former(former), value)
-            .map_err(|reason| invalid(&name, value, &reason))?;
-        notes.push(Note::Used {
-            name,
-            value: value.clone(),
-        });
     }
     known.extend(["ETCD_UNSUPPORTED_ARCH".into(), "ETCD_VERIFY".into()]);
     notes.extend(

@@ -67,19 +67,8 @@ impl Default for FlagValues {
 }
 
 impl FlagValues {
-    /// Sets a flag from its text.
-    pub fn set(&mut self, flag: &'static Flag, given: &str) -> Result<(), String> {
-        let given = if flag.support == Support::Ignored {
-            "true"
-        } else {
-            given
-        };
-        self.put(flag, parse_value(flag.kind, given)?);
-        Ok(())
-    }
-
     /// Sets a flag to a parsed value.
-    pub fn put(&mut self, flag: &'static Flag, value: Value) {
+    fn put(&mut self, flag: &'static Flag, value: Value) {
         self.explicit.insert(flag.name);
         match (flag.kind, value) {
             // If a flag is set to an empty list of URLs, it keeps its previous value.
@@ -97,11 +86,11 @@ impl FlagValues {
 
     /// Parses `given`, and sets a flag by its current or former name.
     pub fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), String> {
-        let value = match known {
-            FoundFlag::Flag(flag) => return self.set(flag, given),
-            FoundFlag::Former(former) => parse_value(former.kind, given)?,
+        let given = match known {
+            FoundFlag::Flag(flag) if flag.support == Support::Ignored => "true",
+            _ => given,
         };
-        self.put_known(known, value);
+        self.put_known(known, parse_value(known.kind(), given)?);
         Ok(())
     }
 
