@@ -118,7 +118,10 @@ pub async fn run(
         let members = match members {
             Some(members) => members,
             None => tokio::select! {
-                found = discovery::observe(config) => found.map_err(discovery::Refusal::into_fault)?,
+                found = discovery::complete(config, false) => {
+                    let found = found.map_err(discovery::Refusal::into_fault)?;
+                    found.as_ref().unwrap_or(config).initial_cluster.clone()
+                }
                 ending = signals.next() => return Ok(ending),
             },
         };

@@ -289,7 +289,7 @@ fn announce_data_dir(config: &Config) -> bool {
 async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Initial, StartError> {
     let blank = raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
     let found = match blank {
-        true => match discovery::complete(config).await {
+        true => match discovery::complete(config, true).await {
             Err(Refusal::Full(members)) if config.proxy.is_fallback => {
                 return Err(StartError::Full(members));
             }

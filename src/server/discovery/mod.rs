@@ -12,7 +12,6 @@ mod srv;
 mod v2;
 mod v3;
 
-use std::fmt;
 use std::time::Duration;
 
 use tracing::info;
@@ -30,26 +29,19 @@ use crate::raft::InitialCluster;
 const MAX_BACKOFF: Duration = Duration::from_secs(256);
 
 /// Why discovery failed permanently.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Discovery found that the cluster already has all its members, without this one. Holds those members in the
     /// format of `--initial-cluster`.
+    #[error("discovery: cluster is full")]
     Full(String),
+    #[error("{0}")]
     Other(String),
 }
 
 impl From<String> for Refusal {
     fn from(reason: String) -> Refusal {
         Refusal::Other(reason)
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Refusal::Full(_) => f.write_str("discovery: cluster is full"),
-            Refusal::Other(reason) => f.write_str(reason),
-        }
     }
 }
 
@@ -98,47 +90,33 @@ impl OwnEntry {
 }
 
 /// Returns the configuration with the discovered `--initial-cluster`, or `None` if discovery is not configured.
-pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
+/// Registers this process only if `is_member` is true, which it is not for the v2 proxy.
+pub async fn complete(config: &Config, is_member: bool) -> Result<Option<Config>, Refusal> {
     let Some(source) = &config.discovery else {
         return Ok(None);
     };
     let mut found = config.clone();
     let cluster = match source {
-        Source::Domain(domain) => srv::find(config, domain, true).await?,
+        Source::Domain(domain) => srv::find(config, domain, is_member).await?,
         Source::Service(service) => {
             found.token.clone_from(&service.token);
-            let own = OwnEntry::new(config, &found.token);
+            let own = is_member.then(|| OwnEntry::new(config, &found.token));
             let registry = v3::Registry::open(service).await?;
-            with_retries(|| registry.join(Some(&own))).await?
+            with_retries(|| registry.join(own.as_ref())).await?
         }
         Source::Directory(directory) => {
             let directory = directory.clone()?;
             found.token.clone_from(&directory.token);
-            let own = OwnEntry::new(config, &found.token);
+            let own = is_member.then(|| OwnEntry::new(config, &found.token));
             let registry = v2::Registry::new(directory);
-            with_retries(|| registry.join(Some(&own))).await?
+            with_retries(|| registry.join(own.as_ref())).await?
         }
     };
     found.initial_cluster = InitialCluster::parse(&cluster);
-    info!(cluster, "discovery found all members of the new cluster");
+    if is_member {
+        info!(cluster, "discovery found all members of the new cluster");
+    }
     Ok(Some(found))
-}
-
-/// Returns the initial members, without registering. The v2 proxy uses this.
-pub async fn observe(config: &Config) -> Result<InitialCluster, Refusal> {
-    let cluster = match &config.discovery {
-        None => return Ok(config.initial_cluster.clone()),
-        Some(Source::Domain(domain)) => srv::find(config, domain, false).await?,
-        Some(Source::Service(service)) => {
-            let registry = v3::Registry::open(service).await?;
-            with_retries(|| registry.join(None)).await?
-        }
-        Some(Source::Directory(directory)) => {
-            let registry = v2::Registry::new(directory.clone()?);
-            with_retries(|| registry.join(None)).await?
-        }
-    };
-    Ok(InitialCluster::parse(&cluster))
 }
 
 /// Retries transient failures with exponential backoff.
