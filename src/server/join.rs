@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::slice;
 use std::time::Duration;
 
 use http::StatusCode;
@@ -16,6 +17,7 @@ use super::version;
 use crate::net::Dialer;
 use crate::net::Page;
 use crate::net::Url;
+use crate::net::dns::resolve;
 use crate::raft::Identity;
 use crate::raft::KnownMember;
 use crate::release::CLUSTER_VERSION;
@@ -53,14 +55,13 @@ pub fn others(config: &Config) -> Vec<Url> {
     others.flat_map(|(_, urls)| urls).cloned().collect()
 }
 
-/// Fetches the member list from `others`, and finds the member that has this member's peer URLs.
+/// Fetches the member list from `other`, and finds the member that has this member's peer URLs.
 pub async fn find_by_address(
     config: &Config,
     dialer: &Dialer,
-    others: &[Url],
-    resolve: Resolve,
+    other: &Url,
 ) -> Result<KnownMember, String> {
-    let (cluster_id, rows) = fetch_members(dialer, &others.iter().collect::<Vec<_>>()).await?;
+    let (cluster_id, rows) = fetch_members(dialer, slice::from_ref(other)).await?;
     let urls = config.advertise_peer.clone();
     let (own, rows) = blocking(move || (find_own(&urls, &rows, resolve), rows)).await;
     let own = own.ok_or(
@@ -111,10 +112,8 @@ pub async fn find_by_name(
     config: &Config,
     dialer: &Dialer,
     members: &Members,
-    resolve: Resolve,
 ) -> Result<KnownMember, String> {
     let others = others(config);
-    let others: Vec<&Url> = others.iter().collect();
     let (cluster_id, rows) = fetch_members(dialer, &others).await?;
     check_versions(dialer, &others).await?;
     let urls = config.advertise_peer.clone();
@@ -145,7 +144,7 @@ fn read_rows(page: Page) -> Option<Vec<Row>> {
         .filter(|_| is_success)
 }
 
-async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row>), String> {
+async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<(u64, Vec<Row>), String> {
     let mut sorted = others.to_vec();
     sorted.sort();
     for url in sorted {
@@ -170,7 +169,7 @@ async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row
 }
 
 /// Fails if the cluster version is newer than this member's, or older than 3.0.
-async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> {
+async fn check_versions(dialer: &Dialer, others: &[Url]) -> Result<(), String> {
     #[derive(Deserialize)]
     struct Versions {
         etcdcluster: String,

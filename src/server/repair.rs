@@ -5,7 +5,6 @@
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::slice;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
@@ -24,7 +23,6 @@ use super::late_disk::Directories;
 use crate::error::Fault;
 use crate::net::Dialer;
 use crate::net::Url;
-use crate::net::dns::resolve;
 use crate::raft;
 use crate::raft::KnownMember;
 use crate::raft::Node;
@@ -82,10 +80,9 @@ pub async fn start(options: raft::Options, environment: raft::Environment) -> Re
 
 /// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
 pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<KnownMember, String> {
-    let asks = others.iter().map(|url| {
-        let asked = join::find_by_address(config, dialer, slice::from_ref(url), resolve);
-        Box::pin(asked)
-    });
+    let asks = others
+        .iter()
+        .map(|url| Box::pin(join::find_by_address(config, dialer, url)));
     select_ok(asks).await.map(|(known, _)| known)
 }
 

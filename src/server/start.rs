@@ -322,7 +322,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         false => BTreeMap::new(),
     };
     let find = || match blank {
-        true => join::find_by_name(config, &tls.dialer, &members, resolve).boxed(),
+        true => join::find_by_name(config, &tls.dialer, &members).boxed(),
         false => repair::find(config, &tls.dialer, &others).boxed(),
     };
     let settings = Settings {
