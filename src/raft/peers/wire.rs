@@ -87,9 +87,13 @@ const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 /// connection for minutes. It is longer than TCP's retransmission delay after a short outage.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The receive buffer gets this many bytes of free space before each read. It is never sized by a frame's length field,
-/// which may be damaged.
+/// A full receive buffer gets this many bytes of free space. It is never sized by a frame's length field, which may be
+/// damaged.
 const READ_BYTES: usize = 64 << 10;
+
+/// The receive buffer counts as full with fewer free bytes than this. Until then, further frames share it: an entry in
+/// the log's memory keeps the whole buffer allocated, but counts only with its own size.
+const MIN_READ_BYTES: usize = 4 << 10;
 
 /// Appends a message to `out` as one frame.
 pub fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
@@ -127,7 +131,9 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 let message = M::decode(payload).map_err(|error| damaged(&error.to_string()))?;
                 return Ok(Some((number, message)));
             }
-            self.buffer.reserve(READ_BYTES);
+            if self.buffer.capacity() - self.buffer.len() < MIN_READ_BYTES {
+                self.buffer.reserve(READ_BYTES);
+            }
             let is_between = self.buffer.is_empty();
             let read = self.wire.read_buf(&mut self.buffer);
             let read = match is_between {
@@ -172,6 +178,7 @@ fn damaged(reason: &str) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::kvpb::EntryRecord;
     use crate::proto::kvpb::LogId;
 
     fn id(index: u64) -> LogId {
@@ -203,6 +210,25 @@ mod tests {
             };
             tokio::join!(writing, reading);
         }
+    }
+
+    #[tokio::test]
+    async fn small_entries_from_separate_reads_share_a_buffer() {
+        let (near, mut far) = tokio::io::duplex(1 << 10);
+        let mut frames = Frames::new(near);
+        let record = EntryRecord {
+            data: Bytes::from_static(b"put"),
+            ..EntryRecord::default()
+        };
+        let mut bytes = BytesMut::new();
+        write_frame(&mut bytes, 1, &record);
+        let mut kept = Vec::new();
+        for _ in 0..2 {
+            send(&mut far, &bytes).await.expect("it is read");
+            let next = frames.next::<EntryRecord>().await.expect("no fault");
+            kept.push(next.expect("a frame").1.data);
+        }
+        assert_eq!(kept[0].as_ptr().wrapping_add(bytes.len()), kept[1].as_ptr());
     }
 
     #[tokio::test(start_paused = true)]
