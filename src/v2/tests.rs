@@ -346,6 +346,16 @@ fn nodes_history_and_ttls_survive_a_restart() {
     assert_eq!(world.expire(), 1);
 }
 
+/// Installing a snapshot replaces the store. The response of a watch ends when its sink is dropped.
+#[test]
+fn watches_end_when_the_store_is_replaced() {
+    let mut world = World::new();
+    let (_watch, received) = world.watch("/a", false, 0);
+    assert_eq!(Arc::strong_count(&received), 2);
+    world.store = Store::restore(&world.engine).expect("read back");
+    assert_eq!(Arc::strong_count(&received), 1);
+}
+
 /// Only writes are stored, so an empty table means that the v2 store was never used.
 #[test]
 fn unused_store_writes_nothing() {

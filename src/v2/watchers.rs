@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::Weak;
 
 use parking_lot::Mutex;
 
@@ -62,7 +63,8 @@ pub struct Watchers(Mutex<Waiting>);
 
 /// Unregisters its watcher when dropped.
 pub struct Registration {
-    watchers: Arc<Watchers>,
+    /// Weak, so that all watches end when a snapshot replaces the store. They would receive no further events.
+    watchers: Weak<Watchers>,
     node_path: NodePath,
     key: Key,
 }
@@ -92,7 +94,7 @@ impl Watchers {
             .or_default();
         here.insert(key, waiter);
         Some(Registration {
-            watchers: self.clone(),
+            watchers: Arc::downgrade(self),
             node_path: watch_options.node_path.clone(),
             key,
         })
@@ -154,7 +156,10 @@ impl Waiting {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let mut waiting = self.watchers.0.lock();
+        let Some(watchers) = self.watchers.upgrade() else {
+            return;
+        };
+        let mut waiting = watchers.0.lock();
         let Some(here) = waiting.paths.get_mut(&self.node_path) else {
             return;
         };
