@@ -13,6 +13,7 @@
 //! millions of watchers. Do not cancel them while the hub is still in use.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -97,8 +98,8 @@ struct Stream {
     free: WatchIds,
     /// Number of the stream's watchers that are synced.
     synced_count: usize,
-    /// An upper bound on the start revisions of the stream's watchers.
-    latest: i64,
+    /// The start revisions and indexes of the watchers that were created with a start after the tip.
+    starts: BTreeSet<(i64, usize)>,
 }
 
 /// Sets the state of a watcher, and updates the number of synced watchers of its stream.
@@ -195,7 +196,7 @@ impl Core {
             ids: BTreeMap::new(),
             free: WatchIds::default(),
             synced_count: 0,
-            latest: 0,
+            starts: BTreeSet::new(),
         };
         self.streams.insert(stream, opened);
     }
@@ -213,6 +214,9 @@ impl Core {
         if let Some(mut watcher) = self.watchers.try_remove(id) {
             self.prev_kvs -= usize::from(watcher.prev_kv);
             set_state(&mut self.streams, &mut watcher, State::Dead);
+            if let Some(of) = self.streams.get_mut(&watcher.outbox.stream) {
+                of.starts.remove(&(watcher.start, id));
+            }
             self.matching.remove(id);
             let behind = &mut self.behind[watcher.queue];
             behind.remove(watcher.outbox.stream, watcher.next, id);
@@ -256,11 +260,13 @@ impl Core {
         };
         of.outbox.push(Frame::control(header, watch_id, &created));
         let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
-        let progress = watcher.progress;
-        of.latest = of.latest.max(watcher.start);
+        let (progress, start) = (watcher.progress, watcher.start);
         self.prev_kvs += usize::from(watcher.prev_kv);
         let id = self.watchers.insert(watcher);
         of.ids.insert(watch_id, id);
+        if start > self.tip {
+            of.starts.insert((start, id));
+        }
         match (1..self.compacted).contains(&request.start_revision) {
             true => self.end_compacted(id, self.compacted),
             false => self.place(id),
@@ -364,23 +370,13 @@ impl Core {
     /// Responds to a progress request, if all watchers of the stream have received all dispatched events.
     pub fn progress(&mut self, stream: u64) {
         let header = self.header(self.tip);
-        let Some(of) = self.streams.get_mut(&stream) else {
+        let Some(of) = self.streams.get(&stream) else {
             return;
         };
         debug_assert!(of.synced_count <= of.ids.len());
-        if of.latest > self.tip {
-            self.pairs += of.ids.len();
-        }
-        let is_synced = |id: &usize| self.watchers[*id].is_synced(self.tip);
-        // Check the watchers one by one only if one of them starts at a future revision, because a stream may have very
-        // many.
-        let are_synced = of.synced_count == of.ids.len()
-            && (of.latest <= self.tip || of.ids.values().all(is_synced));
-        if of.ids.is_empty() || !are_synced {
-            return;
-        }
-        of.latest = of.latest.min(self.tip);
-        if of.outbox.has_capacity() {
+        let have_started = of.starts.last().is_none_or(|(start, _)| *start <= self.tip);
+        let are_synced = have_started && of.synced_count == of.ids.len();
+        if are_synced && !of.ids.is_empty() && of.outbox.has_capacity() {
             of.outbox
                 .push(Frame::control(header, -1, &WatchResponse::default()));
         }

@@ -573,6 +573,19 @@ fn progress_waits_for_the_slowest_watcher() {
 }
 
 #[test]
+fn progress_requests_do_not_visit_the_watchers() {
+    let mut bench = Bench::new();
+    bench.create("a", 0);
+    bench.create("a", 1_000_000);
+    let pairs = bench.core.pairs;
+    bench.core.progress(1);
+    assert_eq!((bench.core.pairs, bench.read().len()), (pairs, 2));
+    bench.core.cancel(1, 1);
+    bench.core.progress(1);
+    assert_eq!(bench.read()[1..], ["-1 progress rev 1"]);
+}
+
+#[test]
 fn a_stream_counts_its_synced_watchers() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut bench = Bench::new();
