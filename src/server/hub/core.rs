@@ -25,7 +25,7 @@ use super::encoded::Encoded;
 use super::encoded::Previous;
 use super::frame;
 use super::frame::Frame;
-use super::matching::Matching;
+use super::matching::Synced;
 use super::outbox::Outbox;
 use super::watcher::State;
 use super::watcher::Watcher;
@@ -125,7 +125,7 @@ pub struct Core {
     /// The number of watchers that have requested previous values (`prev_kv`).
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
-    matching: Matching,
+    matching: Synced,
     /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
     behind: [Backlog; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
@@ -154,7 +154,7 @@ impl Core {
             watchers: Slab::new(),
             prev_kvs: 0,
             streams: HashMap::new(),
-            matching: Matching::new(),
+            matching: Synced::default(),
             behind: Default::default(),
             current_queue: LONG_HISTORY,
             lacks_memory: false,
@@ -217,14 +217,14 @@ impl Core {
             if let Some(of) = self.streams.get_mut(&watcher.outbox.stream) {
                 of.starts.remove(&(watcher.start, id));
             }
-            self.matching.remove(id);
+            self.matching.remove(id, &watcher);
             let behind = &mut self.behind[watcher.queue];
             behind.remove(watcher.outbox.stream, watcher.next, id);
             self.pairs += listing_weight(&watcher.range);
         }
         if self.watchers.is_empty() {
             // No watcher is left. Replace the collections to free their memory, because they do not shrink.
-            (self.watchers, self.matching) = (Slab::new(), Matching::new());
+            (self.watchers, self.matching) = (Slab::new(), Synced::default());
         }
     }
 
@@ -333,7 +333,7 @@ impl Core {
         self.pairs += listing_weight(&watcher.range);
         let is_new = if watcher.next > self.tip {
             set_state(&mut self.streams, watcher, State::Synced);
-            self.matching.add(id, watcher.range.clone())
+            self.matching.add(id, watcher, self.tip + 1)
         } else {
             set_state(&mut self.streams, watcher, State::Unsynced);
             watcher.queue = match watcher.next {
@@ -409,14 +409,15 @@ impl Core {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
+        let last = events.last().map_or(0, |event| event.revision());
+        self.start_watchers(last).await;
         let (mut wanted, mut pairs) = (Vec::new(), 0);
         for event in events {
             let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
             if !is_wanted {
-                self.matching.matching(&event.kv.key, |id| {
+                self.matching.matching(event, |id| {
                     matched += weight(event);
-                    let watcher = &self.watchers[id];
-                    is_wanted |= watcher.prev_kv && watcher.accepts(event.kind);
+                    is_wanted |= self.watchers[id].prev_kv;
                 });
             }
             if is_wanted {
@@ -469,6 +470,15 @@ impl Core {
         }
     }
 
+    /// Starts to match the synced watchers whose start revision is at most `revision`.
+    async fn start_watchers(&mut self, revision: i64) {
+        while let Some(id) = self.matching.pop_due(revision) {
+            self.matching.add(id, &self.watchers[id], revision);
+            self.pairs += listing_weight(&self.watchers[id].range);
+            self.yield_if_due().await;
+        }
+    }
+
     /// Sends a change to the synced watchers, with one response for each revision.
     pub async fn dispatch(
         &mut self,
@@ -481,6 +491,7 @@ impl Core {
             self.tip = first.revision();
             let group = before(rest, self.tip + 1);
             rest = &rest[group.len()..];
+            self.start_watchers(self.tip).await;
             self.dispatch_revision(group, previous).await;
         }
         self.tip = self.tip.max(revision);
@@ -494,8 +505,7 @@ impl Core {
                 return self.unsync_watchers_of(events).await;
             }
             let known = hits.len();
-            self.matching
-                .matching(&event.kv.key, |id| hits.push((id, at)));
+            self.matching.matching(event, |id| hits.push((id, at)));
             let matched = (hits.len() - known) * weight(event);
             pairs += matched;
             self.pairs += weight(event) + matched;
@@ -551,11 +561,11 @@ impl Core {
         let mut removed = Vec::new();
         for event in events {
             let mut ids = Vec::new();
-            self.matching.matching(&event.kv.key, |id| ids.push(id));
+            self.matching.matching(event, |id| ids.push(id));
             // Remove the watchers first and place them later, so that each matches only one event. A watcher that
             // starts at a later revision stays synced.
             for id in ids {
-                self.matching.remove(id);
+                self.matching.remove(id, &self.watchers[id]);
                 removed.push(id);
                 self.pairs += listing_weight(&self.watchers[id].range);
                 self.yield_if_due().await;
@@ -572,8 +582,8 @@ impl Core {
     /// Makes a synced watcher continue at `revision`, as a synced or an unsynced watcher. It must have received all
     /// earlier events.
     fn continue_at(&mut self, id: usize, revision: i64) {
-        self.matching.remove(id);
         if let Some(watcher) = self.watchers.get_mut(id) {
+            self.matching.remove(id, watcher);
             // The watcher's next revision may still be below `revision`, because it advances only with changes in the
             // watcher's key range.
             watcher.next = watcher.next.max(revision);

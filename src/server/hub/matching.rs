@@ -1,16 +1,80 @@
 //! Finds the watchers of a key. Single keys are in a hash map, ranges in interval trees.
 //!
-//! `core.rs` decides whether a watcher is synced, and applies its event filters.
+//! `core.rs` decides whether a watcher is synced.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 
+use super::watcher::Watcher;
+use crate::mvcc::Event;
+use crate::mvcc::EventType;
 use crate::proto::KeyRange;
+
+/// The synced watchers. An event visits only the watchers whose filters accept it, and that have started.
+///
+/// A watcher that receives nothing never fills its outbox. So no back-pressure would limit the time spent on it.
+#[derive(Default)]
+pub struct Synced {
+    /// The started watchers, indexed by [`filter_index`].
+    started: [Matching; 4],
+    /// The watchers that start at a future revision, ordered by that revision.
+    future: BTreeSet<(i64, usize)>,
+}
+
+fn filter_index(puts: bool, deletes: bool) -> usize {
+    usize::from(puts) + 2 * usize::from(deletes)
+}
+
+impl Synced {
+    pub fn len(&self) -> usize {
+        self.started.iter().map(Matching::len).sum::<usize>() + self.future.len()
+    }
+
+    /// Adds a watcher. It starts at once if it needs `revision` or an earlier one. Returns false if it was listed.
+    pub fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
+        match watcher.next > revision {
+            true => self.future.insert((watcher.next, id)),
+            false => self.started_like(watcher).add(id, watcher.range.clone()),
+        }
+    }
+
+    pub fn remove(&mut self, id: usize, watcher: &Watcher) {
+        self.future.remove(&(watcher.next, id));
+        self.started_like(watcher).remove(id);
+    }
+
+    /// Returns the started watchers with the same filters as `watcher`.
+    fn started_like(&mut self, watcher: &Watcher) -> &mut Matching {
+        let puts = watcher.accepts(EventType::Put);
+        &mut self.started[filter_index(puts, watcher.accepts(EventType::Delete))]
+    }
+
+    /// Removes and returns a watcher that has not started, but needs `revision` or an earlier one.
+    pub fn pop_due(&mut self, revision: i64) -> Option<usize> {
+        self.future.first().filter(|(next, _)| *next <= revision)?;
+        self.future.pop_first().map(|(_, id)| id)
+    }
+
+    /// Returns all watchers, in no particular order.
+    pub fn ids(&self) -> Vec<usize> {
+        let started = self.started.iter().flat_map(|it| it.watching.keys());
+        let future = self.future.iter().map(|(_, id)| id);
+        started.chain(future).copied().collect()
+    }
+
+    /// Visits every started watcher that accepts `event` once.
+    pub fn matching(&self, event: &Event, mut visit: impl FnMut(usize)) {
+        let is_put = matches!(event.kind, EventType::Put);
+        for index in [filter_index(true, true), filter_index(is_put, !is_put)] {
+            self.started[index].matching(&event.kv.key, &mut visit);
+        }
+    }
+}
 
 /// Watchers by key range.
 #[derive(Default)]
-pub struct Matching {
+struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
     /// The watchers of key ranges, in one interval tree per [`size_class`] of the range end. A tree copies and compares
     /// the ends of its ranges. Separate trees keep a range end of several megabytes from slowing down short ranges.
@@ -19,10 +83,6 @@ pub struct Matching {
 }
 
 impl Matching {
-    pub fn new() -> Matching {
-        Matching::default()
-    }
-
     pub fn len(&self) -> usize {
         self.watching.len()
     }
@@ -60,11 +120,6 @@ impl Matching {
 
     fn tree(&mut self, range: &KeyRange) -> &mut Intervals {
         self.ranges.entry(size_class(range)).or_default()
-    }
-
-    /// Returns all watchers, in no particular order.
-    pub fn ids(&self) -> Vec<usize> {
-        self.watching.keys().copied().collect()
     }
 
     /// Visits every watcher of `key` once.
@@ -303,7 +358,7 @@ mod tests {
             (b"", b"\0"),
             (b"a", b"a\0"),
         ];
-        let mut watchers = Matching::new();
+        let mut watchers = Matching::default();
         for (id, (key, end)) in cases.iter().enumerate() {
             assert!(watchers.add(id, KeyRange::new(key, end)));
         }
@@ -324,7 +379,7 @@ mod tests {
             // `Intervals::insert` uses the generator of the thread.
             fastrand::seed(seed);
             let mut random = fastrand::Rng::with_seed(seed);
-            let mut watchers = Matching::new();
+            let mut watchers = Matching::default();
             let mut list: Vec<(usize, KeyRange)> = Vec::new();
             for id in 0..4000 {
                 let mut key = || vec![random.u8(b'a'..=b'd'); random.usize(1..=3)];
@@ -356,7 +411,7 @@ mod tests {
 
     #[test]
     fn sorted_insertions_keep_the_tree_balanced() {
-        let mut watchers = Matching::new();
+        let mut watchers = Matching::default();
         for id in 0..10_000 {
             let key = format!("/pods/{id:05}/");
             watchers.add(
@@ -381,7 +436,7 @@ mod tests {
                     + copied(&node.right)
             })
         }
-        let mut watchers = Matching::new();
+        let mut watchers = Matching::default();
         watchers.add(0, KeyRange::new(b"k500", &[b'z'; 100_000]));
         for id in 1..1000 {
             watchers.add(id, KeyRange::new(format!("k{id:03}").as_bytes(), b"l"));

@@ -87,6 +87,14 @@ impl Bench {
         self.core.create(1, &request, None, self.core.tip());
     }
 
+    /// Creates the first watchers. They match all keys, but get no history, so that their outbox does not fill.
+    fn create_idle(&mut self, watchers: usize) {
+        for id in 0..watchers {
+            self.create("", 0);
+            self.core.watchers[id].range = KeyRange::new(b"unused", b"");
+        }
+    }
+
     fn request(key: &str, start: i64) -> WatchCreateRequest {
         WatchCreateRequest {
             key: key.into(),
@@ -325,19 +333,12 @@ fn watchers_catch_up_after_the_hub_skips_history() {
     assert_eq!(bench.read(), ["0 a@2 a@3 a@4 rev 4"]);
 }
 
-/// Most watchers in this test filter out all events, to keep the test fast.
 #[test]
 fn a_large_deletion_is_sent_to_watchers_in_groups() {
     const KEYS: usize = 10_000;
     const AT_ONCE: usize = MAX_PAIRS / KEYS;
     let mut bench = Bench::new();
-    let deaf = WatchCreateRequest {
-        filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
-        ..Bench::request("", 0)
-    };
-    for _ in 0..2 * AT_ONCE {
-        bench.core.create(1, &deaf, None, 1);
-    }
+    bench.create_idle(2 * AT_ONCE);
     bench.create("", 0);
     bench.create("a", 0);
     bench.read();
@@ -383,29 +384,35 @@ fn a_short_history_does_not_wait_for_a_long_one() {
     assert_eq!(bench.core.wanted(), Some(2));
 }
 
-/// Watchers that receive nothing never fill their outboxes, so only yielding limits the time that they take.
+/// Watchers that receive nothing never fill their outboxes, so nothing else would limit the time that they take.
 #[test]
-fn hub_yields_between_revisions_whose_watchers_receive_nothing() {
-    const WATCHERS: usize = 1000;
+fn events_do_not_visit_watchers_that_receive_nothing() {
+    let mut bench = Bench::new();
     let filtered = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32],
         ..Bench::request("k", 0)
     };
-    let future = Bench::request("k", 1_000_000);
-    let long_key = "k".repeat(9 * 256);
-    for (request, key, weight) in [
-        (&filtered, "k", 1),
-        (&future, "k", 1),
-        (&filtered, &*long_key, 10),
-    ] {
-        let mut bench = Bench::new();
-        for _ in 0..WATCHERS {
-            bench.core.create(1, request, None, 1);
-        }
-        let revisions = 2 * PAIRS_PER_YIELD / WATCHERS / weight + 1;
-        let yields: usize = (0..revisions).map(|_| bench.write(key)).sum();
-        assert_eq!(yields, 2, "a key of {} bytes", key.len());
-    }
+    bench.core.create(1, &filtered, None, 1);
+    bench.create("k", 3);
+    assert_eq!(bench.read().len(), 2);
+    let pairs = bench.core.pairs;
+    bench.write("k");
+    assert_eq!(bench.core.pairs, pairs + 1, "only the lookup");
+    bench.write("-k");
+    assert_eq!(bench.read(), ["0 -k@3 rev 3", "1 -k@3 rev 3"]);
+}
+
+#[test]
+fn previous_values_are_loaded_for_a_watcher_that_is_about_to_start() {
+    let mut bench = Bench::new();
+    let request = WatchCreateRequest {
+        prev_kv: true,
+        ..Bench::request("k", 3)
+    };
+    bench.core.create(1, &request, None, 1);
+    let event = Bench::event("-k", 3);
+    let wanted = bench.core.with_previous(vec![&event]).now_or_never();
+    assert_eq!(wanted.map(|events| events.len()), Some(1));
 }
 
 /// One watch starts at an old revision, many have missed a large deletion, and the last has missed only one put.
@@ -416,13 +423,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     let mut bench = Bench::new();
     bench.history.push(Bench::event("a", LAST));
     run(bench.core.fall_behind(LAST));
-    let deaf = WatchCreateRequest {
-        filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
-        ..Bench::request("", 0)
-    };
-    for _ in 0..3 * MAX_PAIRS / KEYS {
-        bench.core.create(1, &deaf, None, LAST);
-    }
+    bench.create_idle(3 * MAX_PAIRS / KEYS);
     bench.read();
     let keys: Vec<String> = (0..KEYS).map(|key| format!("-k{key}")).collect();
     bench.write(&keys.join(" "));
