@@ -10,6 +10,9 @@
 //! The library also decodes all requests that it can read before the first of their calls runs and is charged. So one
 //! poll of a connection reads only a few of them. And it keeps the last frames of ended calls while the socket is full.
 //! These are charged like unread request data.
+//!
+//! For a SETTINGS or GOAWAY frame of a few bytes, the library visits every stream of the connection. So a connection
+//! that sends many of these frames is closed.
 
 use std::future::Future;
 use std::io;
@@ -53,6 +56,12 @@ const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+
+/// The limit on the SETTINGS and GOAWAY frames of a connection in one second. With 16,384 streams, each takes about
+/// half a millisecond. grpc-go sends at most 22 in total, while it enlarges its windows.
+const SWEEPS_PER_SECOND: usize = 32;
 
 /// One poll of a connection stops reading after this many new calls. The decoded headers of a call can take 36 KiB.
 const CALLS_PER_POLL: usize = 64;
@@ -236,7 +245,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// Finds the DATA and HEADERS frames in the bytes that a client sends.
+/// Finds the frames in the bytes that a client sends.
 struct Scanner {
     /// How many bytes remain of the HTTP/2 preface, or of the current frame's payload.
     skip: usize,
@@ -247,6 +256,8 @@ struct Scanner {
     header_len: usize,
     /// The number of HEADERS frames in the current poll of the connection.
     calls: usize,
+    /// The number of SETTINGS and GOAWAY frames that [`Reader::limit_sweeps`] has not counted yet.
+    sweeps: usize,
 }
 
 impl Scanner {
@@ -257,6 +268,7 @@ impl Scanner {
             header: [0; HEADER_BYTES],
             header_len: 0,
             calls: 0,
+            sweeps: 0,
         }
     }
 
@@ -278,6 +290,7 @@ impl Scanner {
             self.header_len = 0;
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
             self.calls += usize::from(kind == HEADERS);
+            self.sweeps += usize::from(matches!(kind, SETTINGS | GOAWAY));
             if kind == DATA {
                 self.pending = frame_bytes(self.skip);
             }
@@ -301,6 +314,9 @@ pub struct Reader<IO> {
     /// True if the last read of the socket found no data. Only then is it certain that the HTTP/2 library has processed
     /// all received frames, and has created their request bodies.
     has_waited: bool,
+    /// The number of SETTINGS and GOAWAY frames in the second after `sweeps_since`.
+    sweeps: usize,
+    sweeps_since: Instant,
 }
 
 /// The state of a connection whose socket is not read, because the memory budget does not cover its unread data.
@@ -323,6 +339,21 @@ impl<IO> Reader<IO> {
             unsent: 0,
             pause: None,
             has_waited: false,
+            sweeps: 0,
+            sweeps_since: Instant::now(),
+        }
+    }
+
+    /// Fails if the last read has exceeded [`SWEEPS_PER_SECOND`].
+    fn limit_sweeps(&mut self) -> io::Result<()> {
+        let new = std::mem::take(&mut self.scanner.sweeps);
+        if new > 0 && self.sweeps_since.elapsed() >= Duration::from_secs(1) {
+            (self.sweeps, self.sweeps_since) = (0, Instant::now());
+        }
+        self.sweeps += new;
+        match self.sweeps > SWEEPS_PER_SECOND {
+            true => Err(io::Error::other("too many SETTINGS or GOAWAY frames")),
+            false => Ok(()),
         }
     }
 
@@ -397,7 +428,12 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
         self.has_waited = false;
         let received = self.scanner.scan(&buffer.filled()[start..]);
         self.unread.bytes.fetch_add(received, Relaxed);
-        Poll::Ready(Ok(()))
+        let allowed = self.limit_sweeps();
+        if allowed.is_err() {
+            // A read that fails must not return bytes.
+            buffer.set_filled(start);
+        }
+        Poll::Ready(allowed)
     }
 }
 
@@ -447,6 +483,26 @@ mod tests {
             assert!((1..2 * READ_AHEAD_BYTES).contains(&read.expect("bytes")));
             assert!(reader.read(&mut buffer).now_or_never().is_none());
             end_poll(&mut reader, false);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_frames_that_visit_all_streams_closes_the_connection() {
+        for kind in [SETTINGS, GOAWAY] {
+            let (near, mut far) = tokio::io::duplex(READ_AHEAD_BYTES);
+            let mut reader = Reader::new(near, Remote::new("@".into()), Arc::default());
+            far.write_all(&[b'P'; PREFACE_BYTES]).await.expect("open");
+            for (millis, count, is_allowed) in [
+                (0, SWEEPS_PER_SECOND, true),
+                (1000, SWEEPS_PER_SECOND, true),
+                (500, 1, false),
+            ] {
+                tokio::time::advance(Duration::from_millis(millis)).await;
+                let frames = frame(kind, 8).repeat(count);
+                far.write_all(&frames).await.expect("open");
+                let read = reader.read(&mut [0; READ_AHEAD_BYTES]).await;
+                assert_eq!(read.is_ok(), is_allowed, "after {millis} ms");
+            }
         }
     }
 
