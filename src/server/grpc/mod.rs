@@ -151,7 +151,8 @@ impl Grpc {
         let answered = pin!(async {
             remote.memory.caught_up().await;
             let (encoding, mut limit) = (encoding?, self.0.config.max_receive_bytes());
-            if method == Method::Follow {
+            // A compressed step gets no extra size: 34 KB could expand to a message that takes 0.1 s to scan.
+            if method == Method::Follow && encoding == Encoding::Identity {
                 limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
             }
             let mut message = message::receive(&mut body, encoding, limit, remote).await?;
@@ -384,8 +385,10 @@ fn refuse(status: &Status) -> Response<Body> {
 #[cfg(test)]
 mod tests {
     use http::HeaderValue;
+    use http_body_util::Full;
 
     use super::*;
+    use crate::proto::etcdserverpb::PutRequest;
     use crate::server::alone;
 
     #[test]
@@ -397,6 +400,25 @@ mod tests {
         assert!(!needs_leader(&headers));
         headers.insert("hasleader", HeaderValue::from_static("true"));
         assert!(needs_leader(&headers));
+    }
+
+    #[tokio::test]
+    async fn compressed_migration_step_has_the_size_limit_of_other_requests() {
+        alone::with_member("compressed-step", async |node, _| {
+            let server = alone::server(node);
+            let (grpc, session) = (Grpc(server.member.clone()), alone::session(&server));
+            let mut headers = HeaderMap::new();
+            headers.insert("grpc-encoding", HeaderValue::from_static("gzip"));
+            let large = PutRequest {
+                value: vec![0; server.member.config.max_receive_bytes()],
+                ..PutRequest::default()
+            };
+            let body = Full::new(message::encode(&large, Encoding::Gzip).expect("a frame"));
+            let answer = grpc.unary(Method::Follow, headers, body, None, &session.remote);
+            let code = answer.await.err().map(|status| status.code());
+            assert_eq!(code, Some(Code::ResourceExhausted));
+        })
+        .await;
     }
 
     #[tokio::test]
