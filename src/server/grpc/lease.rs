@@ -23,6 +23,7 @@ use crate::error::Error;
 use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::*;
 use crate::raft::response_memory;
 use crate::rpc::Inbound;
@@ -117,6 +118,7 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
+    let account = session.remote.memory.clone();
     let renewals = Arc::new(Renewals {
         session,
         who: OnceLock::new(),
@@ -145,7 +147,8 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
     let encoder = ProstEncoder::<LeaseKeepAliveResponse>::default();
     let plain = SingleMessageCompressionOverride::default();
     let body = EncodeBody::new_server(encoder, responses, None, plain, None);
-    body.map_frame(|frame| frame.map_data(Data::from))
+    let charged = move |data: Data| data.charged_frame(account.charge(Kind::Responses));
+    body.map_frame(move |frame| frame.map_data(Data::from).map_data(&charged))
         .boxed_unsync()
 }
 
@@ -203,11 +206,31 @@ impl Renewals {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use http_body_util::Full;
 
     use super::*;
-    use crate::net::memory::Kind;
     use crate::net::memory::tests::accounts;
+    use crate::rpc::Encoding;
+    use crate::rpc::Method;
+    use crate::rpc::message;
     use crate::server::alone;
+
+    #[tokio::test]
+    async fn response_to_a_renewal_is_charged_until_it_is_read() {
+        alone::with_member("renewal-memory", async |node, _| {
+            let server = alone::server(node);
+            let session = alone::session(&server);
+            let remote = session.remote.clone();
+            let request = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
+            let body = Received::new(Full::new(request.expect("a frame")), Method::LeaseKeepAlive);
+            let requests = Inbound::new(body, Encoding::Identity, 100, &remote);
+            let unread = keep_alive(session, requests).frame().await;
+            assert!(remote.memory.used(Kind::Responses) > message::BUFFERED_FRAME_BYTES);
+            drop(unread);
+            assert_eq!(remote.memory.used(Kind::Responses), 0);
+        })
+        .await;
+    }
 
     #[tokio::test]
     async fn keys_that_a_lease_gets_while_a_call_waits_are_charged() {
