@@ -15,7 +15,7 @@
 //! Each connection has an [`Account`]. An account must leave at least as much of a share free as it holds
 //! ([`Charge::headroom`] has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, without
 //! updating a shared counter. The accounts of one address together must leave a smaller part free
-//! ([`ADDRESS_HEADROOM`]).
+//! ([`ADDRESS_HEADROOM`]). An address that holds little may exceed some shares ([`LIGHT_ADDRESS_SHARE`]).
 //!
 //! The buffers of connections are not charged. `connections.rs` limits them by the measured size of the process.
 //!
@@ -87,6 +87,10 @@ const FREE_BYTES: usize = 64 << 10;
 /// A connection must leave 1/16 of what the other connections of its address hold free. So one address cannot lock out
 /// the others, and a proxy can still use 94 % of a share.
 const ADDRESS_HEADROOM: usize = 16;
+
+/// An address can get 1/64 of the shares for requests and for watches even if they are full, until they are exceeded by
+/// a quarter. Idle streams never release their memory, so three addresses could otherwise lock out all others.
+const LIGHT_ADDRESS_SHARE: usize = 64;
 
 /// The memory in bytes that is charged for each open call: its task, its headers and its HTTP/2 stream.
 const CALL_BYTES: usize = 8 << 10;
@@ -554,9 +558,15 @@ impl Charge {
                 true => {
                     let share = account.budget.share(self.kind);
                     let siblings = of_address.map_or(0, |used| used.load(SeqCst) - before);
-                    usable(share, bytes)
-                        .saturating_sub(self.headroom(&held, bytes))
-                        .min(share.saturating_sub(siblings / ADDRESS_HEADROOM))
+                    let is_light = of_address.is_some()
+                        && matches!(self.kind, Kind::Requests | Kind::Watches)
+                        && siblings.saturating_add(after) <= share / LIGHT_ADDRESS_SHARE;
+                    match is_light {
+                        true => share + share / 4,
+                        false => usable(share, bytes)
+                            .saturating_sub(self.headroom(&held, bytes))
+                            .min(share.saturating_sub(siblings / ADDRESS_HEADROOM)),
+                    }
                 }
                 false => usize::MAX,
             };

@@ -48,6 +48,23 @@ fn connections_of_one_address_leave_memory_to_other_addresses() {
 }
 
 #[test]
+fn a_few_addresses_cannot_lock_out_another_and_many_exceed_a_share_by_a_quarter() {
+    let [any] = accounts(1000 * MIB);
+    let connect = |host: usize| {
+        let client = crate::net::client_key(&format!("10.0.0.{host}:1"));
+        Arc::new(Account::of(client, any.budget))
+    };
+    for kind in [Requests, Watches] {
+        let flood = |host| fill(&connect(host), kind, FREE_BYTES);
+        let _few: Vec<_> = (0..150).map(|at| flood(at / 30)).collect();
+        assert!(fill(&connect(5), kind, CALL_BYTES).len() > 250);
+        let _many: Vec<_> = (6..100).map(flood).collect();
+        let used = any.budget.pools[kind as usize].used.load(SeqCst);
+        assert!(used <= any.budget.share(kind) / 4 * 5);
+    }
+}
+
+#[test]
 fn small_calls_and_single_values_are_served_while_lists_wait() {
     let [greedy, lists, values, small] = accounts(100 * MIB);
     let _list = greedy.try_charge(Responses, 43 * MIB).expect("alone");
