@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::OnceLock;
 
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::stream;
 use http_body_util::BodyExt;
@@ -28,6 +29,8 @@ use crate::proto::etcdserverpb::*;
 use crate::raft::response_memory;
 use crate::rpc::Inbound;
 use crate::runtime::blocking::blocking_if;
+use crate::runtime::task::boxed;
+use crate::runtime::task::spawn;
 use crate::server::data::Data;
 use crate::server::session::Session;
 
@@ -134,12 +137,21 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
     });
     let responses = requests.map(move |request| {
         let renewals = renewals.clone();
-        async move {
+        let mut renewal = boxed(async move {
             let (request, _charge) = request?;
             renewals
                 .renew(LeaseId(request.id))
                 .await
                 .map_err(Status::from)
+        });
+        async move {
+            if let Some(response) = renewal.as_mut().now_or_never() {
+                return response;
+            }
+            // Wait in a separate task, because this stream is not polled while its client does not read. The renewal
+            // would then keep its slot in a queue that all clients share, such as that of linearizable reads.
+            let response = spawn("lease renewal", renewal).await;
+            response.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
         }
     });
     // An error ends the stream, and cancels the renewals after it.
@@ -205,7 +217,6 @@ impl Renewals {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use http_body_util::Full;
 
     use super::*;
@@ -213,7 +224,28 @@ mod tests {
     use crate::rpc::Encoding;
     use crate::rpc::Method;
     use crate::rpc::message;
+    use crate::runtime::wait::until;
     use crate::server::alone;
+
+    #[tokio::test]
+    async fn waiting_renewals_finish_while_their_stream_is_not_polled() {
+        alone::with_member("lease-unread-renewal", async |node, _| {
+            let server = alone::server(node);
+            let session = alone::session(&server);
+            let account = session.remote.memory.clone();
+            let frame = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
+            let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
+            let requests = Inbound::new(body, Encoding::Identity, 1024, &session.remote);
+            let mut responses = keep_alive(session, requests);
+            node.change_local(|it| it.lessor.demote());
+            assert!(responses.frame().now_or_never().is_none());
+            assert!(account.used(Kind::Requests) > 0);
+            let (now, grace) = (node.clock().uptime(), node.timing().election);
+            node.change_local(|it| it.lessor.promote(now, grace));
+            until("the renewal ends", || account.used(Kind::Requests) == 0).await;
+        })
+        .await;
+    }
 
     #[tokio::test]
     async fn response_to_a_renewal_is_charged_until_it_is_read() {
