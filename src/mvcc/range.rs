@@ -318,6 +318,11 @@ impl RangeScan {
         }
     }
 
+    /// Returns true if [`RangeScan::step`] still has to search the index. Never true for a single key.
+    pub fn has_steps(&self) -> bool {
+        self.next.is_some()
+    }
+
     /// The number of keys that were found so far.
     pub fn keys(&self) -> usize {
         self.page.len() + self.rows.len()

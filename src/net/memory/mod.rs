@@ -113,6 +113,10 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_BYTES: usize = 1 << 20;
 const STALL_TIME: Duration = Duration::from_secs(5);
 
+/// At most this many long reads of a connection are ready to run. A step takes up to 0.3 ms, so together they delay
+/// another task by 5 ms.
+const READY_READS: usize = 16;
+
 /// Returns the bytes to charge to the memory budget for a call that holds a message of `bytes`. The message size is
 /// rounded down, so that a small message needs no update of the charge.
 pub fn call_bytes(bytes: usize) -> usize {
@@ -224,6 +228,8 @@ pub struct Account {
     /// Orders the calls of this connection that wait for memory. It has one permit, and only the call with the permit is
     /// woken when another connection releases memory.
     queue: Semaphore,
+    /// Permits for [`Account::next_step`].
+    steps: Semaphore,
 }
 
 #[derive(Default)]
@@ -263,6 +269,7 @@ impl Account {
             sent: AtomicUsize::new(0),
             released: Notify::new(),
             queue: Semaphore::new(1),
+            steps: Semaphore::new(READY_READS),
         }
     }
 
@@ -353,6 +360,13 @@ impl Account {
                 released.await;
             }
         }
+    }
+
+    /// Yields to other tasks between two steps of a long read. A plain yield is not enough: with thousands of reads,
+    /// every other task would wait for one step of each.
+    pub async fn next_step(&self) {
+        let _permit = self.steps.acquire().await;
+        tokio::task::yield_now().await;
     }
 
     pub fn note_sent(&self, bytes: usize) {

@@ -361,7 +361,7 @@ impl Node {
             if !more {
                 break used + needed;
             }
-            tokio::task::yield_now().await;
+            memory.account().next_step().await;
         };
         let (tables, missing) = (self.tables(), scan.missing());
         if missing == 0 {
@@ -400,8 +400,9 @@ impl Node {
             if bytes > most {
                 return Err(Error::Status(Box::new(too_long(bytes))));
             }
-            if keys >= SLOW_READ_RECORDS {
-                tokio::task::yield_now().await;
+            // A step can be long even if it returns no key.
+            if keys >= SLOW_READ_RECORDS || keys > 0 && scan.has_steps() {
+                memory.account().next_step().await;
                 keys = 0;
             }
             used -= scan.bytes();

@@ -411,6 +411,42 @@ async fn other_tasks_run_while_many_ranges_are_read() {
 }
 
 #[tokio::test]
+async fn few_reads_of_a_connection_run_before_another_task() {
+    const READS: usize = 1000;
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    put_at(&node, "k", "v").await;
+    let range = RangeRequest {
+        key: "a".into(),
+        range_end: "z".into(),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let read = async || {
+        let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
+        let scans = (0..2).map(start).collect();
+        let mut memory = node.limits().memory.charge(memory::Kind::Responses);
+        node.read_ranges(scans, usize::MAX, &mut memory).await
+    };
+    let mut reads: Vec<_> = (0..READS).map(|_| Box::pin(read())).collect();
+    // The second round polls the waiting reads first, so that they get no permit that is released in that round.
+    let mut round = || {
+        let before = reads.len();
+        reads.reverse();
+        reads.retain_mut(|read| {
+            tokio::task::coop::unconstrained(read)
+                .now_or_never()
+                .is_none()
+        });
+        before - reads.len()
+    };
+    assert_eq!(round(), 0, "a read yields between its ranges");
+    assert!((1..READS / 10).contains(&round()));
+    drop(reads);
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn only_long_responses_to_writes_wait_for_memory() {
     const KEYS: usize = 100;
     let scratch = Scratch::new();
