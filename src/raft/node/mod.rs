@@ -84,6 +84,7 @@ use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
 use crate::error::Fault;
+use crate::net::memory::BUDGET;
 use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
@@ -311,7 +312,7 @@ impl Node {
                 forwarded: send_forwarded,
                 reads: send_reads,
             },
-            limits: Limits::default(),
+            limits: Limits::new(BUDGET.limit()),
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));

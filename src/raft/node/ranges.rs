@@ -72,6 +72,10 @@ const LIGHT_VALUE_BYTES: usize = 128 << 10;
 /// A load of few values counts as slow if it takes this long. One small value from the page cache takes a tenth of it.
 const SLOW_LOAD: Duration = Duration::from_micros(200);
 
+/// One load may run for each this many bytes of the memory limit. A load holds about two copies of a value that are not
+/// charged, even if the response has only keys. With values of 1.5 MiB, they fit into a fifth of the limit.
+const LIMIT_PER_LOAD: usize = 16 << 20;
+
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
     /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
@@ -80,8 +84,8 @@ pub struct Limits {
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
-    /// Permits for loading values on blocking threads. There are half as many as tokio has blocking threads, so that a
-    /// thread is always free to load the values that a log entry needs.
+    /// Permits for loading values on blocking threads. There are at most half as many as tokio has blocking threads, so
+    /// that a thread is always free to load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
     /// Loads of few values use blocking threads until this uptime, in microseconds: see [`Node::load`].
     diverted_until: AtomicU64,
@@ -92,14 +96,15 @@ pub struct Limits {
     pub origins: Arc<Semaphore>,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
+impl Limits {
+    /// Returns the limits of a process whose memory limit is `memory_limit` bytes.
+    pub fn new(memory_limit: usize) -> Limits {
         let permits = |most| Arc::new(Semaphore::new(most));
         Limits {
             memory: Arc::default(),
             heavy_writes: permits(1),
             heavy_reads: permits(4),
-            loads: permits(256),
+            loads: permits((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
             diverted_loads: permits(8),
             origins: permits(2),
@@ -510,5 +515,16 @@ impl Node {
             work()
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_loads_fit_into_the_memory_limit() {
+        let loads = |limit| Limits::new(limit).loads.available_permits();
+        assert_eq!([0, 768 << 20, usize::MAX].map(loads), [8, 48, 256]);
     }
 }
