@@ -237,8 +237,12 @@ pub fn log_stats(session: &Session, method: Method, start: Instant, sizes: impl 
     if is_slow { log!(warn) } else { log!(debug) }
 }
 
-/// A key range in the text form of Go's protobuf.
+/// The log shows at most this many bytes of a key. A compressed request of 2 KB could otherwise log 20 MB.
+const LOGGED_KEY_BYTES: usize = 1 << 10;
+
+/// A key range in the text form of Go's protobuf. Long keys are cut off.
 pub fn describe(key: &[u8], end: &[u8]) -> String {
+    let [key, end] = [key, end].map(|it| &it[..it.len().min(LOGGED_KEY_BYTES)]);
     let key = format!("key:\"{}\" ", key.escape_ascii());
     match end {
         [] => key,
@@ -458,6 +462,13 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
+
+    #[test]
+    fn long_keys_are_cut_off_in_the_log() {
+        assert_eq!(describe(b"a", b"b"), r#"key:"a" range_end:"b" "#);
+        let long = vec![b'k'; 1 << 20];
+        assert!(describe(&long, &long).len() < 3 * LOGGED_KEY_BYTES);
+    }
 
     #[test]
     fn versions_must_be_text() {
