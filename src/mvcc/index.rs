@@ -230,6 +230,17 @@ impl<const N: usize> Index<N> {
 
     /// Visits the keys of `range` that were live at `revision`, in ascending order.
     pub fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
+        self.walk_stepwise(range, revision, &mut |key, version, handle| {
+            if version.is_tombstone() {
+                return ControlFlow::Continue(());
+            }
+            visit(key, version, handle)
+        });
+    }
+
+    /// Like [`Index::walk`], but also visits a key with a tombstone in each searched leaf that had no live key. The
+    /// caller can pause there: at an old revision, thousands of other keys can lie between two live keys.
+    pub fn walk_stepwise(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         if !range.is_empty() {
             // Ignore the result: it only says whether the visitor stopped early, which the caller already knows.
             let _ = self

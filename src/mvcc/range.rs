@@ -280,7 +280,7 @@ impl RangeScan {
             ControlFlow::Continue(())
         };
         match before {
-            None => store.index.walk(&range, revision, &mut visit),
+            None => store.index.walk_stepwise(&range, revision, &mut visit),
             Some(before) => store.index.walk_before(&range, before, &mut visit),
         }
         debug_assert!(

@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use super::Store;
 use super::cache::Reader;
+use super::index::Version;
 use super::page;
 use super::page::Page;
 use super::page::Tail;
@@ -39,10 +40,11 @@ pub struct Chunks {
     revision: i64,
     current: i64,
     count: i64,
-    limited: bool,
-    /// How many more keys the request's limit allows.
+    /// True if the range has more keys than the request's limit.
+    exceeds_limit: bool,
+    /// How many more keys of the response are to be found.
     remaining: usize,
-    /// The key at which the next step begins; `None` once all keys are found.
+    /// The key at which the next step begins; `None` at the end of the range.
     next: Option<Vec<u8>>,
     /// The current batch of keys from the index, and how many of them were already sent to the client.
     found: Page,
@@ -71,16 +73,17 @@ impl Chunks {
         let range = KeyRange::new(&request.key, &request.range_end);
         let count = store.index.count(&range, revision) as i64;
         let walk = count > 0 && !request.count_only;
+        let exceeds_limit = walk && (1..count).contains(&request.limit);
         Ok(Chunks {
             next: walk.then(|| range.start.clone()),
             range,
             revision,
             current: store.revision(),
             count,
-            limited: request.limit > 0 && !request.count_only,
-            remaining: match request.limit {
-                limit @ 1.. => usize::try_from(limit).unwrap_or(usize::MAX),
-                _ => usize::MAX,
+            exceeds_limit,
+            remaining: match exceeds_limit {
+                true => request.limit as usize,
+                false => count as usize,
             },
             found: Page::default(),
             sent: 0,
@@ -111,10 +114,8 @@ impl Chunks {
     pub fn limit(&mut self, bytes: usize) -> usize {
         self.ahead_bytes = self.ahead_bytes.min(bytes);
         self.chunk_bytes = self.chunk_bytes.min(bytes);
-        let keys = self.next.as_ref().map_or(0, |_| self.count as usize);
-        let all = keys
-            .min(self.remaining)
-            .saturating_mul(self.max_request_bytes);
+        let keys = self.next.as_ref().map_or(0, |_| self.remaining);
+        let all = keys.saturating_mul(self.max_request_bytes);
         let most = self.ahead_bytes + 2 * self.chunk_bytes;
         most.min(all.saturating_mul(2))
     }
@@ -150,14 +151,19 @@ impl Chunks {
             end: self.range.end.clone(),
         };
         let wanted = (self.wanted() - self.found.len()).min(self.remaining);
-        let most = self.found.len() + wanted.min(STEP_KEYS);
+        let most = self.found.len() + wanted;
         let most_bytes = self.found.bytes() + STEP_BYTES;
         let before = self.found.len();
         let (found, next) = (&mut self.found, &mut self.next);
-        let mut visit = |key: &[u8], version, handle| {
-            if found.len() >= most || found.bytes() >= most_bytes {
+        let mut visited = 0;
+        let mut visit = |key: &[u8], version: Version, handle| {
+            if visited >= STEP_KEYS || found.len() >= most || found.bytes() >= most_bytes {
                 *next = Some(key.to_vec());
                 return ControlFlow::Break(());
+            }
+            visited += 1;
+            if version.is_tombstone() {
+                return ControlFlow::Continue(());
             }
             let value = match self.reader.keys_only {
                 true => store.cache.lease(handle).map(|lease| (lease, &[][..])),
@@ -166,7 +172,7 @@ impl Chunks {
             found.push(key, version, value);
             ControlFlow::Continue(())
         };
-        store.index.walk(&range, self.revision, &mut visit);
+        store.index.walk_stepwise(&range, self.revision, &mut visit);
         debug_assert!(
             self.found.len() - before <= STEP_KEYS,
             "a step holds the lock for a bounded time"
@@ -241,13 +247,12 @@ impl Chunks {
         }
         // Release the pin: a client may read this chunk arbitrarily slowly, and compaction must not wait for it.
         self.pin = None;
-        let more = self.next.is_some();
-        self.done = end == all && (!more || self.remaining == 0);
+        self.done = end == all && (self.next.is_none() || self.remaining == 0);
         let tail = match self.done {
             false => Tail::default(),
             true => Tail {
                 header: Some(header),
-                more: self.limited && more,
+                more: self.exceeds_limit,
                 count: self.count,
             },
         };
@@ -304,6 +309,7 @@ mod tests {
     use super::super::range::tests::Bench;
     use super::super::range::tests::Counted;
     use super::super::range::tests::everything;
+    use super::super::range::tests::sparse_history;
     use super::*;
     use crate::mvcc::Progress;
     use crate::proto::etcdserverpb::RangeResponse;
@@ -380,6 +386,26 @@ mod tests {
                 "{request:?}"
             );
             assert_eq!(chunks.len() == 1, request.limit < 0 || last.kvs.len() <= 10);
+        }
+    }
+
+    #[test]
+    fn stream_pauses_among_keys_that_did_not_exist_at_its_revision() {
+        let (bench, old) = sparse_history();
+        let with = |limit| RangeRequest {
+            limit,
+            ..old.clone()
+        };
+        let mut chunks = Chunks::start(&bench.store, &with(-1), CHUNK_BYTES).expect("readable");
+        assert!(chunks.step(&bench.store).expect("readable"));
+        for request in [-1, 0, 95, 96, 97].map(with) {
+            let chunks = collect(&bench, &bench.tables, &request);
+            assert!(chunks.iter().all(|chunk| !chunk.kvs.is_empty()));
+            let whole = bench.store.range(&bench.tables, &request);
+            let whole = whole.expect("readable");
+            let kvs: Vec<_> = chunks.iter().flat_map(|it| it.kvs.clone()).collect();
+            let more = chunks.last().expect("at least one").more;
+            assert_eq!((kvs, more), (whole.kvs, whole.more), "{request:?}");
         }
     }
 

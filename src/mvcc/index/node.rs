@@ -255,7 +255,8 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Visits the keys of `span` that were live at `revision`. Short keys are assembled in `buffer`.
+    /// Visits the keys of `span` that were live at `revision`, and one tombstone for each leaf that is searched in vain.
+    /// Short keys are assembled in `buffer`.
     pub(super) fn walk(
         &self,
         span: Span<'_>,
@@ -267,10 +268,15 @@ impl<const N: usize> Node<N> {
         match self {
             Node::Leaf(leaf) => {
                 let (low, high) = leaf_range(leaf, span);
+                let mut has_live = false;
                 for index in low..high {
                     if let Some((version, value)) = leaf.entries()[index].at(revision) {
+                        has_live = true;
                         visit(leaf.key(index, buffer), version, value)?;
                     }
+                }
+                if !has_live && low < high {
+                    visit(leaf.key(high - 1, buffer), Version::default(), Handle::NONE)?;
                 }
             }
             Node::Inner(inner) => {

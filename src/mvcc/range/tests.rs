@@ -97,6 +97,30 @@ pub fn everything() -> RangeRequest {
     }
 }
 
+/// Returns a store of 48,000 keys, and a request for a revision at which only 96 evenly spread keys existed.
+pub fn sparse_history() -> (Bench, RangeRequest) {
+    let mut bench = Bench::new(0);
+    bench.put((0..48_000).step_by(500), b"old");
+    let request = RangeRequest {
+        revision: bench.store.revision(),
+        ..everything()
+    };
+    bench.put_all(48_000, b"new");
+    (bench, request)
+}
+
+#[test]
+fn range_pauses_among_keys_that_did_not_exist_at_its_revision() {
+    let (bench, request) = sparse_history();
+    let mut scan = RangeScan::start(&bench.store, &request).expect("readable");
+    assert!(scan.step(&bench.store).expect("readable"));
+    while scan.step(&bench.store).expect("readable") {}
+    let found = scan.finish(&bench.tables).expect("readable");
+    let kvs = found.into_response().kvs;
+    assert_eq!(kvs.len(), 96);
+    assert!(kvs.iter().all(|kv| kv.value == "old"));
+}
+
 #[test]
 fn a_pinned_previous_value_survives_a_compaction() {
     let mut bench = Bench::new(1);
