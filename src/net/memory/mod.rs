@@ -113,7 +113,7 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_BYTES: usize = 1 << 20;
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// At most this many long reads of a connection are ready to run. A step takes up to 0.3 ms, so together they delay
+/// At most this many range reads of a connection are ready to run. A step takes up to 0.3 ms, so together they delay
 /// another task by 5 ms.
 const READY_READS: usize = 16;
 
@@ -362,7 +362,7 @@ impl Account {
         }
     }
 
-    /// Yields to other tasks between two steps of a long read. A plain yield is not enough: with thousands of reads,
+    /// Yields to other tasks before a step of a range read. A plain yield is not enough: with thousands of reads,
     /// every other task would wait for one step of each.
     pub async fn next_step(&self) {
         let _permit = self.steps.acquire().await;

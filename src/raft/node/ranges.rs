@@ -358,6 +358,10 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Found, Error> {
         let needed = loop {
+            // Wait before the first step too: thousands of reads can start at once.
+            if scan.has_steps() {
+                memory.account().next_step().await;
+            }
             let more = self.machine().step_range(&mut scan)?;
             let needed = response_memory(scan.keys(), scan.bytes());
             let keys = scan.max_keys().filter(|_| more).unwrap_or(scan.keys());
@@ -366,7 +370,6 @@ impl Node {
             if !more {
                 break used + needed;
             }
-            memory.account().next_step().await;
         };
         let (tables, missing) = (self.tables(), scan.missing());
         if missing == 0 {
@@ -405,8 +408,7 @@ impl Node {
             if bytes > most {
                 return Err(Error::Status(Box::new(too_long(bytes))));
             }
-            // A step can be long even if it returns no key.
-            if keys >= SLOW_READ_RECORDS || keys > 0 && scan.has_steps() {
+            if keys >= SLOW_READ_RECORDS {
                 memory.account().next_step().await;
                 keys = 0;
             }

@@ -423,10 +423,9 @@ async fn few_reads_of_a_connection_run_before_another_task() {
         ..RangeRequest::default()
     };
     let read = async || {
-        let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
-        let scans = (0..2).map(start).collect();
+        let scan = RangeScan::start(&node.machine().store, &range).expect("readable");
         let mut memory = node.limits().memory.charge(memory::Kind::Responses);
-        node.read_ranges(scans, usize::MAX, &mut memory).await
+        node.read_ranges(vec![scan], usize::MAX, &mut memory).await
     };
     let mut reads: Vec<_> = (0..READS).map(|_| Box::pin(read())).collect();
     // The second round polls the waiting reads first, so that they get no permit that is released in that round.
@@ -440,7 +439,7 @@ async fn few_reads_of_a_connection_run_before_another_task() {
         });
         before - reads.len()
     };
-    assert_eq!(round(), 0, "a read yields between its ranges");
+    assert_eq!(round(), 0, "a read yields before its first step");
     assert!((1..READS / 10).contains(&round()));
     drop(reads);
     node.shutdown().await;
