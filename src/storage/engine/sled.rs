@@ -3,9 +3,11 @@
 //! - There is one tree, and one thread commits and flushes. So no batch spans a flush, and leaf merges never overlap a
 //!   batch. Readers only count the bytes they load. sled's own flush thread is set to sleep forever: if it were
 //!   disabled, dropping an iterator would flush on the reader's thread.
-//! - A leaf that was written or iterated over stays in memory until the handle is dropped; only point reads evict
-//!   leaves. So the handle is reopened after [`REOPEN_BYTES`] written or [`REOPEN_READ_BYTES`] loaded by scans, or
-//!   less often if reopening is slow. The committing thread does this when everything is flushed.
+//! - An iterator reports its leaves to sled's cache in groups of 32, and forgets the rest when it is dropped. The cache
+//!   never evicts those leaves. So a scan also reads each key with a point read, which reports the leaf.
+//! - A leaf that was written stays in memory until the handle is dropped. So the handle is reopened after
+//!   [`REOPEN_BYTES`] written or [`REOPEN_READ_BYTES`] loaded by scans, or less often if reopening is slow. The
+//!   committing thread does this when everything is flushed.
 //! - Single removals merge the leaves that they empty, but batches do not. So keys are deleted one by one, in groups of
 //!   [`REMOVAL_BATCH`], while readers are blocked.
 //! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys.
@@ -65,7 +67,7 @@ const CACHE_BYTES: usize = 32 << 20;
 /// After this many bytes were written, sled is reopened, because it frees written leaves only then.
 const REOPEN_BYTES: usize = 32 << 20;
 
-/// After scans have loaded this many bytes, sled is reopened, because it frees scanned leaves only then.
+/// After scans have loaded this many bytes, sled is reopened, to free scanned leaves that its cache has missed.
 const REOPEN_READ_BYTES: usize = 64 << 20;
 
 /// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
@@ -377,9 +379,12 @@ impl View for Sled {
         let (found, leaves) = self.read(|db| {
             let mut found = Vec::new();
             let before = db.stats().cache.cache_misses;
+            // The point reads let sled's cache evict the leaves that the iterator loads: see the module comment.
+            db.get(&from[..])?;
             // Give sled no upper bound: with one, it would read all leaves after that bound.
             for pair in db.range(from..) {
                 let (key, stored) = pair?;
+                db.get(&key[..])?;
                 if key[..] >= to[..] {
                     break;
                 }
@@ -701,6 +706,35 @@ mod tests {
         assert!(error.ends_with("closed after an earlier error"), "{error}");
         drop(sled);
         std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn scanned_leaves_are_evicted_without_a_reopen() {
+        const VALUE_BYTES: usize = 16 << 10;
+        const KEYS: usize = 2 * CACHE_BYTES / VALUE_BYTES;
+        const PAGE: usize = 16;
+        let dir = std::env::temp_dir().join(format!("kv-sled-scans-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        for first in (0..KEYS).step_by(PAGE) {
+            let mut batch = Batch::default();
+            for key in first..first + PAGE {
+                let value = vec![0u8; VALUE_BYTES];
+                batch.put(Table::Leases, key.to_be_bytes().to_vec(), value);
+            }
+            sled.commit(&batch).unwrap();
+        }
+        sled.compact().unwrap();
+        let bytes_loaded_by_a_scan = || {
+            for first in (0..KEYS).step_by(PAGE) {
+                let page = sled.scan(Table::Leases, &first.to_be_bytes(), None, PAGE);
+                assert_eq!(page.unwrap().len(), PAGE);
+            }
+            sled.read_bytes.swap(0, Ordering::Relaxed)
+        };
+        let (first, second) = (bytes_loaded_by_a_scan(), bytes_loaded_by_a_scan());
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
+        assert!(second > first / 4, "{first} bytes, then {second}");
     }
 
     #[test]
