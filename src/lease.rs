@@ -148,8 +148,10 @@ impl Lessor {
     /// Reads the leases from their table. The caller then attaches the keys.
     pub fn restore(view: &dyn View) -> storage::Result<Lessor> {
         let mut lessor = Lessor::default();
-        for (key, value) in storage::whole_table(view, Table::Leases)? {
-            lessor.restore_one(&key, &value)?;
+        for page in storage::pages(view, Table::Leases) {
+            for (key, value) in page? {
+                lessor.restore_one(&key, &value)?;
+            }
         }
         Ok(lessor)
     }
