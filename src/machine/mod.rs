@@ -177,10 +177,7 @@ impl Machine {
             Some(mark) => read_mark(&mark)?,
             None => (None, StateHash::default()),
         };
-        let membership = match view.get(Table::Meta, MEMBERSHIP)? {
-            Some(record) => Some(read_membership(&record)?),
-            None => None,
-        };
+        let membership = read_membership(view)?;
         Ok(Machine {
             store,
             lessor,
@@ -670,7 +667,11 @@ fn read_mark(mark: &[u8]) -> storage::Result<(Option<LogId>, StateHash)> {
     Ok((Some(LogId { term, index }), StateHash(hash)))
 }
 
-fn read_membership(record: &[u8]) -> storage::Result<MembershipRecord> {
-    MembershipRecord::decode(record)
+/// Reads the newest applied membership from the tables.
+pub fn read_membership(view: &dyn View) -> storage::Result<Option<MembershipRecord>> {
+    let record = view.get(Table::Meta, MEMBERSHIP)?;
+    record
+        .map(MembershipRecord::decode)
+        .transpose()
         .map_err(|error| Fault::damaged("membership record", error.to_string()))
 }

@@ -41,6 +41,7 @@ use crate::net::Dialer;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::net::dns::resolve;
+use crate::net::memory::BUDGET;
 use crate::raft;
 use crate::raft::Connect;
 use crate::raft::Fatal;
@@ -385,6 +386,9 @@ fn raft_options(config: &Config, initial: raft::Initial) -> raft::Options {
         },
         no_sync: config.unsafe_no_fsync,
         checkpoint_records: config.checkpoint_records,
+        // At 90 % of the limit, the member would begin to close connections. A restart with `--force-new-cluster` would
+        // remove the members that have joined since.
+        install_memory_bytes: (!config.force_new_cluster).then_some(BUDGET.limit() / 10 * 9),
         ..raft::Options::default()
     }
 }

@@ -133,18 +133,26 @@ pub enum Ready {
 pub type Replaced = Vec<TempPath>;
 
 impl Ready {
+    /// Passes the commit point. From then on, the next start uses the new engine. The old one can stay open until then.
+    pub fn commit(&self) -> Result<()> {
+        let Ready::Files(_, staging, dir) = self else {
+            return Ok(());
+        };
+        let (disk, ready) = (&*staging.disk, dir.join(READY));
+        remove_if_there(disk, &ready)?;
+        disk.rename(&staging.path, &ready)?;
+        disk.sync_dir(dir)
+    }
+
     /// Moves the new engine's files into the data directory, and opens that engine. The old engine must be closed.
     pub(super) fn open(self) -> Result<(OpenEngine, Replaced)> {
+        self.commit()?;
         let (kind, staging, dir) = match self {
             Ready::Memory(engine) => return Ok((engine, Vec::new())),
             Ready::Files(kind, staging, dir) => (kind, staging, dir),
         };
         let disk = &*staging.disk;
-        let ready = dir.join(READY);
-        remove_if_there(disk, &ready)?;
-        disk.rename(&staging.path, &ready)?;
-        disk.sync_dir(&dir)?;
-        let replaced = rename_old_files(&staging.disk, &dir, &ready)?;
+        let replaced = rename_old_files(&staging.disk, &dir, &dir.join(READY))?;
         move_ready_files(disk, &dir)?;
         let start = Instant::now();
         loop {

@@ -14,13 +14,19 @@ mod export;
 mod import;
 mod small;
 
+use std::collections::HashSet;
+use std::hash::BuildHasher;
+use std::hash::RandomState;
 use std::io;
 
 use crate::error::Fault;
+use crate::mvcc::Loader;
 use crate::mvcc::Store;
+use crate::mvcc::record::Pages;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
+use crate::storage::View;
 
 pub use export::Export;
 pub use import::Import;
@@ -53,6 +59,10 @@ const _: () = assert!(FRAME_BYTES < LONGEST_FRAME);
 
 /// The approximate number of bytes that one step of a snapshot export reads from the tables.
 const STEP_BYTES: usize = 1 << 20;
+
+/// Without an index, keys are counted in this many passes. Each takes about 5 bytes for each key of the snapshot, a
+/// small part of what the index needs.
+const COUNT_PASSES: u64 = 4;
 
 /// The tables at the start of a snapshot, in order. The leases, the v2 tree and the revisions follow.
 const SMALL_TABLES: [Table; 5] = [
@@ -87,7 +97,32 @@ impl Status {
     /// Checks that `store`, which was restored from the snapshot, has all its keys. Checksums cannot detect records
     /// that were never sent.
     pub fn check_keys(&self, store: &Store) -> storage::Result<()> {
-        let (found, promised) = (store.live_keys() as i64, self.total_keys);
+        self.check_count(store.live_keys() as i64)
+    }
+
+    /// Like [`Status::check_keys`], but reads the snapshot's tables and needs no index. Each pass keeps the hashes of a
+    /// part of the keys. A collision can reject a valid snapshot, but the next attempt uses other hashes.
+    pub fn check_stored_keys(&self, view: &(dyn View + Sync)) -> storage::Result<()> {
+        let (hasher, mut live, mut found) = (RandomState::new(), HashSet::new(), 0);
+        for pass in 0..COUNT_PASSES {
+            Pages::new(0, i64::MAX).each(Loader::inline(view), |page| {
+                for record in page {
+                    let hash = hasher.hash_one(&record.kv.key);
+                    if record.is_tombstone() {
+                        live.remove(&hash);
+                    } else if hash % COUNT_PASSES == pass {
+                        live.insert(hash);
+                    }
+                }
+            })?;
+            found += live.len() as i64;
+            live.clear();
+        }
+        self.check_count(found)
+    }
+
+    fn check_count(&self, found: i64) -> storage::Result<()> {
+        let promised = self.total_keys;
         match found == promised {
             true => Ok(()),
             false => Err(Fault::damaged(

@@ -67,7 +67,7 @@ fn field(text: &str, name: &str) -> Option<u64> {
 
 /// Returns the resident memory in bytes. Avoids `statm`, which needs the page size: rustix crashes under valgrind when
 /// it reads the page size.
-fn resident() -> usize {
+pub fn resident() -> usize {
     let status = read_to_string("/proc/self/status").unwrap_or_default();
     field(&status, "VmRSS:").unwrap_or(0) as usize
 }

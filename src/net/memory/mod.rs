@@ -42,6 +42,7 @@ pub use self::connections::CONNECTIONS;
 pub use self::connections::Slot;
 pub use self::limit::enforce;
 pub use self::limit::guard;
+pub use self::limit::resident;
 pub use self::limit::set_limit;
 use super::ClientKey;
 use crate::error::ApiError;

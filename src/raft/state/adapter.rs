@@ -46,6 +46,9 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// The retry interval for a flush that failed because the disk is full.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
+/// The time for the leader to receive the response to a snapshot, before this member restarts to load that snapshot.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+
 fn weight((entry, _): &Item) -> usize {
     let batch = entry.payload.batch.as_ref();
     batch.map_or(1, |batch| batch.proposals().len())
@@ -169,7 +172,12 @@ impl RaftStateMachine<Types> for Adapter {
         self.applier.log.wait_durable().await?;
         self.last = meta.last_log_id;
         let (installer, meta) = (self.installer.clone(), meta.clone());
+        let committed = received.committed.clone();
         let installed = blocking(move || installer.install(&meta, *received)).await;
+        if committed.is_cancelled() {
+            // Meanwhile, openraft neither writes to the log nor votes: its commands wait for this installation.
+            tokio::time::sleep(RESTART_DELAY).await;
+        }
         installed.map_err(|fault| self.stop(fault))
     }
 

@@ -31,6 +31,8 @@ pub struct Installer {
     /// The lock of the data directory. This weak reference is dead once the member has stopped.
     pub lock: Weak<DirLock>,
     pub machine: machine::Options,
+    /// See `Options::install_memory_bytes`.
+    pub memory_bytes: Option<usize>,
     pub incoming: Incoming,
     /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0.
     pub ahead_of_log: AtomicU64,
@@ -41,12 +43,21 @@ impl Installer {
     pub fn receive(&self, from: &str) -> Result<Receiver, Fault> {
         let lock = self.lock.upgrade();
         let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
-        let receiver = Receiver::begin(&self.space, self.machine.clone(), from, lock)?;
+        let receiver = Receiver::begin(
+            &self.space,
+            self.machine.clone(),
+            self.memory_bytes,
+            from,
+            lock,
+        )?;
         info!("receiving database snapshot");
         Ok(receiver)
     }
 
     /// Replaces the engine and the state machine with the received ones. Blocks.
+    ///
+    /// Without a received state machine, only commits the new engine for the next start, and fails with
+    /// [`Fault::NeedsRestart`]. The old state stays readable until then.
     pub fn install(&self, meta: &SnapshotMeta, received: Received) -> Result<(), Fault> {
         let Applier {
             state,
@@ -55,6 +66,20 @@ impl Installer {
             clock,
             ..
         } = &*self.applier;
+        let Some(new) = received.machine else {
+            {
+                // `follow_log` must not remove the marker of an earlier snapshot: the new engine gets the same name.
+                let _machine = state.machine.write();
+                self.ahead_of_log.store(0, Ordering::Release);
+            }
+            received.ready.commit()?;
+            received.committed.cancel();
+            return Err(Fault::NeedsRestart(
+                "restarting to load the received snapshot, because --memory-limit is too low for both the old and the new \
+                 index"
+                    .into(),
+            ));
+        };
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
@@ -70,7 +95,7 @@ impl Installer {
             let flushed = state.tables.flushed();
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             self.ahead_of_log.store(flushed, Ordering::Release);
-            let former = mem::replace(&mut *machine, received.machine);
+            let former = mem::replace(&mut *machine, new);
             // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
             // new ones.
             state.measured.store(0, Ordering::Relaxed);

@@ -1,15 +1,18 @@
 //! Receives a snapshot from the leader.
 //!
 //! The member writes the chunks into a second engine, and restores a state machine from it. Only the final swap blocks
-//! requests. The sending side is in `peers/sender.rs`.
+//! requests. If the second state machine does not fit into memory, the member only verifies the tables, and loads them
+//! by a restart. The sending side is in `peers/sender.rs`.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus::Histogram;
 use prometheus::IntGauge;
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::space::Space;
@@ -18,9 +21,17 @@ use crate::machine;
 use crate::machine::Machine;
 use crate::machine::snapshot::Import;
 use crate::metrics;
+use crate::net::memory;
+use crate::proto::kvpb::LogId;
+use crate::proto::kvpb::MembershipRecord;
 use crate::raft::log::entry;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
+use crate::storage::Budget;
+use crate::storage::Pair;
+use crate::storage::Table;
+use crate::storage::View;
+use crate::storage::buffer::Tables;
 use crate::storage::disk::DirLock;
 use crate::storage::prefetch;
 use crate::storage::successor::Ready;
@@ -90,6 +101,8 @@ pub struct Receiver {
     successor: Successor,
     space: Arc<Space>,
     options: machine::Options,
+    /// See `Options::install_memory_bytes`.
+    memory_bytes: Option<usize>,
     import: Import,
     offset: u64,
     synced: u64,
@@ -118,10 +131,43 @@ impl Drop for ActiveTransfer {
 
 /// A snapshot that is complete and verified.
 pub struct Received {
-    pub machine: Machine,
+    /// `None` if the new state does not fit into memory next to the old one.
+    pub machine: Option<Machine>,
     pub ready: Ready,
+    /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
+    pub committed: CancellationToken,
     /// The directory lock. Dropped last, as in [`Receiver`].
     _lock: Arc<DirLock>,
+}
+
+/// Tables whose scans fail with [`Fault::NoResource`] while the process is larger than `memory_bytes`.
+struct Limited<'a> {
+    tables: &'a Tables,
+    memory_bytes: Option<usize>,
+}
+
+impl View for Limited<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
+        self.tables.get(table, key)
+    }
+
+    fn scan_page(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        budget: Budget,
+    ) -> Result<Vec<Pair>, Fault> {
+        if self
+            .memory_bytes
+            .is_some_and(|most| memory::resident() >= most)
+        {
+            return Err(Fault::NoResource(
+                "the memory limit is nearly reached".into(),
+            ));
+        }
+        self.tables.scan_page(table, from, to, budget)
+    }
 }
 
 impl Receiver {
@@ -129,6 +175,7 @@ impl Receiver {
     pub fn begin(
         space: &Arc<Space>,
         options: machine::Options,
+        memory_bytes: Option<usize>,
         from: &str,
         lock: Arc<DirLock>,
     ) -> Result<Receiver, Fault> {
@@ -136,6 +183,7 @@ impl Receiver {
             successor: space.begin()?,
             space: space.clone(),
             options,
+            memory_bytes,
             import: Import::new(),
             offset: 0,
             synced: 0,
@@ -175,15 +223,27 @@ impl Receiver {
 
     /// Verifies the snapshot, and prepares it for installation. Blocks.
     pub fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
+        let applied = self.import.header().and_then(|header| header.applied);
         let status = self.import.finish()?;
-        let machine = Machine::restore_from(
-            None,
-            prefetch::loader(self.successor.tables()),
-            &self.options,
-        )?;
-        status.check_keys(&machine.store)?;
-        let meta = meta(&machine)
-            .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
+        let tables = self.successor.tables();
+        let limited = Limited {
+            tables,
+            memory_bytes: self.memory_bytes,
+        };
+        let restored = Machine::restore_from(None, prefetch::loader(&limited), &self.options);
+        let (meta, machine) = match restored {
+            Ok(machine) => {
+                status.check_keys(&machine.store)?;
+                (meta(&machine), Some(machine))
+            }
+            Err(Fault::NoResource(_)) => {
+                status.check_stored_keys(tables)?;
+                let membership = machine::read_membership(tables)?;
+                (meta_at(applied, membership.as_ref()), None)
+            }
+            Err(fault) => return Err(fault),
+        };
+        let meta = meta.map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
         let successor = self.successor;
         let ready = self.space.writes.track(|| successor.finish());
@@ -202,6 +262,7 @@ impl Receiver {
         let received = Received {
             machine,
             ready,
+            committed: CancellationToken::new(),
             _lock: self.lock,
         };
         Ok((meta, received))
@@ -210,8 +271,15 @@ impl Receiver {
 
 /// Returns openraft's snapshot metadata for the state.
 pub fn meta(machine: &Machine) -> io::Result<SnapshotMeta> {
+    meta_at(machine.applied(), machine.membership())
+}
+
+fn meta_at(
+    applied: Option<LogId>,
+    membership: Option<&MembershipRecord>,
+) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
-        last_log_id: machine.applied().as_ref().map(entry::log_id_from),
-        last_membership: entry::stored_membership(machine.membership())?,
+        last_log_id: applied.as_ref().map(entry::log_id_from),
+        last_membership: entry::stored_membership(membership)?,
     })
 }

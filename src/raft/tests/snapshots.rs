@@ -511,3 +511,79 @@ async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
         node.shutdown().await;
     }
 }
+
+/// Each snapshot stops this member, so it catches up only if the leader continues with entries after the first one.
+#[tokio::test]
+async fn snapshot_that_does_not_fit_into_memory_is_installed_by_one_restart() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let mut options = scratch.options(Kind::Redb);
+    options.snapshot_count = 20;
+    options.snapshot_catchup_entries = 10;
+    let mut joining = options.clone();
+    options.data_dir.push("first");
+    let first = net.start(options).await;
+    for number in 0..600 {
+        put_at(&first, &format!("{}", number % 100), &number.to_string()).await;
+    }
+    until("the log is purged", || first.log_bounds().1.is_some()).await;
+
+    joining.data_dir.push("second");
+    joining.install_memory_bytes = Some(0);
+    joining.initial.state = InitialState::Existing(Some(Identity {
+        cluster_id: first.identity().cluster_id,
+        member_id: 2,
+    }));
+    let (mut environment, faults) = environment();
+    environment.connect = Arc::new(net.clone());
+    environment.threads = Some(real_threads());
+    let second = Node::start(joining.clone(), environment).await;
+    let second = second.expect("the member starts");
+    net.0.lock().insert(2, second.clone());
+    let add = MemberChange {
+        change: Some(Change::Add(MemberAddRequest {
+            peer_ur_ls: vec!["http://second:1".into()],
+            is_learner: true,
+        })),
+        new_id: 2,
+        ..MemberChange::default()
+    };
+    let added = first.change_members(add).await;
+    added.expect("a learner can be added");
+    until("the member stops", || !faults.lock().is_empty()).await;
+    let fault = faults.lock().remove(0);
+    assert!(fault.starts_with("restarting to load"), "{fault}");
+    assert_eq!(get(&second, "99"), "", "the old state is still readable");
+    net.stop(second).await;
+
+    put_at(&first, "later", "v").await;
+    joining.initial.state = InitialState::Existing(None);
+    let second = net.start(joining).await;
+    assert_eq!(get(&second, "99"), "599");
+    until_equal(&[first.clone(), second.clone()]).await;
+    assert_eq!(get(&second, "later"), "v");
+    net.stop(second).await;
+    net.stop(first).await;
+}
+
+#[tokio::test]
+async fn missing_keys_are_detected_without_an_index() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    fill(&node, 0).await;
+    let delete = Command::DeleteRange(DeleteRangeRequest {
+        key: "00000".into(),
+        range_end: "00100".into(),
+        ..Default::default()
+    });
+    let deleted = node.propose(delete, Caller::default()).await;
+    assert!(deleted.is_ok());
+    for key in ["00000", "00100"] {
+        put_at(&node, key, "again").await;
+    }
+    let mut status = snapshot::status(&mut &export(&node)[..]).expect("a valid snapshot");
+    let tables = &**node.tables();
+    status.check_stored_keys(tables).expect("no key is missing");
+    status.total_keys += 1;
+    assert!(status.check_stored_keys(tables).is_err());
+    node.shutdown().await;
+}
