@@ -36,7 +36,7 @@ pub struct ClientKey(Option<IpAddr>);
 
 impl ClientKey {
     /// Some limits apply to groups of clients, so that they need no map. Two clients rarely share a group.
-    pub(super) const GROUPS: usize = 1024;
+    pub const GROUPS: usize = 1024;
 
     pub(super) fn new(ip: Option<IpAddr>) -> ClientKey {
         ClientKey(ip.map(|ip| match ip.to_canonical() {

@@ -22,12 +22,12 @@ use http_body_util::BodyExt;
 use hyper::body::Body;
 use prost::DecodeError;
 use prost::Message;
-use tokio::sync::Semaphore;
 use tokio::time::Sleep;
 use tonic::Code;
 use tonic::Status;
 
 use super::head::excerpt;
+use super::permits::Permits;
 use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
@@ -65,10 +65,10 @@ const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
-static UNPACKING: Semaphore = Semaphore::const_new(2);
+static UNPACKING: Permits<4> = Permits::new();
 
 /// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
-static PACKING: Semaphore = Semaphore::const_new(4);
+static PACKING: Permits<4> = Permits::new();
 
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -336,7 +336,7 @@ pub fn unpack_compressed(
     // permit without using it.
     let unpacked = spawn("decompress", async move {
         charge.resize(frame.len())?;
-        let turn = UNPACKING.acquire().await;
+        let turn = UNPACKING.acquire(charge.account()).await;
         let message = blocking(move || {
             // Move the decompression permit to the blocking thread, because that thread keeps working if the call is
             // cancelled.
@@ -425,7 +425,7 @@ pub async fn pack(
     charge: Charge,
 ) -> Result<(Bytes, Charge), Status> {
     let permit = match encoding == Encoding::Gzip && encoded.message().len() >= LARGE_BYTES {
-        true => PACKING.acquire().await.ok(),
+        true => Some(PACKING.acquire(charge.account()).await),
         false => None,
     };
     blocking_if(permit.is_some(), move || {
@@ -714,7 +714,8 @@ mod tests {
         runtime.block_on(async {
             let (release, released) = std::sync::mpsc::channel::<()>();
             let _busy = tokio::task::spawn_blocking(move || released.recv());
-            let account = remote().memory.clone();
+            // Use an address of its own, so that other tests do not hold its permits.
+            let account = Remote::new("10.0.1.1:1".into()).memory.clone();
             let mut charge = account.charge(Kind::Responses);
             charge.set(LARGE_BYTES);
             let encoded = write(&put(LARGE_BYTES)).expect("a message");

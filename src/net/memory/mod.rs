@@ -282,6 +282,11 @@ impl Account {
         }
     }
 
+    /// Returns the group of the client's address: a number below [`ClientKey::GROUPS`].
+    pub fn group(&self) -> usize {
+        self.group.unwrap_or(0)
+    }
+
     /// Returns a charge of zero bytes on this account, which the caller can grow.
     pub fn charge(self: &Arc<Account>, kind: Kind) -> Charge {
         Charge {
