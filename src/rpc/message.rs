@@ -32,6 +32,7 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::call_bytes;
@@ -41,7 +42,6 @@ use crate::proto::encoded::too_long;
 use crate::proto::txn;
 use crate::proto::txn::has_more_fields_than;
 use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
 use crate::runtime::task::spawn;
@@ -69,6 +69,9 @@ static UNPACKING: Permits<4> = Permits::new();
 
 /// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
 static PACKING: Permits<4> = Permits::new();
+
+/// Permits for [`run_inline`]. Even a short message can take 3 ms, so together they delay another task by 50 ms.
+static INLINE: Permits<16> = Permits::new();
 
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,16 +328,20 @@ pub fn unpack_compressed(
     limit: usize,
     remote: &Remote,
 ) -> Boxed<Result<Bytes, Status>> {
-    if frame[0] != 1 || frame.len() < LARGE_COMPRESSED_BYTES {
-        let short = unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
-        if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
-            return boxed(std::future::ready(short));
-        }
+    if frame[0] != 1 {
+        return boxed(std::future::ready(unpack(frame, Encoding::Gzip, limit)));
     }
     let mut charge = remote.memory.charge(Kind::Requests);
     // Decompress in a separate task. A stream may stop polling this future, which would then hold a decompression
     // permit without using it.
     let unpacked = spawn("decompress", async move {
+        if frame.len() < LARGE_COMPRESSED_BYTES {
+            let short = || unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
+            let short = run_inline(charge.account(), short).await;
+            if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
+                return short.map(|message| (message, charge));
+            }
+        }
         charge.resize(frame.len())?;
         let turn = UNPACKING.acquire(charge.account()).await;
         let message = blocking(move || {
@@ -352,6 +359,15 @@ pub fn unpack_compressed(
         let (message, _charge) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;
         Ok(message)
     })
+}
+
+/// Compresses or decompresses a short message on the connection's thread, after the other ready tasks. Thousands of
+/// calls can become ready at once, and would otherwise block the thread for seconds.
+async fn run_inline<T>(account: &Account, work: impl FnOnce() -> T) -> T {
+    let _permit = INLINE.acquire(account).await;
+    // Yield with the permit, so that the other calls move from the run queue to the semaphore.
+    tokio::task::yield_now().await;
+    work()
 }
 
 fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
@@ -424,11 +440,15 @@ pub async fn pack(
     encoding: Encoding,
     charge: Charge,
 ) -> Result<(Bytes, Charge), Status> {
-    let permit = match encoding == Encoding::Gzip && encoded.message().len() >= LARGE_BYTES {
-        true => Some(PACKING.acquire(charge.account()).await),
-        false => None,
-    };
-    blocking_if(permit.is_some(), move || {
+    if encoding == Encoding::Identity {
+        return Ok((seal(encoded, encoding)?, charge));
+    }
+    if encoded.message().len() < LARGE_BYTES {
+        let frame = run_inline(charge.account(), move || seal(encoded, encoding)).await?;
+        return Ok((frame, charge));
+    }
+    let permit = PACKING.acquire(charge.account()).await;
+    blocking(move || {
         let _permit = permit;
         seal(encoded, encoding).map(|frame| (frame, charge))
     })
@@ -480,6 +500,8 @@ mod tests {
     use futures_util::stream;
     use http_body::Frame;
     use http_body_util::StreamBody;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
 
     const LIMIT: usize = 1000;
 
@@ -692,7 +714,6 @@ mod tests {
         SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
             (LARGE_BYTES, Encoding::Identity, true),
-            (LARGE_BYTES - 1, Encoding::Gzip, true),
             (LARGE_BYTES, Encoding::Gzip, false),
         ] {
             let packed = pack(encoded(length), encoding, charge()).now_or_never();
@@ -705,6 +726,35 @@ mod tests {
         assert!(received.as_mut().now_or_never().is_none());
         assert_eq!(received.await.expect("a message"), bytes);
         SimScheduler::set(None);
+    }
+
+    #[tokio::test]
+    async fn flood_of_short_gzip_messages_does_not_delay_other_tasks() {
+        for is_request in [true, false] {
+            let finished = Arc::new(AtomicUsize::new(0));
+            let start = |_| {
+                let (remote, finished) = (remote(), finished.clone());
+                tokio::spawn(async move {
+                    if is_request {
+                        let frame = encode(&put(1), Encoding::Gzip).expect("a frame");
+                        let unpacked = unpack_compressed(frame, LIMIT, &remote).await;
+                        unpacked.expect("a message");
+                    } else {
+                        let encoded = write(&put(1)).expect("a message");
+                        let charge = remote.memory.charge(Kind::Responses);
+                        let packed = pack(encoded, Encoding::Gzip, charge).await;
+                        packed.expect("a frame");
+                    }
+                    finished.fetch_add(1, SeqCst);
+                })
+            };
+            let flood: Vec<_> = (0..200).map(start).collect();
+            let other = tokio::spawn(async move { finished.load(SeqCst) });
+            assert!(other.await.expect("no panic") < 50);
+            for call in flood {
+                call.await.expect("no panic");
+            }
+        }
     }
 
     #[test]
