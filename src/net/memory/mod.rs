@@ -100,7 +100,7 @@ const CALL_BYTES: usize = 8 << 10;
 pub const SMALL_BYTES: usize = 16 << 10;
 
 /// Charges above this size must leave an eighth of their memory share free, so that reads of single values need not
-/// wait for long lists.
+/// wait for long lists. An address with at most a sixteenth of the share for responses is exempt.
 const LARGE_BYTES: usize = 4 << 20;
 
 /// Longest wait for memory. It exceeds the time needed to close a stalled connection, which frees memory.
@@ -578,12 +578,16 @@ impl Charge {
                 true => {
                     let share = account.budget.share(self.kind);
                     let siblings = of_address.map_or(0, |used| used.load(SeqCst) - before);
-                    let is_light = of_address.is_some()
-                        && matches!(self.kind, Kind::Requests | Kind::Watches)
-                        && siblings.saturating_add(after) <= share / LIGHT_ADDRESS_SHARE;
-                    match is_light {
-                        true => share + share / 4,
-                        false => usable(share, bytes)
+                    let is_within = |part: usize| {
+                        of_address.is_some() && siblings.saturating_add(after) <= share / part
+                    };
+                    match self.kind {
+                        Kind::Requests | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
+                            share + share / 4
+                        }
+                        // Another address may leave less memory free than a large charge must leave.
+                        Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
+                        _ => usable(share, bytes)
                             .saturating_sub(self.headroom(&held, bytes))
                             .min(share.saturating_sub(siblings / ADDRESS_HEADROOM)),
                     }

@@ -48,6 +48,17 @@ fn connections_of_one_address_leave_memory_to_other_addresses() {
 }
 
 #[test]
+fn one_address_cannot_block_the_large_responses_of_another() {
+    let [any] = accounts(1000 * MIB);
+    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    let _flood: Vec<_> = (0..30)
+        .flat_map(|_| fill(&connect("10.0.0.1:1"), Responses, MIB))
+        .collect();
+    assert!(fill(&connect("10.0.0.1:1"), Responses, 20 * MIB).is_empty());
+    assert_eq!(fill(&connect("10.0.0.2:1"), Responses, 20 * MIB).len(), 1);
+}
+
+#[test]
 fn a_few_addresses_cannot_lock_out_another_and_many_exceed_a_share_by_a_quarter() {
     let [any] = accounts(1000 * MIB);
     let connect = |host: usize| {
