@@ -75,13 +75,8 @@ impl Backlog {
         Some(self.start)
     }
 
-    /// Removes and returns up to `most` unsynced watchers, lowest revision first. Their next revisions are at least the
-    /// selected one, and before `to`.
-    pub fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
-        std::iter::from_fn(|| self.pop(to)).take(most).collect()
-    }
-
-    /// Like [`Backlog::take`], for one watcher.
+    /// Removes and returns the unsynced watcher with the lowest next revision that is at least the selected one, and
+    /// before `to`.
     pub fn pop(&mut self, to: i64) -> Option<(i64, usize)> {
         let first = self.ready.range(self.start..).next();
         let (_, stream) = *first.filter(|(next, _)| *next < to)?;
@@ -114,6 +109,11 @@ impl Backlog {
             self.queues.remove(&stream);
         }
         changed
+    }
+
+    #[cfg(test)]
+    fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
+        std::iter::from_fn(|| self.pop(to)).take(most).collect()
     }
 
     #[cfg(test)]

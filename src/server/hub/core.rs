@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -27,6 +28,7 @@ use super::frame;
 use super::frame::Frame;
 use super::matching::Synced;
 use super::outbox::Outbox;
+use super::runs::Runs;
 use super::watcher::State;
 use super::watcher::Watcher;
 use crate::auth::Who;
@@ -50,6 +52,10 @@ const COMPACTED: &str = ApiError::Compacted.text();
 
 /// Maximum number of watchers served from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;
+
+/// A slice with very many events may serve more watchers: one for this many events. Serving them takes less time than
+/// reading the slice again.
+const EVENTS_PER_WATCHER: usize = 10;
 
 /// Maximum number of watcher-event pairs matched in one step. Matching a large deletion against all its watchers at
 /// once could take seconds and gigabytes.
@@ -79,11 +85,20 @@ fn listing_weight(range: &KeyRange) -> usize {
     10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
 }
 
-/// Returns how many unsynced watchers can be sent these `events` in one step without exceeding `MAX_PAIRS` matches. It
-/// is at least 1.
-fn watchers_per_slice(events: &[Arc<Event>]) -> usize {
+/// Returns true if sending all `events` to [`WATCHERS_PER_SLICE`] watchers would exceed [`MAX_PAIRS`].
+fn is_large(events: &[Arc<Event>]) -> bool {
     let pairs: usize = events.iter().map(|event| weight(event)).sum();
-    (MAX_PAIRS / pairs.max(1)).clamp(1, WATCHERS_PER_SLICE)
+    pairs > MAX_PAIRS / WATCHERS_PER_SLICE
+}
+
+/// An unsynced watcher that gets the current slice of history.
+struct Served {
+    id: usize,
+    next: i64,
+    /// The positions in the slice of the events in the watcher's key range.
+    found: Vec<Range<usize>>,
+    /// The number of these events.
+    matches: usize,
 }
 
 /// Returns the events before `revision`.
@@ -441,7 +456,7 @@ impl Core {
             return Vec::new();
         }
         let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
-        for (next, id) in self.take_behind(to, watchers_per_slice(events)) {
+        for Served { id, next, .. } in self.take_behind(events, to).await {
             let watcher = &self.watchers[id];
             // Include a watcher even if its response queue is full, because the queue may drain while the previous
             // values are loaded.
@@ -621,10 +636,33 @@ impl Core {
         self.lacks_memory
     }
 
-    /// Removes and returns up to `most` of the watchers that get the current slice, which ends before revision `to`.
-    fn take_behind(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
-        let most = if self.lacks_memory { 1 } else { most };
-        self.behind[self.current_queue].take(to, most)
+    /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
+    /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
+    async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
+        let most = match self.lacks_memory {
+            true => 1,
+            false => WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER),
+        };
+        let runs = Runs::new(events);
+        let search_weight = runs.search_weight(weight);
+        let (mut served, mut pairs) = (Vec::new(), 0);
+        while served.len() < most && pairs < MAX_PAIRS {
+            let Some((next, id)) = self.behind[self.current_queue].pop(to) else {
+                break;
+            };
+            let found = runs.find(&self.watchers[id].range);
+            let matches: usize = found.iter().map(|it| it.end - it.start).sum();
+            served.push(Served {
+                id,
+                next,
+                found,
+                matches,
+            });
+            pairs += search_weight + matches;
+            self.pairs += search_weight;
+            self.yield_if_due().await;
+        }
+        served
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
@@ -632,21 +670,28 @@ impl Core {
     /// on the number of watchers. This keeps the limit the same as in [`Core::with_previous_behind`], which selects the
     /// previous values to load.
     pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
-        let most = watchers_per_slice(events);
+        let (served, is_large) = (self.take_behind(events, to).await, is_large(events));
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
-        for (next, id) in self.take_behind(to, most) {
+        for Served {
+            id,
+            next,
+            found,
+            matches,
+        } in served
+        {
             self.yield_if_due().await;
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
             };
             debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
-            let wanted: Vec<usize> = (0..events.len())
-                .filter(|at| watcher.wants(&events[*at]))
-                .filter(|at| watcher.range.contains(&events[*at].kv.key))
+            let wanted: Vec<usize> = found
+                .into_iter()
+                .flatten()
+                .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
-            self.pairs += events.len();
+            self.pairs += matches;
             if !wanted.is_empty() {
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
                 let encode = || encoded.take(&wanted, watcher.prev_kv);
@@ -663,8 +708,8 @@ impl Core {
             watcher.next = to.max(next);
             self.place(id);
         }
-        if self.current_queue == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
-            // This slice of history has too many events to send to all its watchers at once. Move the remaining
+        if self.current_queue == SHORT_HISTORY && is_large {
+            // This slice of history may have too many events to send to all its watchers at once. Move the remaining
             // watchers to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they would delay all watchers of later
             // revisions.
             self.large = self.large.max(to - 1);

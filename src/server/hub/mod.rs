@@ -11,6 +11,7 @@ pub mod frame;
 mod matching;
 mod outbox;
 mod previous;
+mod runs;
 mod watcher;
 
 use std::sync::Arc;

@@ -333,6 +333,38 @@ fn watchers_catch_up_after_the_hub_skips_history() {
     assert_eq!(bench.read(), ["0 a@2 a@3 a@4 rev 4"]);
 }
 
+/// Returns keys in the order in which each watcher has to check all of them.
+fn descending_deletions(keys: usize) -> Vec<String> {
+    (0..keys).rev().map(|key| format!("-k{key:05}")).collect()
+}
+
+/// Each slice may have to be read from disk, which takes a second for a million keys.
+#[test]
+fn watchers_of_few_keys_share_one_slice_of_a_large_deletion() {
+    const KEYS: usize = 10_000;
+    let synced_by_one_slice = |watchers: usize, range_end: &str| {
+        let mut bench = Bench::new();
+        for key in 0..watchers {
+            let request = WatchCreateRequest {
+                range_end: range_end.into(),
+                filters: vec![FilterType::Nodelete as i32],
+                ..Bench::request(&format!("k{key:05}"), 0)
+            };
+            bench.core.create(1, &request, None, 1);
+        }
+        bench.read();
+        run(bench.core.fall_behind(2));
+        let events = (0..KEYS).map(|key| Bench::event(&format!("-k{key:05}"), 2));
+        let events: Vec<_> = events.collect();
+        assert_eq!(bench.core.wanted(), Some(2));
+        let encode = &mut |event: &Event| event.encoded();
+        run(bench.core.catch_up(&events, 3, encode));
+        bench.core.matching.len()
+    };
+    assert_eq!(synced_by_one_slice(1000, ""), 1000);
+    assert!(synced_by_one_slice(1000, "l") < 2 * MAX_PAIRS / KEYS);
+}
+
 #[test]
 fn a_large_deletion_is_sent_to_watchers_in_groups() {
     const KEYS: usize = 10_000;
@@ -342,7 +374,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     bench.create("", 0);
     bench.create("a", 0);
     bench.read();
-    let keys: Vec<String> = (0..KEYS).map(|key| format!("-k{key}")).collect();
+    let keys: Vec<String> = descending_deletions(KEYS);
     bench.write(&keys.join(" "));
     assert_eq!(
         bench.core.matching.len(),
@@ -425,7 +457,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     run(bench.core.fall_behind(LAST));
     bench.create_idle(3 * MAX_PAIRS / KEYS);
     bench.read();
-    let keys: Vec<String> = (0..KEYS).map(|key| format!("-k{key}")).collect();
+    let keys: Vec<String> = descending_deletions(KEYS);
     bench.write(&keys.join(" "));
     bench.write("a");
     bench.create("a", 2);
