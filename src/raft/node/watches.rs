@@ -11,9 +11,10 @@
 //!
 //! "Shortly" is half a heartbeat interval, which is longer than most round trips. This margin has two reasons. First,
 //! the leader cannot know exactly when the request arrived here. Second, the request may have waited for this process
-//! to be scheduled, while other members committed a later write.
+//! to be scheduled, while other members committed a later write. The margin grows if the leader responds more slowly.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -55,6 +56,30 @@ struct LeaderAnswer {
     until: Uptime,
     /// How far the leader had applied the log. `None` if the leader did not respond in time.
     applied: Option<kvpb::Applied>,
+}
+
+impl LeaderAnswer {
+    /// `at` is the arrival of the watch request, and `waited` is the time during which the leader was asked.
+    fn new(
+        at: Uptime,
+        shortly: Duration,
+        waited: Range<Uptime>,
+        applied: Option<kvpb::Applied>,
+    ) -> LeaderAnswer {
+        let until = match applied {
+            // A response must be valid for at least as long as it took. Otherwise watch requests could arrive faster
+            // than they are served, and their delay would grow without limit.
+            Some(_) => at + shortly.max(waited.end.saturating_sub(waited.start)),
+            // Cache the result even if the leader did not respond. Otherwise each waiting watch request would ask the
+            // leader again, one after the other.
+            None => waited.end,
+        };
+        LeaderAnswer {
+            from: at,
+            until,
+            applied,
+        }
+    }
 }
 
 /// Lets watch requests that arrive together share one request to the leader about their start revision.
@@ -137,21 +162,12 @@ impl Node {
                 return kvpb::Applied::default();
             }
         }
-        let shortly = self.timing().heartbeat / 2;
+        let (shortly, start) = (self.timing().heartbeat / 2, self.clock().uptime());
         let asked = self.ask_applied_before(at, shortly);
         let asked = tokio::time::timeout(self.timing().election, asked).await;
         let applied = asked.ok().and_then(Result::ok);
-        let answer = LeaderAnswer {
-            from: at,
-            until: match applied {
-                Some(_) => at + shortly,
-                // Cache the result even if the leader did not respond. Otherwise each waiting watch request would ask
-                // the leader again, one after the other.
-                None => self.clock().uptime(),
-            },
-            applied,
-        };
-        starts.keep(answer);
+        let waited = start..self.clock().uptime();
+        starts.keep(LeaderAnswer::new(at, shortly, waited, applied));
         applied.unwrap_or_default()
     }
 
@@ -214,5 +230,22 @@ mod tests {
         }
         let found = [10, 110, 70].map(|ms| starts.find(at(ms)).map(|it| it.from));
         assert_eq!(found, [Some(at(0)), Some(at(100)), None]);
+    }
+
+    /// A watch request arrives every 10 ms, and asking the leader takes two round trips of 70 ms.
+    #[test]
+    fn watch_requests_do_not_pile_up_behind_a_distant_leader() {
+        let (shortly, took) = (Duration::from_millis(50), Duration::from_millis(140));
+        let (starts, mut now) = (WatchStarts::new(), Uptime(Duration::ZERO));
+        for number in 0..1000 {
+            let at = Uptime(Duration::from_millis(10 * number));
+            now = now.max(at);
+            if starts.find(at).is_none() {
+                let applied = Some(kvpb::Applied::default());
+                starts.keep(LeaderAnswer::new(at, shortly, now..now + took, applied));
+                now = now + took;
+            }
+            assert!(now <= at + took, "request {number}");
+        }
     }
 }
