@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use futures_util::FutureExt;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
@@ -42,24 +43,34 @@ impl Cuts {
         let cuts = self.clone();
         runtime.spawn(async move {
             loop {
-                let (caller, from) = gate.accept().await.expect("a caller");
-                let Some(from) = owner(from.port(), address.port()) else {
-                    continue;
-                };
-                let cuts = cuts.clone();
-                tokio::spawn(async move {
-                    let Ok(member) = TcpStream::connect(("127.0.0.1", port)).await else {
-                        return;
-                    };
-                    let (read, write) = caller.into_split();
-                    let (answers, requests) = member.into_split();
-                    tokio::spawn(forward(answers, write, (to, from), cuts.0.subscribe()));
-                    forward(read, requests, (from, to), cuts.0.subscribe()).await;
-                });
+                // With many sockets on the machine, reading their table takes longer than a member waits for a
+                // connection. So all waiting connections share one read, or the backlog would grow without end.
+                let first = gate.accept().await;
+                let others = std::iter::from_fn(|| gate.accept().now_or_never());
+                let callers: Vec<_> = std::iter::once(first).chain(others).collect();
+                let table = tokio::fs::read_to_string("/proc/net/tcp").await;
+                let table = table.expect("the table of sockets");
+                for caller in callers {
+                    let (caller, from) = caller.expect("a caller");
+                    if let Some(from) = owner(&table, from.port(), address.port()) {
+                        tokio::spawn(connect(caller, port, (from, to), cuts.clone()));
+                    }
+                }
             }
         });
         address.port()
     }
+}
+
+/// Connects `caller` to the member that listens on `port`.
+async fn connect(caller: TcpStream, port: u16, (from, to): Link, cuts: Cuts) {
+    let Ok(member) = TcpStream::connect(("127.0.0.1", port)).await else {
+        return;
+    };
+    let (read, write) = caller.into_split();
+    let (answers, requests) = member.into_split();
+    tokio::spawn(forward(answers, write, (to, from), cuts.0.subscribe()));
+    forward(read, requests, (from, to), cuts.0.subscribe()).await;
 }
 
 async fn forward(
@@ -79,9 +90,9 @@ async fn forward(
 }
 
 /// Returns the member whose process has a connection from port `from` to port `to`.
-fn owner(from: u16, to: u16) -> Option<Host> {
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let inode = inode(&table, from, to)?;
+fn owner(table: &str, from: u16, to: u16) -> Option<Host> {
+    // A closed connection has no inode.
+    let inode = inode(table, from, to).filter(|inode| *inode != "0")?;
     let socket = format!("socket:[{inode}]");
     fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
         let host = member(&fs::read_to_string(process.path().join("cmdline")).ok()?)?;
@@ -96,11 +107,8 @@ fn owner(from: u16, to: u16) -> Option<Host> {
 /// including recently closed ones.
 fn inode(table: &str, from: u16, to: u16) -> Option<&str> {
     let ends = [from, to].map(|port| format!("0100007F:{port:04X}"));
-    table.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let found = words.get(1..3) == Some(&ends.each_ref().map(String::as_str)[..]);
-        found.then(|| words.get(9).copied()).flatten()
-    })
+    let (_, columns) = table.split_once(&format!(": {} ", ends.join(" ")))?;
+    columns.split_whitespace().nth(6)
 }
 
 /// Returns the host number from a member's command line. `m0` is host 1.
