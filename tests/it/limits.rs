@@ -492,6 +492,22 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
+/// Sends a PING frame, and discards the received frames until its acknowledgement.
+fn ping(stream: &mut TcpStream) {
+    const PING: u8 = 6;
+    let sent = stream.write_all(&frame(PING, 0, 0, &[0; 8]));
+    sent.expect("an open connection");
+    loop {
+        let mut head = [0; 9];
+        stream.read_exact(&mut head).expect("a frame");
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        stream.read_exact(&mut payload).expect("its payload");
+        if head[3..5] == [PING, 1] {
+            return;
+        }
+    }
+}
+
 /// Sends bytes on a new connection, then reads until the server closes it or is silent for 300 ms.
 fn send_raw(server: &Server, bytes: &[u8]) {
     let address = server.client_url();
@@ -1197,8 +1213,15 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             // A SETTINGS frame that sets the flow-control window of each stream to 0.
             let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
             let mut unread = TcpStream::connect(&proxy.address).expect("a connection");
+            // The proxy forwards no further calls of a client with many unread responses. So the member must not
+            // respond until the proxy has received all calls.
+            server.signal("-STOP");
             let sent = unread.write_all(&[PREFACE, &window, &calls].concat());
             sent.expect("an open connection");
+            // Ping twice, because the first response can overtake the last calls.
+            ping(&mut unread);
+            ping(&mut unread);
+            server.signal("-CONT");
             eventually("all have begun", async || {
                 metric(&server, begun).await >= before + f64::from(CALLS)
             })
