@@ -207,9 +207,16 @@ async fn keep_history_yields_before_the_index_fills_the_memory() {
     let revision = put(&client, "k", 1, 0).await;
     compact(&client, revision).await.expect("a compaction");
     assert!(get(&client, "k", 1).await.is_ok());
-    // These keys take slightly more than a third of the limit.
+    // These keys take slightly more than a third of the limit. Deleted keys stay in the index, and do not count towards
+    // the limit on long keys.
     for number in 0..106 {
-        put(&client, &format!("{number:03}").repeat(333_333), 0, 0).await;
+        let key = format!("{number:03}").repeat(333_333);
+        put(&client, &key, 0, 0).await;
+        let request = DeleteRangeRequest {
+            key: key.into(),
+            ..DeleteRangeRequest::default()
+        };
+        client.kv().delete(request).await.expect("a deletion");
     }
     let compacted = async { while get(&client, "k", 1).await.is_ok() {} };
     let compacted = tokio::time::timeout(Duration::from_secs(60), compacted).await;
