@@ -325,20 +325,11 @@ pub fn connection_limit() -> usize {
     usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
 }
 
-/// Returns true for errors of a single connection, or a temporary lack of file descriptors or memory. The listener still works.
+/// Returns true unless the listening socket itself is broken. Linux also reports the network errors of a new connection
+/// and the refusals of a firewall through `accept`, so no list of the harmless errors would be complete.
 fn is_transient(error: &io::Error) -> bool {
-    use io::ErrorKind::*;
-    const ERRORS: [Errno; 5] = [
-        Errno::NFILE,
-        Errno::MFILE,
-        Errno::NOMEM,
-        Errno::NOBUFS,
-        Errno::PROTO,
-    ];
-    matches!(
-        error.kind(),
-        ConnectionAborted | ConnectionReset | Interrupted
-    ) || Errno::from_io_error(error).is_some_and(|errno| ERRORS.contains(&errno))
+    const BROKEN: [Errno; 3] = [Errno::BADF, Errno::INVAL, Errno::NOTSOCK];
+    Errno::from_io_error(error).is_some_and(|errno| !BROKEN.contains(&errno))
 }
 
 /// An accepted connection that is not assigned to a thread yet.
@@ -439,6 +430,14 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use super::*;
+
+    #[test]
+    fn only_a_broken_socket_ends_the_listener() {
+        for errno in [Errno::HOSTUNREACH, Errno::PERM, Errno::MFILE] {
+            assert!(is_transient(&io::Error::from(errno)), "{errno}");
+        }
+        assert!(!is_transient(&io::Error::from(Errno::INVAL)));
+    }
 
     #[test]
     fn unix_socket_in_use_is_replaced_only_with_reuse_port() {
