@@ -40,7 +40,8 @@ use crate::runtime::threads::run_on;
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A connection that still waits for its thread after this time is closed. Otherwise reconnecting clients would use up
-/// the file descriptors.
+/// the file descriptors. A connection that was taken back is closed after this time too: its client may ignore GOAWAY
+/// or keep a stream open, and its traffic would delay the other work of the accepting thread.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Threads that serve connections. Each connection clones its thread's `Arc`, so the reference count is the load.
@@ -95,7 +96,8 @@ impl Pool {
             let waiting = slot.lock().take_if(|(_, socket)| !socket.is_plain_http2());
             match waiting {
                 Some((connection, socket)) => {
-                    listen::run(Fallback::wrap(connection, &thread), socket).await;
+                    let served = listen::run(Fallback::wrap(connection, &thread), socket);
+                    let _ = tokio::time::timeout(ABANDON_TIMEOUT, served).await;
                 }
                 None => {
                     if tokio::time::timeout(ABANDON_TIMEOUT, &mut ended)
@@ -191,6 +193,7 @@ fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> 
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;
+    use std::path::PathBuf;
     use std::sync::mpsc::channel;
     use std::thread;
 
@@ -236,12 +239,8 @@ mod tests {
         String::from_utf8(text).unwrap()
     }
 
-    #[tokio::test]
-    async fn blocked_thread_delays_all_requests_but_probes() {
-        let threads = Threads::start(Handle::current(), 2).unwrap();
-        let (unblock, blocked) = channel::<()>();
-        threads.connections[0].spawn(async move { blocked.recv() });
-        let path = std::env::temp_dir().join(format!("kv-pool-{}:0", std::process::id()));
+    fn bind(name: &str) -> (PathBuf, Bound, Settings) {
+        let path = std::env::temp_dir().join(format!("kv-pool-{name}-{}:0", std::process::id()));
         let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
         let settings = Settings {
             is_essential: false,
@@ -252,7 +251,41 @@ mod tests {
             http2: true,
             tls: None,
         };
-        let (bound, stop) = (Bound::bind(&url, false).unwrap(), CancellationToken::new());
+        (path, Bound::bind(&url, false).unwrap(), settings)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_that_ignores_goaway_does_not_stay_on_the_accepting_thread() {
+        // No thread runs this runtime.
+        let blocked = crate::runtime::threads::runtime().unwrap();
+        let (path, bound, settings) = bind("goaway");
+        let pool = Pool::new(std::slice::from_ref(blocked.handle()));
+        let stop = CancellationToken::new();
+        let served = tokio::spawn(pool.serve(bound, Arc::new(ThreadName), settings, stop.clone()));
+
+        let mut socket = UnixStream::connect(&path).await.unwrap();
+        let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+        // Empty SETTINGS, then the HEADERS of `GET /`.
+        let frames = b"\0\0\0\x04\0\0\0\0\0\0\0\x03\x01\x05\0\0\0\x01\x82\x86\x84";
+        let sent = [&preface[..], &frames[..]].concat();
+        socket.write_all(&sent).await.unwrap();
+        // The first byte arrives when the connection has been taken back.
+        let _ = socket.read_u8().await;
+        let mut rest = Vec::new();
+        let closed = tokio::time::timeout(2 * ABANDON_TIMEOUT, socket.read_to_end(&mut rest)).await;
+        blocked.shutdown_background();
+        assert!(closed.is_ok(), "the connection must be closed");
+
+        stop.cancel();
+        served.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn blocked_thread_delays_all_requests_but_probes() {
+        let threads = Threads::start(Handle::current(), 2).unwrap();
+        let (unblock, blocked) = channel::<()>();
+        threads.connections[0].spawn(async move { blocked.recv() });
+        let ((path, bound, settings), stop) = (bind("probes"), CancellationToken::new());
         let pool = Pool::new(&threads.connections[..1]);
         let served = pool.serve(bound, Arc::new(ThreadName), settings, stop.clone());
         let served = threads.monitor.spawn(served);
