@@ -89,8 +89,9 @@ const FREE_BYTES: usize = 64 << 10;
 /// the others, and a proxy can still use 94 % of a share.
 const ADDRESS_HEADROOM: usize = 16;
 
-/// An address can get 1/64 of the shares for requests and for watches even if they are full, until they are exceeded by
-/// a quarter. Idle streams never release their memory, so three addresses could otherwise lock out all others.
+/// An address can get 1/64 of the shares for requests, responses and watches even if they are full, until they are
+/// exceeded by a quarter. Idle streams and slow readers keep their memory, so two or three addresses could otherwise
+/// lock out all others.
 const LIGHT_ADDRESS_SHARE: usize = 64;
 
 /// The memory in bytes that is charged for each open call: its task, its headers and its HTTP/2 stream.
@@ -582,7 +583,9 @@ impl Charge {
                         of_address.is_some() && siblings.saturating_add(after) <= share / part
                     };
                     match self.kind {
-                        Kind::Requests | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
+                        Kind::Requests | Kind::Responses | Kind::Watches
+                            if is_within(LIGHT_ADDRESS_SHARE) =>
+                        {
                             share + share / 4
                         }
                         // Another address may leave less memory free than a large charge must leave.

@@ -65,7 +65,7 @@ fn a_few_addresses_cannot_lock_out_another_and_many_exceed_a_share_by_a_quarter(
         let client = crate::net::client_key(&format!("10.0.0.{host}:1"));
         Arc::new(Account::of(client, any.budget))
     };
-    for kind in [Requests, Watches] {
+    for kind in [Requests, Responses, Watches] {
         let flood = |host| fill(&connect(host), kind, FREE_BYTES);
         let _few: Vec<_> = (0..150).map(|at| flood(at / 30)).collect();
         assert!(fill(&connect(5), kind, CALL_BYTES).len() > 250);
