@@ -43,6 +43,13 @@ pub(super) const STEP_BYTES: usize = 1 << 20;
 /// Further values are loaded from disk later, without the lock.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
+/// A read-only request copies at most this many bytes of cached values when it starts. Further values are copied in a
+/// step, so that the caller can first reserve memory for them.
+const MAX_UNRESERVED_BYTES: usize = 16 << 10;
+
+/// An upper bound for the bytes that a response needs for one key, apart from the key and the value.
+const KEY_OVERHEAD_BYTES: usize = 256;
+
 /// In the estimate of a Range's work, sorting this many keys costs as much as loading one value from disk.
 const SORTED_PER_VALUE: usize = 64;
 
@@ -145,6 +152,8 @@ pub struct RangeScan {
     wanted: CopyValues,
     /// The key at which the next step begins; `None` once all keys are found.
     next: Option<Vec<u8>>,
+    /// The bytes that the first step will copy for a single key: see [`MAX_UNRESERVED_BYTES`].
+    deferred: usize,
     /// The found keys, if they need no sorting.
     page: Page,
     /// The found keys, if they need sorting.
@@ -170,7 +179,7 @@ impl RangeScan {
     /// Starts a Range on `store`. `request` has passed [`check`]. The requested data stays readable from now on,
     /// whatever is written or compacted before the next step.
     pub fn start(store: &Store, request: &RangeRequest) -> Result<RangeScan, ApiError> {
-        RangeScan::start_before(store, request, Revision::after(store.revision()), 0)
+        RangeScan::start_before(store, request, Revision::after(store.revision()), 0, true)
     }
 
     /// Like [`RangeScan::start`], for a Range inside a transaction. The Range sees only the changes before position
@@ -180,6 +189,7 @@ impl RangeScan {
         request: &RangeRequest,
         next: Revision,
         copied: usize,
+        is_read_only: bool,
     ) -> Result<RangeScan, ApiError> {
         let current = next.current();
         let revision = store.revision_at(request.revision, current)?;
@@ -214,6 +224,7 @@ impl RangeScan {
                 _ => CopyValues::AsFound,
             },
             next: None,
+            deferred: 0,
             page: Page::default(),
             rows: Rows::default(),
             pin: None,
@@ -221,7 +232,11 @@ impl RangeScan {
             longest: LONGEST_BYTES,
         };
         if request.range_end.is_empty() {
-            scan.find_single(store);
+            let most = match is_read_only {
+                true => MAX_UNRESERVED_BYTES.saturating_sub(copied),
+                false => usize::MAX,
+            };
+            scan.find_single(store, most);
         } else {
             // Count now, so that later changes of the same transaction are not counted.
             let count = || store.index.count(&scan.range, revision);
@@ -232,12 +247,20 @@ impl RangeScan {
         Ok(scan)
     }
 
-    fn find_single(&mut self, store: &Store) {
+    /// Reads a single key. A cached value of more than `most` bytes is left to the first step.
+    fn find_single(&mut self, store: &Store, most: usize) {
         let key = std::mem::take(&mut self.range.start);
         let found = store.index.get_at(&key, self.revision);
         self.count = Some(u64::from(found.is_some()));
-        if let Some((version, handle)) = found.filter(|_| self.fetch > 0) {
-            self.found(&store.cache, &key, version, handle);
+        let Some((version, handle)) = found.filter(|_| self.fetch > 0) else {
+            return;
+        };
+        match store.cache.get(handle) {
+            Some((_, value)) if value.len() > most && self.wanted == CopyValues::AsFound => {
+                self.deferred = key.len() + value.len() + KEY_OVERHEAD_BYTES;
+                self.next = Some(key);
+            }
+            _ => self.found(&store.cache, &key, version, handle),
         }
     }
 
@@ -247,6 +270,7 @@ impl RangeScan {
         let Some(from) = self.next.take() else {
             return Ok(false);
         };
+        self.deferred = 0;
         if self.pin.take_if(|pin| pin.is_void()).is_some() {
             store.revision_at(self.pinned(), store.revision())?;
         }
@@ -320,7 +344,7 @@ impl RangeScan {
 
     /// Returns true if [`RangeScan::step`] still has to search the index. Never true for a single key.
     pub fn has_steps(&self) -> bool {
-        self.next.is_some()
+        self.next.is_some() && self.deferred == 0
     }
 
     /// The number of keys that were found so far.
@@ -334,9 +358,9 @@ impl RangeScan {
         Some(count.min(self.fetch))
     }
 
-    /// The bytes of keys and values that the scan has copied so far.
+    /// The bytes of keys and values that the scan has copied so far, or is about to copy for a single key.
     pub fn bytes(&self) -> usize {
-        self.page.bytes() + self.rows.bytes()
+        self.page.bytes() + self.rows.bytes() + self.deferred
     }
 
     /// Protects the records of this Range from compaction, if any remain to be read after the store's lock is released.

@@ -304,7 +304,7 @@ impl Store {
 
     /// Starts a read whose result is needed only for the response. A single key is read now, and a range is read later.
     pub(super) fn read_later(&mut self, change: &Change, request: &RangeRequest) {
-        let scan = RangeScan::start_before(self, request, change.next, self.copied);
+        let scan = RangeScan::start_before(self, request, change.next, self.copied, false);
         let scan = scan.expect("its revision was checked before the first change");
         self.copied += scan.bytes();
         self.ranges.push(scan);

@@ -513,7 +513,8 @@ impl Store {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(ApiError::KeyNotFound.into());
             };
-            let scan = RangeScan::start_before(self, range, Revision::after(revision), copied)?;
+            let scan =
+                RangeScan::start_before(self, range, Revision::after(revision), copied, true)?;
             copied += scan.bytes();
             ranges.push(scan);
             responses.push(ResponseOp {

@@ -335,6 +335,29 @@ fn sorting_many_keys_counts_as_work_despite_a_limit() {
 }
 
 #[test]
+fn large_cached_value_is_announced_before_it_is_copied() {
+    const VALUE: &[u8] = &[7; MAX_UNRESERVED_BYTES + 1];
+    let request = RangeRequest {
+        key: b"000000".to_vec(),
+        ..RangeRequest::default()
+    };
+    for is_overwritten in [false, true] {
+        let mut bench = Bench::caching(32 << 20, 0);
+        bench.put_all(2, VALUE);
+        let mut scan = RangeScan::start(&bench.store, &request).expect("readable");
+        let announced = scan.bytes();
+        assert!(scan.keys() == 0 && !scan.has_steps());
+        bench.put_all(usize::from(is_overwritten), b"new");
+        assert!(!scan.step(&bench.store).expect("readable"));
+        assert!(scan.bytes() <= announced);
+        let found = scan.finish(&bench.tables).expect("readable");
+        let response = found.into_response();
+        assert_eq!((response.count, response.kvs.len()), (1, 1));
+        assert_eq!(&response.kvs[0].value[..], VALUE);
+    }
+}
+
+#[test]
 fn a_single_key_that_is_found_stays_readable() {
     let mut bench = Bench::new(1);
     let request = RangeRequest {

@@ -425,7 +425,8 @@ fn a_read_only_transaction_copies_few_values_under_the_lock() {
     let (_, ranges) = begun.expect("allowed").expect("the same store");
     let copied = ranges.iter().map(RangeScan::bytes).sum::<usize>();
     assert!((1 << 19..1 << 21).contains(&copied), "{copied} bytes");
-    for range in ranges {
+    for mut range in ranges {
+        while range.step(&bench.store).expect("readable") {}
         let found = range.finish(&bench.tables).expect("readable");
         assert_eq!(found.into_response().kvs[0].value.len(), 1 << 19);
     }

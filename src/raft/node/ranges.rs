@@ -357,6 +357,7 @@ impl Node {
         used: usize,
         memory: &mut Charge,
     ) -> Result<Found, Error> {
+        memory.reserve(used + response_memory(0, scan.bytes()), 0)?;
         let needed = loop {
             // Wait before the first step too: thousands of reads can start at once.
             if scan.has_steps() {
@@ -402,8 +403,9 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
         let (mut found, mut bytes, mut keys) = (Vec::with_capacity(scans.len()), 0, 0);
-        // Count the bytes that the scans already hold: a scan of a single key copies its result when it starts.
+        // Reserve the results of all single keys first, so that none is held or copied without a charge.
         let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
+        memory.reserve(response_memory(0, used), 0)?;
         for scan in scans {
             if bytes > most {
                 return Err(Error::Status(Box::new(too_long(bytes))));

@@ -231,12 +231,19 @@ pub async fn compact(
 mod tests {
     use std::sync::atomic::Ordering;
 
+    use futures_util::FutureExt;
+
+    use super::super::super::alone;
     use super::super::super::alone::with_member_on;
     use super::*;
+    use crate::auth::Who;
+    use crate::net::memory::Kind;
+    use crate::net::memory::tests::accounts;
     use crate::raft::Held;
     use crate::runtime::wait::until;
     use crate::storage::Table;
     use crate::storage::View;
+    use crate::storage::disk::RealDisk;
 
     /// The test unblocks the storage engine from its own thread, so loading a value on that thread would deadlock.
     #[tokio::test]
@@ -252,6 +259,32 @@ mod tests {
             };
             let (read, ()) = tokio::join!(node.load(1, &None, read), release);
             assert_eq!(read.expect("the value is loaded"), None);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn transaction_is_charged_for_single_keys_while_it_waits_for_a_range() {
+        with_member_on(RealDisk, 32 << 20, "txn-memory", async |node, _| {
+            alone::put(node, b"k", 500_000).await;
+            let read = |range_end: &str| RequestOp {
+                request: Some(request_op::Request::RequestRange(RangeRequest {
+                    key: "k".into(),
+                    range_end: range_end.into(),
+                    serializable: true,
+                    ..RangeRequest::default()
+                })),
+            };
+            let request = TxnRequest {
+                success: vec![read("z"), read("")],
+                ..TxnRequest::default()
+            };
+            let [account] = accounts(100 << 20);
+            let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
+            let mut call = Box::pin(node.read_txn(&who, &request, &mut memory));
+            assert!(call.as_mut().now_or_never().is_none());
+            assert!(account.used(Kind::Responses) >= 500_000);
+            assert_eq!(call.await.expect("readable").responses.len(), 2);
         })
         .await;
     }
