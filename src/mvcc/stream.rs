@@ -276,7 +276,8 @@ impl Chunks {
     /// Doubles or halves the number of keys in the next chunk, to bring its size closer to `max_request_bytes`.
     fn adapt(&mut self, sent: usize) {
         if sent < self.max_request_bytes / 2 {
-            self.chunk_keys = self.chunk_keys.saturating_mul(2);
+            // Stop at the number of keys, because `usize::MAX` would request a single message.
+            self.chunk_keys = self.chunk_keys.saturating_mul(2).min(self.count as usize);
         } else if sent > self.max_request_bytes.saturating_mul(2) {
             self.chunk_keys = (self.chunk_keys / 2).max(1);
         }
@@ -441,6 +442,16 @@ mod tests {
             }
             assert_eq!(sent, kvs);
         }
+    }
+
+    #[test]
+    fn many_short_chunks_do_not_turn_a_stream_into_a_single_message() {
+        let bench = Bench::new(20);
+        let mut chunks = Chunks::start(&bench.store, &everything(), CHUNK_BYTES).expect("a stream");
+        for _ in 0..usize::BITS {
+            chunks.adapt(1);
+        }
+        assert!(!chunks.is_whole());
     }
 
     #[test]
