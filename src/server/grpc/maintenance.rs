@@ -26,6 +26,7 @@ use crate::storage;
 use crate::storage::Budget;
 use crate::storage::Table;
 use crate::storage::View;
+use crate::storage::buffer::Tables;
 use crate::storage::free_space;
 use crate::text;
 
@@ -34,6 +35,23 @@ const HASH_PAGE: Budget = Budget {
     pairs: 1024,
     bytes: 1 << 20,
 };
+
+/// At most this many calls wait for the storage engine on a blocking thread. A defragmentation can take minutes, and
+/// applying a log entry may need a free blocking thread meanwhile.
+pub const MAX_ENGINE_WAITS: usize = 8;
+
+/// Runs `work`, which waits for the storage engine, on a blocking thread. A cancelled call keeps its permit until
+/// `work` ends.
+pub async fn wait_for_engine(
+    session: &Session,
+    work: fn(&Tables) -> storage::Result<()>,
+) -> Result<(), Error> {
+    let member = &session.member;
+    let permit = member.services.engine_waits.clone().acquire_owned().await;
+    let tables = member.node.tables().clone();
+    let (done, _) = blocking(move || (work(&tables), permit)).await;
+    done.map_err(Error::from)
+}
 
 pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<AlarmResponse> {
     let Ok(action) = AlarmAction::try_from(request.action) else {
@@ -85,8 +103,7 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
         "defragmenting"
     );
     let start = Instant::now();
-    let tables = node.tables().clone();
-    blocking(move || tables.compact().map_err(Error::from)).await?;
+    wait_for_engine(session, Tables::compact).await?;
     node.measure_size().await.map_err(Error::from)?;
     member.allocated.store(0, Ordering::Relaxed);
     let (after, in_use) = member.sizes().await?;
@@ -208,7 +225,10 @@ pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<Fol
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::server::alone;
     use crate::storage::Batch;
     use crate::storage::Engine;
     use crate::storage::engine::memory::Memory;
@@ -238,5 +258,27 @@ mod tests {
             let all: Vec<u8> = all.flatten().copied().collect();
             assert_eq!((hash, pages), (crc32c::crc32c(&all), want));
         }
+    }
+
+    #[tokio::test]
+    async fn cancelled_calls_that_wait_for_the_engine_occupy_few_threads() {
+        static ENGINE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        fn work(_: &Tables) -> storage::Result<()> {
+            drop(ENGINE.lock());
+            Ok(())
+        }
+        alone::with_member("engine-waits", async |node, _| {
+            let server = alone::server(node);
+            let session = alone::session(&server);
+            {
+                let _busy = ENGINE.lock();
+                for _ in 0..2 * MAX_ENGINE_WAITS {
+                    assert!(wait_for_engine(&session, work).now_or_never().is_none());
+                }
+                assert_eq!(server.member.services.engine_waits.available_permits(), 0);
+            }
+            wait_for_engine(&session, work).await.expect("done");
+        })
+        .await;
     }
 }

@@ -86,6 +86,8 @@ pub struct Services {
     lease_lists: Arc<Semaphore>,
     /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
     hashes: Semaphore,
+    /// Permits for [`maintenance::wait_for_engine`].
+    engine_waits: Arc<Semaphore>,
     /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
     lock_keys: Mutex<lock_queue::Keys>,
 }
@@ -96,6 +98,7 @@ impl Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lease_lists: Arc::new(Semaphore::new(lease::MAX_LISTS)),
             hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
+            engine_waits: Arc::new(Semaphore::new(maintenance::MAX_ENGINE_WAITS)),
             lock_keys: Mutex::default(),
         }
     }
