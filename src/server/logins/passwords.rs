@@ -174,12 +174,12 @@ impl Passwords {
         if self.known.has(&password, &secret, true) {
             return Ok(true);
         }
-        let known = self.known.clone();
+        let (known, cost) = (self.known.clone(), self.cost);
         self.run(move || {
             // Move the permit for a password check into the job, because the job keeps running if the login is
             // cancelled.
             let _permit = permit;
-            known.check(&password, &secret)
+            known.check(&password, &secret, cost)
         })
         .await
     }
@@ -207,9 +207,13 @@ impl Passwords {
 }
 
 impl ValidPasswords {
-    fn check(&self, password: &str, secret: &Secret) -> bool {
+    fn check(&self, password: &str, secret: &Secret, cost: u32) -> bool {
         let hash = str::from_utf8(&secret.hash).unwrap_or_default();
-        let right = bcrypt::verify(password, hash).unwrap_or(false);
+        let Ok(right) = bcrypt::verify(password, hash) else {
+            // Take the usual time even without a valid hash. Otherwise failed logins could flood the log.
+            std::hint::black_box(bcrypt::hash(password, cost)).ok();
+            return false;
+        };
         let right = right && password.len() <= MAX_PASSWORD_BYTES && secret.is_real;
         if right {
             self.keep(password, secret);
@@ -397,5 +401,13 @@ mod tests {
         assert!(!is_instant("guess") && !is_instant("secret"));
         assert!(check(&passwords, "secret", secret.clone()).await);
         assert!(!is_instant("guess") && is_instant("secret"), "no new guess");
+    }
+
+    /// A hash of cost 10 takes about 50 ms, and a busy machine only makes it slower.
+    #[tokio::test]
+    async fn login_without_a_stored_hash_still_runs_bcrypt() {
+        let (passwords, start) = (Passwords::new(10), std::time::Instant::now());
+        assert!(!check(&passwords, "guess", Secret::default()).await);
+        assert!(start.elapsed().as_millis() >= 5);
     }
 }
