@@ -271,6 +271,10 @@ impl Node {
         if !request.serializable {
             self.read_index().await?;
         }
+        if request.revision > 0 {
+            // Counting the keys at an old revision takes about as long as a step.
+            memory.account().next_step().await;
+        }
         let longest = self.0.max_request_bytes;
         let mut chunks = self.machine().range_stream(who, request, longest)?;
         let most = chunks.limit(BUDGET.share(Kind::Responses) / STREAM_FRACTION);

@@ -285,4 +285,22 @@ mod tests {
         })
         .await;
     }
+
+    #[tokio::test]
+    async fn stream_yields_before_it_counts_keys_at_an_old_revision() {
+        alone::with_member("old-stream", async |node, _| {
+            let request = RangeRequest {
+                key: "a".into(),
+                range_end: "z".into(),
+                revision: 1,
+                serializable: true,
+                ..RangeRequest::default()
+            };
+            let (who, memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
+            let mut call = Box::pin(node.range_stream(&who, &request, memory));
+            assert!(call.as_mut().now_or_never().is_none());
+            assert!(call.await.is_ok());
+        })
+        .await;
+    }
 }
