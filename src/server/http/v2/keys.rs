@@ -150,6 +150,10 @@ async fn run(
             get(member, &path, recursive, quorum, account).await
         }
         Operation::Watch(watch_options) => {
+            if watch_options.since > 0 {
+                // Searching the history can compare 16 MiB of paths.
+                account.next_step().await;
+            }
             // A watch keeps its stream, its credentials and two copies of its path.
             let bytes = call_bytes(head_bytes(&request) + path.len());
             let memory = match account.try_charge(Kind::Watches, bytes) {
@@ -279,6 +283,10 @@ async fn get(
     if quorum && let Err(error) = member.node.read_index().await {
         return Err(Refusal::of_request(Code::RaftInternal, error.to_string()));
     }
+    // Thousands of directory listings can start at once. Wait first, because a listing keeps old nodes in memory.
+    if member.node.query_local(|it| it.v2.read(path).is_none()) {
+        account.next_step().await;
+    }
     let now_ms = member.node.clock().wall_ms();
     let (listing, index) = member.node.query_local(|machine| {
         let listing = machine.v2.get(path, recursive, now_ms);
@@ -303,7 +311,7 @@ async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, 
             return Ok(None);
         }
         // A fast client would otherwise keep this thread busy for the whole listing.
-        tokio::task::yield_now().await;
+        account.next_step().await;
         let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
         Ok::<_, Status>(Some((chunk, (listing, account))))
     });
@@ -503,9 +511,13 @@ fn watch_events(
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::net::memory::tests::accounts;
     use crate::proto::kvpb::V2Node;
+    use crate::server::alone::server;
+    use crate::server::alone::with_member;
 
     #[test]
     fn a_backlog_of_events_is_limited_by_the_budget() {
@@ -551,11 +563,47 @@ mod tests {
         let listing = store.get("/1/a", false, 0).expect("the key");
         let unread = listing_body(listing.clone(), &account).await;
         let mut waiting = Box::pin(listing_body(listing.clone(), &account));
-        assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
+        assert!(waiting.as_mut().now_or_never().is_none());
         drop(unread);
         let body = waiting.await.expect("free memory");
         let sent = body.collect().await.expect("all chunks").to_bytes();
         assert!(sent == listing.collect::<String>());
+    }
+
+    /// Returns true if `work` needs more than a few yields.
+    fn waits(work: impl Future) -> bool {
+        let mut work = Box::pin(work);
+        (0..10).all(|_| work.as_mut().now_or_never().is_none())
+    }
+
+    #[tokio::test]
+    async fn long_reads_wait_for_the_other_reads_of_their_connection() {
+        with_member("v2-steps", async |node, _| {
+            let (server, [account]) = (server(node), accounts(1 << 30));
+            let request = V2Request {
+                action: V2Action::Set as i32,
+                path: "/1/a".into(),
+                value: "x".repeat(40_000),
+                ..Default::default()
+            };
+            propose(&server.member, request).await.expect("a new key");
+            let mut others: Vec<_> = (0..50).map(|_| Box::pin(account.next_step())).collect();
+            for other in &mut others {
+                assert!(other.as_mut().now_or_never().is_none());
+            }
+            let method = Method::GET;
+            let call = |url: &'static str| {
+                let request = http::Request::get(url).body(None).expect("a valid URL");
+                run(&server.member, request, &method, &account)
+            };
+            assert!(waits(call("/v2/keys/")));
+            assert!(waits(call("/v2/keys/a?wait=true&waitIndex=1000")));
+            assert!(!waits(call("/v2/keys/a?wait=true")));
+            let first = call("/v2/keys/a").now_or_never().expect("a single key");
+            let body = first.expect("the key exists").into_body();
+            assert!(waits(body.collect()), "the second chunk");
+        })
+        .await;
     }
 
     #[test]
@@ -571,7 +619,7 @@ mod tests {
         let [account] = accounts(1 << 20);
         let _unread = account.charge(Kind::Responses).unsent(1 << 20);
         let page = charged_page(Arc::default(), &account);
-        assert!(futures_util::FutureExt::now_or_never(page).is_none());
+        assert!(page.now_or_never().is_none());
     }
 
     #[tokio::test]
@@ -590,7 +638,7 @@ mod tests {
         let _unread = account
             .try_charge(Kind::Responses, 4_000_000)
             .expect("fits");
-        let waiting = futures_util::FutureExt::now_or_never(charged_page(event, &account));
+        let waiting = charged_page(event, &account).now_or_never();
         assert!(waiting.is_none());
     }
 }
