@@ -48,6 +48,7 @@ use super::upkeep::Condition;
 use super::upkeep::Upkeep;
 use crate::error::Fault;
 use crate::metrics;
+use crate::net::memory;
 use crate::storage::Batch;
 use crate::storage::Budget;
 use crate::storage::Engine;
@@ -227,6 +228,26 @@ impl Sled {
         }
         let opened = *self.opened.lock();
         opened.is_old(opened.at.elapsed(), bytes, limit)
+    }
+
+    /// Implements [`Upkeep::refresh`] for a process that may use `memory_limit` bytes.
+    fn refresh_within(&self, memory_limit: usize) -> Result<()> {
+        let mut writer = self.writer.lock();
+        // Report a failed compaction now. Otherwise it would go unnoticed until the next write.
+        if self.handles.read().is_none() {
+            return Err(closed(&self.db));
+        }
+        // Skip the pause between reopens while memory is short. Written leaves could otherwise fill the memory until
+        // writes are rejected, and without a write, nothing would free them.
+        let is_short = || memory::resident() >= memory_limit / 5 * 4;
+        let due = self.is_due(writer.written, REOPEN_BYTES)
+            || (writer.written >= REOPEN_BYTES && is_short())
+            || self.condition() == Condition::NeedsRefresh;
+        // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
+        match due && !writer.dirty {
+            true => self.reopen(&mut writer),
+            false => Ok(()),
+        }
     }
 
     fn broken(&self, error: std::io::Error) -> Fault {
@@ -471,18 +492,7 @@ impl Engine for Sled {
 
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
-        let mut writer = self.writer.lock();
-        // Report a failed compaction now. Otherwise it would go unnoticed until the next write.
-        if self.handles.read().is_none() {
-            return Err(closed(&self.db));
-        }
-        let due = self.is_due(writer.written, REOPEN_BYTES)
-            || self.condition() == Condition::NeedsRefresh;
-        // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
-        match due && !writer.dirty {
-            true => self.reopen(&mut writer),
-            false => Ok(()),
-        }
+        self.refresh_within(memory::BUDGET.limit())
     }
 
     fn condition(&self) -> Condition {
@@ -704,6 +714,23 @@ mod tests {
         drop(sled.handles.write().take());
         let error = sled.refresh().unwrap_err().to_string();
         assert!(error.ends_with("closed after an earlier error"), "{error}");
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn written_leaves_are_freed_without_a_pause_if_memory_is_short() {
+        let dir = std::env::temp_dir().join(format!("kv-sled-short-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        sled.opened.lock().took = Duration::from_secs(3600);
+        let left_after_refresh = |written: usize, memory_limit: usize| {
+            sled.writer.lock().written = written;
+            sled.refresh_within(memory_limit).unwrap();
+            sled.writer.lock().written
+        };
+        assert_eq!(left_after_refresh(REOPEN_BYTES, usize::MAX), REOPEN_BYTES);
+        assert_eq!(left_after_refresh(1, 0), 1);
+        assert_eq!(left_after_refresh(REOPEN_BYTES, 0), 0);
         drop(sled);
         std::fs::remove_dir_all(dir).unwrap();
     }
