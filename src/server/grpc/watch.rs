@@ -170,7 +170,14 @@ impl Watching {
                     0 => Box::pin(self.session.member.node.watch_start(arrival)).await,
                     _ => arrival.revision(),
                 };
-                let who = match self.identify(&request).await {
+                // The check can wait for a leader, or to verify a token. An ended stream must not keep waiting: its
+                // call is no longer charged, so a client could leave any number of such tasks behind.
+                let identified = tokio::select! {
+                    biased;
+                    () = self.requests.ended() => return Ok(()),
+                    who = self.identify(&request) => who,
+                };
+                let who = match identified {
                     Ok(who) => Ok(who),
                     Err(Error::Api(error)) => Err(error),
                     Err(error) => return Err(error.into()),
@@ -318,6 +325,8 @@ mod tests {
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
+    use super::super::super::alone::server;
+    use super::super::super::alone::session;
     use super::super::super::alone::with_member;
     use super::super::super::hub::frame;
     use super::super::super::hub::frame::Events;
@@ -449,6 +458,33 @@ mod tests {
                 assert!(arrivals.ahead.len() <= 1);
                 assert!(matches!(arrivals.next().await, (Ok(Some(_)), ..)));
             }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn an_ended_stream_abandons_its_create_request() {
+        with_member("watch-ended", async |node, _| {
+            let (server, [memory]) = (server(node), accounts(1 << 30));
+            // The hub does not run, so a request that reaches its queue stays charged.
+            let (hub, _task) = hub::Hub::new(node, 1 << 20, false);
+            let (requests, responses) = hub.open(None, memory.clone()).await.expect("a hub");
+            let mut watching = Watching {
+                session: session(&server),
+                requests,
+                ticker: None,
+            };
+            drop(responses);
+            let create = WatchCreateRequest {
+                key: vec![7; 100],
+                start_revision: 1,
+                ..WatchCreateRequest::default()
+            };
+            let request = WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(create)),
+            };
+            watching.pass(request, node.arrival()).await.expect("a hub");
+            assert_eq!(memory.used(Kind::Requests), 0);
         })
         .await;
     }
