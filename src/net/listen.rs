@@ -23,6 +23,7 @@ use rustix::process::setrlimit;
 use socket2::Domain;
 use socket2::Protocol;
 use socket2::SockAddr;
+use socket2::SockRef;
 use socket2::Socket;
 use socket2::Type;
 use tokio::net::TcpListener;
@@ -51,6 +52,10 @@ const BACKLOG: i32 = 4096;
 /// The number of file descriptors that connections must leave for files. A storage engine has about 80 files open, and
 /// an incoming snapshot adds a second engine.
 const RESERVED_FILES: u64 = 300;
+/// The kernel takes no more bytes for a connection while it has this many that it cannot send yet. By default, it takes
+/// 4 MiB. They count against a container's memory, but are neither charged nor measured.
+/// Bytes in flight are not limited, so a distant client keeps its throughput.
+const KERNEL_UNSENT_BYTES: u32 = 128 << 10;
 
 /// A socket that is bound, but does not accept connections yet.
 pub struct Bound {
@@ -355,7 +360,11 @@ impl RawSocket {
     /// Registers the socket with the runtime of the calling thread.
     fn register(self) -> io::Result<Stream> {
         match self {
-            RawSocket::Tcp(socket) => Stream::tcp(TcpStream::from_std(socket)?),
+            RawSocket::Tcp(socket) => {
+                // A sandbox may not support this option. The connection works without it.
+                let _ = SockRef::from(&socket).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES);
+                Stream::tcp(TcpStream::from_std(socket)?)
+            }
             RawSocket::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
         }
     }
@@ -437,6 +446,22 @@ mod tests {
             assert!(is_transient(&io::Error::from(errno)), "{errno}");
         }
         assert!(!is_transient(&io::Error::from(Errno::INVAL)));
+    }
+
+    #[tokio::test]
+    async fn kernel_holds_few_bytes_for_a_client_that_does_not_read() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let _client = std::net::TcpStream::connect(address).expect("a connection");
+        let (socket, _) = listener.accept().expect("a connection");
+        socket.set_nonblocking(true).expect("a socket");
+        let Ok(Stream::Tcp(stream)) = RawSocket::Tcp(socket).register() else {
+            panic!("the socket must be registered");
+        };
+        stream.writable().await.expect("an open socket");
+        let taken: usize = std::iter::from_fn(|| stream.try_write(&[0; 4096]).ok()).sum();
+        // This includes the receive buffer of the client.
+        assert!(taken < 1 << 20, "{taken} bytes");
     }
 
     #[test]
