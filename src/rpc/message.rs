@@ -8,6 +8,7 @@ use std::io::Read;
 use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Buf;
@@ -65,13 +66,13 @@ const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
-static UNPACKING: Permits<4> = Permits::new();
+static UNPACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
 
 /// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
-static PACKING: Permits<4> = Permits::new();
+static PACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
 
 /// Permits for [`run_inline`]. Even a short message can take 3 ms, so together they delay another task by 50 ms.
-static INLINE: Permits<16> = Permits::new();
+static INLINE: LazyLock<Permits> = LazyLock::new(|| Permits::new(16));
 
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ pub mod head;
 pub mod message;
 mod method;
 pub mod paths;
-mod permits;
+pub mod permits;
 mod watch_ids;
 
 pub use message::Encoding;

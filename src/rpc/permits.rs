@@ -1,29 +1,37 @@
 //! Limits work that all clients share, so that a flood from one address does not delay the other addresses.
 
+use std::sync::Arc;
+
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
-use tokio::sync::SemaphorePermit;
 
 use crate::net::ClientKey;
 use crate::net::memory::Account;
 
-/// `N` permits, of which one address can hold or wait for half. Its further calls queue behind each other.
-pub struct Permits<const N: usize> {
-    all: Semaphore,
-    by_group: [Semaphore; ClientKey::GROUPS],
+/// Permits of which one address can hold or wait for half. Its further calls queue behind each other.
+pub struct Permits {
+    all: Arc<Semaphore>,
+    by_group: Vec<Arc<Semaphore>>,
 }
 
-impl<const N: usize> Permits<N> {
-    pub const fn new() -> Permits<N> {
+impl Permits {
+    pub fn new(count: usize) -> Permits {
+        let half = |_| Arc::new(Semaphore::new(count / 2));
         Permits {
-            all: Semaphore::const_new(N),
-            by_group: [const { Semaphore::const_new(N / 2) }; ClientKey::GROUPS],
+            all: Arc::new(Semaphore::new(count)),
+            by_group: (0..ClientKey::GROUPS).map(half).collect(),
         }
     }
 
-    pub async fn acquire(&self, account: &Account) -> [SemaphorePermit<'_>; 2] {
-        let own = self.by_group[account.group()].acquire().await;
-        let shared = self.all.acquire().await;
+    pub async fn acquire(&self, account: &Account) -> [OwnedSemaphorePermit; 2] {
+        let own = self.by_group[account.group()].clone().acquire_owned().await;
+        let shared = self.all.clone().acquire_owned().await;
         [own.expect("never closed"), shared.expect("never closed")]
+    }
+
+    #[cfg(test)]
+    pub fn available_permits(&self) -> usize {
+        self.all.available_permits()
     }
 }
 
@@ -36,7 +44,7 @@ mod tests {
 
     #[test]
     fn one_address_leaves_half_of_the_permits_to_the_others() {
-        let permits = Permits::<4>::new();
+        let permits = Permits::new(4);
         let take_all = |from: &str| {
             let connect = || Remote::new(from.into());
             let take = || permits.acquire(&connect().memory).now_or_never();

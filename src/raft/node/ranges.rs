@@ -42,6 +42,7 @@ use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
+use crate::rpc::permits::Permits;
 use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
@@ -86,11 +87,11 @@ pub struct Limits {
     pub heavy_reads: Arc<Semaphore>,
     /// Permits for loading values on blocking threads. There are at most half as many as tokio has blocking threads, so
     /// that a thread is always free to load the values that a log entry needs.
-    pub loads: Arc<Semaphore>,
+    pub loads: Permits,
     /// Loads of few values use blocking threads until this uptime, in microseconds: see [`Node::load`].
     diverted_until: AtomicU64,
     /// Permits for these loads. There are few, because a value is charged only after it is loaded.
-    diverted_loads: Arc<Semaphore>,
+    diverted_loads: Permits,
     /// Limits the concurrent requests for origins (when and by which client a change was made). One small request can
     /// read a thousand large records from disk.
     pub origins: Arc<Semaphore>,
@@ -104,9 +105,9 @@ impl Limits {
             memory: Arc::default(),
             heavy_writes: permits(1),
             heavy_reads: permits(4),
-            loads: permits((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
+            loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
-            diverted_loads: permits(8),
+            diverted_loads: Permits::new(8),
             origins: permits(2),
         }
     }
@@ -160,6 +161,7 @@ impl RangeStream {
         }
         let (node, missing) = (self.node.clone(), self.chunks.missing());
         let header = header(self.chunks.began_at());
+        let account = self.memory.account().clone();
         let encode = move || {
             let chunk = self.chunks.encode(&**self.node.tables(), &header)?;
             let mut memory = self.memory.account().charge(Kind::Responses);
@@ -167,7 +169,7 @@ impl RangeStream {
             self.memory.set(SMALL_BYTES + self.chunks.ahead());
             Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
         };
-        node.load(missing, &None, encode).await
+        node.load_for(&account, missing, &None, encode).await
     }
 }
 
@@ -394,7 +396,9 @@ impl Node {
             (found, charge)
         };
         let found;
-        (found, *memory) = self.load(missing, &None, finish).await;
+        (found, *memory) = self
+            .load_for(memory.account(), missing, &None, finish)
+            .await;
         found
     }
 
@@ -499,6 +503,19 @@ impl Node {
         permit: &Permit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
+        self.load_for(&self.0.limits.memory, missing, permit, work)
+            .await
+    }
+
+    /// Like [`Node::load`], for a range that `client` reads. Loads do not queue behind those of another address: a
+    /// small request for only the keys can read gigabytes.
+    async fn load_for<T: Send + 'static>(
+        &self,
+        client: &Account,
+        missing: usize,
+        permit: &Permit,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
         if missing == 0 {
             return work();
         }
@@ -516,7 +533,7 @@ impl Node {
             }
             return done;
         };
-        let load = loads.clone().acquire_owned().await;
+        let load = loads.acquire(client).await;
         let permits = (permit.clone(), load);
         blocking(move || {
             let _permits = permits;
@@ -528,7 +545,19 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn one_address_leaves_half_of_the_loads_to_the_others() {
+        let limits = Limits::new(0);
+        for loads in [&limits.loads, &limits.diverted_loads] {
+            let take = || loads.acquire(&limits.memory).now_or_never();
+            let held: Vec<_> = std::iter::from_fn(take).collect();
+            assert_eq!((held.len(), loads.available_permits()), (4, 4));
+        }
+    }
 
     #[test]
     fn concurrent_loads_fit_into_the_memory_limit() {
