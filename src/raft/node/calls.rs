@@ -27,6 +27,7 @@ use crate::machine::follow;
 use crate::metrics;
 use crate::mvcc;
 use crate::mvcc::index::excess_bytes;
+use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -67,9 +68,10 @@ impl Node {
             Command::Txn(txn) => self.acquire_heavy_permit(txn, permits).await?,
             _ => None,
         };
+        let client = memory.account();
         let submitted = match permit {
-            None => self.submit(command, caller).await,
-            permit => Box::pin(self.submit_with(permit, command, caller)).await,
+            None => self.submit(command, caller, client).await,
+            permit => Box::pin(self.submit_with(permit, command, caller, client.clone())).await,
         };
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
@@ -92,10 +94,11 @@ impl Node {
         permit: Permit,
         command: Command,
         caller: Caller,
+        client: Arc<Account>,
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
         let submitted = self.tasks().spawn_for_call("heavy write", async move {
-            let submitted = node.submit(command, caller);
+            let submitted = node.submit(command, caller, &client);
             let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);
             submitted
@@ -158,7 +161,24 @@ impl Node {
         Ok((proposal, written))
     }
 
-    async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
+    /// Charges `bytes` for a proposal of `client`. If memory is short, the addresses of the clients take turns.
+    async fn charge_proposal(&self, bytes: usize, client: &Account) -> Result<Charge, ApiError> {
+        let limits = &self.0.limits;
+        let mut charge = limits.memory.charge(Kind::Proposals);
+        let bytes = bytes.min(BUDGET.share(Kind::Proposals) / 2);
+        if charge.resize(bytes).is_err() {
+            let _permit = limits.proposal_waits.acquire(client).await;
+            charge.wait(bytes).await?;
+        }
+        Ok(charge)
+    }
+
+    async fn submit(
+        &self,
+        command: Command,
+        caller: Caller,
+        client: &Account,
+    ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
@@ -175,12 +195,11 @@ impl Node {
             // queue.
             let mut memory = None;
             if written >= SMALL_BYTES {
-                let mut charge = inner.limits.memory.charge(Kind::Proposals);
-                let bytes = written.min(BUDGET.share(Kind::Proposals) / 2);
-                if let Err(error) = charge.wait(bytes).await {
-                    return Some(Err(error.into()));
+                // Box this future, so that the futures of small writes stay small.
+                match Box::pin(self.charge_proposal(written, client)).await {
+                    Ok(charge) => memory = Some(Arc::new(charge)),
+                    Err(error) => return Some(Err(error.into())),
                 }
-                memory = Some(Arc::new(charge));
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             if let Err(refusal) = self.check_memory(command::of(&proposal)?, deletion) {

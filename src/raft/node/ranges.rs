@@ -85,6 +85,9 @@ pub struct Limits {
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
+    /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
+    /// thousands of them would delay the large writes of other addresses.
+    pub proposal_waits: Permits,
     /// Permits for loading values on blocking threads. There are at most half as many as tokio has blocking threads, so
     /// that a thread is always free to load the values that a log entry needs.
     pub loads: Permits,
@@ -105,6 +108,7 @@ impl Limits {
             memory: Arc::default(),
             heavy_writes: permits(1),
             heavy_reads: permits(4),
+            proposal_waits: Permits::new(2),
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
             diverted_loads: Permits::new(8),

@@ -233,7 +233,9 @@ mod tests {
     use super::super::super::alone;
     use super::super::super::alone::with_member_on;
     use super::*;
+    use crate::auth::Caller;
     use crate::auth::Who;
+    use crate::net::Remote;
     use crate::net::memory::Kind;
     use crate::net::memory::tests::accounts;
     use crate::raft::Held;
@@ -282,6 +284,36 @@ mod tests {
             assert!(call.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
             assert_eq!(call.await.expect("readable").responses.len(), 2);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn large_write_does_not_wait_for_all_writes_of_another_address() {
+        alone::with_member("proposal-waits", async |node, _| {
+            // These charges exceed the backlog limit of proposals.
+            let hold = |_| {
+                let mut charge = node.limits().memory.charge(Kind::Proposals);
+                charge.set(16 << 20);
+                charge
+            };
+            let held: Vec<Charge> = (0..17).map(hold).collect();
+            let mut calls = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| {
+                let mut memory = Remote::new(from.into()).memory.charge(Kind::Responses);
+                let put = Command::Put(PutRequest {
+                    key: b"k".to_vec(),
+                    value: vec![7; 100_000],
+                    ..PutRequest::default()
+                });
+                Box::pin(async move { node.propose_for(put, Caller::default(), &mut memory).await })
+            });
+            for call in &mut calls {
+                assert!(call.as_mut().now_or_never().is_none());
+            }
+            drop(held);
+            let [first, _second, other] = calls;
+            first.await.expect("stored");
+            other.await.expect("stored before the second write");
         })
         .await;
     }
