@@ -19,6 +19,7 @@ use rustls::client::danger::ServerCertVerified;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::crypto::verify_tls12_signature;
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::CertificateDer;
@@ -30,6 +31,7 @@ use rustls::server::danger::ClientCertVerified;
 use rustls::server::danger::ClientCertVerifier;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::time::ASN1Time;
+use x509_parser::x509::X509Version;
 
 use super::files;
 use super::files::Revoked;
@@ -39,7 +41,10 @@ type Certificate<'a> = CertificateDer<'a>;
 /// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
 pub struct Trusted {
+    /// The certificates that may sign others.
     roots: Arc<RootCertStore>,
+    /// The subjects of all certificates. A client selects its certificate by them.
+    subjects: Vec<DistinguishedName>,
     certificates: Vec<Certificate<'static>>,
 }
 
@@ -50,24 +55,28 @@ impl Trusted {
             return Ok(Trusted::system());
         }
         let certificates = files::certificates(path)?;
-        let mut roots = RootCertStore::empty();
+        let mut all = RootCertStore::empty();
         for certificate in &certificates {
-            let added = roots.add(certificate.clone());
+            let added = all.add(certificate.clone());
             added.map_err(|error| format!("{path}: x509: {error}"))?;
         }
-        Ok(Trusted {
-            roots: Arc::new(roots),
-            certificates,
-        })
+        Ok(Trusted::new(certificates, &all))
     }
 
     /// Trusts the system's certificates. If the system has none, nothing is trusted.
     fn system() -> Trusted {
         let certificates = rustls_native_certs::load_native_certs().certs;
+        let mut all = RootCertStore::empty();
+        all.add_parsable_certificates(certificates.iter().cloned());
+        Trusted::new(certificates, &all)
+    }
+
+    fn new(certificates: Vec<Certificate<'static>>, all: &RootCertStore) -> Trusted {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
+        roots.add_parsable_certificates(certificates.iter().filter(|it| may_sign(it)).cloned());
         Trusted {
             roots: Arc::new(roots),
+            subjects: all.subjects(),
             certificates,
         }
     }
@@ -100,6 +109,18 @@ enum Side {
 
 fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Error> {
     files::parse(certificate).map_err(|_| CertificateError::BadEncoding.into())
+}
+
+/// Returns true if a trusted certificate may sign others, by the rules of Go. webpki does not check this, so the owner
+/// of a directly trusted client certificate could otherwise sign one for `root`.
+fn may_sign(certificate: &Certificate<'_>) -> bool {
+    let Ok(parsed) = parse(certificate) else {
+        return false;
+    };
+    // Older versions have no extensions, so they cannot be marked as a CA.
+    let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
+    let usage = parsed.key_usage();
+    is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
@@ -177,9 +198,11 @@ pub fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
 /// Verifies client certificates.
 #[derive(Debug)]
 pub struct ClientVerifier {
-    chains: Arc<dyn ClientCertVerifier>,
+    /// The verifier of certificate chains. `None` if there is no trusted CA.
+    chains: Option<Arc<dyn ClientCertVerifier>>,
     trusted: Trusted,
     rules: Rules,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
@@ -188,19 +211,24 @@ impl ClientVerifier {
         rules: Rules,
         provider: Arc<CryptoProvider>,
     ) -> Result<ClientVerifier, String> {
+        let algorithms = provider.signature_verification_algorithms;
         let chains = WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider);
-        let chains = chains.build().map_err(|error| error.to_string())?;
+        let chains = match trusted.roots.is_empty() && !trusted.certificates.is_empty() {
+            true => None,
+            false => Some(chains.build().map_err(|error| error.to_string())?),
+        };
         Ok(ClientVerifier {
             chains,
             trusted,
             rules,
+            algorithms,
         })
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chains.root_hint_subjects()
+        &self.trusted.subjects
     }
 
     fn verify_client_cert(
@@ -210,7 +238,11 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if !self.trusted.has(leaf, Side::Client, now)? {
-            self.chains.verify_client_cert(leaf, others, now)?;
+            let chains = self
+                .chains
+                .as_ref()
+                .ok_or(CertificateError::UnknownIssuer)?;
+            chains.verify_client_cert(leaf, others, now)?;
         }
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
@@ -222,8 +254,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &Certificate<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains
-            .verify_tls12_signature(message, certificate, signed)
+        verify_tls12_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -232,12 +263,11 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &Certificate<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains
-            .verify_tls13_signature(message, certificate, signed)
+        verify_tls13_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 
@@ -326,5 +356,57 @@ impl ServerCertVerifier for ServerVerifier {
         self.provider
             .signature_verification_algorithms
             .supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::BasicConstraints;
+    use rcgen::CertificateParams;
+    use rcgen::DnType;
+    use rcgen::IsCa;
+    use rcgen::Issuer;
+    use rcgen::KeyPair;
+    use rcgen::KeyUsagePurpose::DigitalSignature;
+    use rcgen::KeyUsagePurpose::KeyCertSign;
+
+    use super::*;
+    use crate::net::tls::settings::Settings;
+
+    fn named(name: &str) -> (CertificateParams, KeyPair) {
+        let mut params = CertificateParams::new(vec!["host".to_string()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        (params, KeyPair::generate().unwrap())
+    }
+
+    #[test]
+    fn trusted_certificate_signs_others_only_if_it_is_a_ca() {
+        let ca = || IsCa::Ca(BasicConstraints::Unconstrained);
+        for (is_ca, usages, is_accepted) in [
+            (IsCa::NoCa, vec![], false),
+            (IsCa::ExplicitNoCa, vec![KeyCertSign], false),
+            (ca(), vec![DigitalSignature], false),
+            (ca(), vec![KeyCertSign], true),
+            (ca(), vec![], true),
+        ] {
+            let (mut params, key) = named("alice");
+            (params.is_ca, params.key_usages) = (is_ca, usages);
+            let own = params.self_signed(&key).unwrap().der().clone();
+            let issuer = Issuer::new(params, key);
+            let (params, key) = named("root");
+            let signed = params.signed_by(&key, &issuer).unwrap().der().clone();
+
+            let trusted = || Trusted::new(vec![own.clone()], &RootCertStore::empty());
+            let (provider, now) = (Settings::default().provider, UnixTime::now());
+            let clients =
+                ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
+            let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
+            let host = ServerName::try_from("host").unwrap();
+            for (leaf, expected) in [(&own, true), (&signed, is_accepted)] {
+                let client = clients.verify_client_cert(leaf, &[], now);
+                let server = servers.verify_server_cert(leaf, &[], &host, &[], now);
+                assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
+            }
+        }
     }
 }
