@@ -29,6 +29,8 @@ pub struct WatchOptions {
     pub stream: bool,
     /// The first index to report; 0 means from now on.
     pub since: u64,
+    /// The group of the client's address. One group cannot use all of [`MAX_WATCHERS`].
+    pub group: usize,
 }
 
 /// A started watch.
@@ -48,12 +50,15 @@ type Key = (bool, u64, u64);
 struct Waiter {
     stream: bool,
     sink: EventSink,
+    _group: Arc<()>,
 }
 
 #[derive(Default)]
 struct Waiting {
     paths: HashMap<NodePath, BTreeMap<Key, Waiter>>,
     count: usize,
+    /// Counts the watchers of each address group: each watcher holds one more reference.
+    groups: HashMap<usize, Arc<()>>,
     last: u64,
 }
 
@@ -70,7 +75,8 @@ pub struct Registration {
 }
 
 impl Watchers {
-    /// Registers a watcher. Returns `None` if there are too many.
+    /// Registers a watcher. Returns `None` if there are too many. An address must leave a quarter as many slots free as
+    /// it holds, so that it cannot lock out other clients.
     pub fn register(
         self: &Arc<Self>,
         watch_options: &WatchOptions,
@@ -78,7 +84,9 @@ impl Watchers {
         sink: EventSink,
     ) -> Option<Registration> {
         let mut waiting = self.0.lock();
-        if waiting.count >= MAX_WATCHERS {
+        let group = waiting.groups.entry(watch_options.group).or_default();
+        let (own, group) = (Arc::strong_count(group) - 1, Arc::clone(group));
+        if waiting.count + own.div_ceil(4) >= MAX_WATCHERS {
             return None;
         }
         waiting.count += 1;
@@ -87,6 +95,7 @@ impl Watchers {
         let waiter = Waiter {
             stream: watch_options.stream,
             sink,
+            _group: group,
         };
         let here = waiting
             .paths

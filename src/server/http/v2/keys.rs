@@ -138,7 +138,7 @@ async fn run(
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     let form = Form::read(&request).await?;
-    let (operation, recursive) = parse(method, &path, &form)?;
+    let (operation, recursive) = parse(method, &path, &form, account.group())?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
     let writes = matches!(operation, Operation::Change { .. });
@@ -192,7 +192,12 @@ fn key(path: &str) -> Result<String, Refusal> {
     Ok(format!("{}{}", v2::KEYS, inside.trim_end_matches('/')))
 }
 
-fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), Refusal> {
+fn parse(
+    method: &Method,
+    path: &str,
+    form: &Form,
+    group: usize,
+) -> Result<(Operation, bool), Refusal> {
     let prev_index = form.number("prevIndex", Code::IndexNotNumber)?;
     let since = form.number("waitIndex", Code::IndexNotNumber)?;
     let switches = ["recursive", "sorted", "wait", "dir", "quorum", "stream"];
@@ -226,6 +231,7 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), 
             recursive,
             stream,
             since,
+            group,
         };
         return Ok((Operation::Watch(watch_options), recursive));
     }
