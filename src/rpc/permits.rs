@@ -16,7 +16,7 @@ pub struct Permits {
 
 impl Permits {
     pub fn new(count: usize) -> Permits {
-        let half = |_| Arc::new(Semaphore::new(count / 2));
+        let half = |_| Arc::new(Semaphore::new((count / 2).max(1)));
         Permits {
             all: Arc::new(Semaphore::new(count)),
             by_group: (0..ClientKey::GROUPS).map(half).collect(),
@@ -27,6 +27,12 @@ impl Permits {
         let own = self.by_group[account.group()].clone().acquire_owned().await;
         let shared = self.all.clone().acquire_owned().await;
         [own.expect("never closed"), shared.expect("never closed")]
+    }
+
+    /// Like [`Permits::acquire`], but limits only the calls of an address that wait. One address can hold all permits.
+    pub async fn acquire_shared(&self, account: &Account) -> OwnedSemaphorePermit {
+        let [_own, shared] = self.acquire(account).await;
+        shared
     }
 
     #[cfg(test)]
@@ -52,5 +58,21 @@ mod tests {
         };
         let held = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(take_all);
         assert_eq!(held.each_ref().map(Vec::len), [2, 2, 0]);
+    }
+
+    #[test]
+    fn only_permit_goes_to_another_address_before_the_second_waiting_call() {
+        let permits = Permits::new(1);
+        let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+        let held = permits.acquire_shared(&busy.memory).now_or_never();
+        let mut calls =
+            [&busy, &busy, &other].map(|it| Box::pin(permits.acquire_shared(&it.memory)));
+        for call in &mut calls {
+            assert!(call.as_mut().now_or_never().is_none());
+        }
+        drop(held.expect("a free permit"));
+        let [first, _second, last] = calls;
+        assert!(first.now_or_never().is_some());
+        assert!(last.now_or_never().is_some());
     }
 }

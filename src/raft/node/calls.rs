@@ -63,15 +63,14 @@ impl Node {
         caller: Caller,
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
-        let permits = &self.0.limits.heavy_writes;
+        let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
         let permit = match &command {
-            Command::Txn(txn) => self.acquire_heavy_permit(txn, permits).await?,
+            Command::Txn(txn) => self.acquire_heavy_permit(txn, permits, client).await?,
             _ => None,
         };
-        let client = memory.account();
         let submitted = match permit {
-            None => self.submit(command, caller, client).await,
-            permit => Box::pin(self.submit_with(permit, command, caller, client.clone())).await,
+            None => self.submit(command, caller, Some(client)).await,
+            permit => Box::pin(self.submit_with(permit, command, caller)).await,
         };
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
@@ -94,11 +93,10 @@ impl Node {
         permit: Permit,
         command: Command,
         caller: Caller,
-        client: Arc<Account>,
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
         let submitted = self.tasks().spawn_for_call("heavy write", async move {
-            let submitted = node.submit(command, caller, &client);
+            let submitted = node.submit(command, caller, None);
             let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);
             submitted
@@ -161,13 +159,21 @@ impl Node {
         Ok((proposal, written))
     }
 
-    /// Charges `bytes` for a proposal of `client`. If memory is short, the addresses of the clients take turns.
-    async fn charge_proposal(&self, bytes: usize, client: &Account) -> Result<Charge, ApiError> {
+    /// Charges `bytes` for a proposal of `client`. If memory is short, the addresses of the clients take turns. A heavy
+    /// write passes no `client`: it holds the only permit, so it must not wait for the other writes of its address.
+    async fn charge_proposal(
+        &self,
+        bytes: usize,
+        client: Option<&Account>,
+    ) -> Result<Charge, ApiError> {
         let limits = &self.0.limits;
         let mut charge = limits.memory.charge(Kind::Proposals);
         let bytes = bytes.min(BUDGET.share(Kind::Proposals) / 2);
         if charge.resize(bytes).is_err() {
-            let _permit = limits.proposal_waits.acquire(client).await;
+            let _permit = match client {
+                Some(client) => Some(limits.proposal_waits.acquire(client).await),
+                None => None,
+            };
             charge.wait(bytes).await?;
         }
         Ok(charge)
@@ -177,7 +183,7 @@ impl Node {
         &self,
         command: Command,
         caller: Caller,
-        client: &Account,
+        client: Option<&Account>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;

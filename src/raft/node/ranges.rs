@@ -83,8 +83,8 @@ pub struct Limits {
     pub memory: Arc<Account>,
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
-    pub heavy_writes: Arc<Semaphore>,
-    pub heavy_reads: Arc<Semaphore>,
+    pub heavy_writes: Permits,
+    pub heavy_reads: Permits,
     /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
     /// thousands of them would delay the large writes of other addresses.
     pub proposal_waits: Permits,
@@ -106,8 +106,8 @@ impl Limits {
         let permits = |most| Arc::new(Semaphore::new(most));
         Limits {
             memory: Arc::default(),
-            heavy_writes: permits(1),
-            heavy_reads: permits(4),
+            heavy_writes: Permits::new(1),
+            heavy_reads: Permits::new(4),
             proposal_waits: Permits::new(2),
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
@@ -239,7 +239,8 @@ impl Node {
         // Check early too, because measuring the transaction may read values from disk.
         self.machine().check_read_txn(who, request)?;
         loop {
-            let heavy = self.acquire_heavy_permit(request, &self.0.limits.heavy_reads);
+            let permits = &self.0.limits.heavy_reads;
+            let heavy = self.acquire_heavy_permit(request, permits, memory.account());
             let heavy = heavy.await?;
             let values = self.machine().compared_values(who, request)?;
             let values = match heavy.is_some() || self.tables().is_slow_read(values.missing()) {
@@ -326,16 +327,17 @@ impl Node {
     pub async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
-        permits: &Arc<Semaphore>,
+        permits: &Permits,
+        client: &Account,
     ) -> Result<Permit, ApiError> {
         let is_heavy = self.machine().store.is_heavy(request);
         if !is_heavy && !self.has_large_values(request).await? {
             return Ok(None);
         }
-        let permit = permits.clone().acquire_owned();
+        let permit = permits.acquire_shared(client);
         // Box this future, so that the futures of calls that need no permit stay small.
         let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
-        Ok(permit.map_err(|_| ApiError::Timeout)?.ok().map(Arc::new))
+        Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
     }
 
     /// Returns true if the stored values that a transaction depends on make it heavy. Checks only single keys,

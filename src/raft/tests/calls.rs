@@ -665,15 +665,19 @@ async fn transactions_are_charged_with_their_decoded_size_until_they_are_applied
 async fn a_transaction_that_compares_large_values_needs_a_permit() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    let permits = Arc::new(Semaphore::new(1));
+    let limits = node.limits();
     // The last value is too large for the cache of recent writes.
     for (bytes, is_heavy) in [(1 << 10, false), (200 << 10, true), (1200 << 10, true)] {
         put_at(&node, "k", &"v".repeat(bytes)).await;
         let Command::Txn(txn) = txn_if("k", "other", put_op("done", "yes")) else {
             panic!("not a transaction");
         };
-        let permit = node.acquire_heavy_permit(&txn, &permits).await;
-        assert_eq!(permit.expect("in time").is_some(), is_heavy, "{bytes}");
+        let permit = node.acquire_heavy_permit(&txn, &limits.heavy_writes, &limits.memory);
+        assert_eq!(
+            permit.await.expect("in time").is_some(),
+            is_heavy,
+            "{bytes}"
+        );
     }
     node.shutdown().await;
 }

@@ -319,6 +319,47 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn heavy_write_does_not_wait_for_all_writes_of_any_address() {
+        alone::with_member("heavy-waits", async |node, _| {
+            let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+            let limits = node.limits();
+            // Another write of the busy address waits for memory during the whole test.
+            let _waiting = limits.proposal_waits.acquire(&busy.memory).await;
+            let hold = |_| {
+                let mut charge = limits.memory.charge(Kind::Proposals);
+                charge.set(16 << 20);
+                charge
+            };
+            let held: Vec<Charge> = (0..17).map(hold).collect();
+            let mut calls = [&busy, &busy, &busy, &other].map(|remote| {
+                let mut memory = remote.memory.charge(Kind::Responses);
+                let compare = Compare {
+                    key: vec![b'a'; 20_000],
+                    range_end: b"b".to_vec(),
+                    target: compare::CompareTarget::Value as i32,
+                    ..Compare::default()
+                };
+                let txn = Command::Txn(TxnRequest {
+                    compare: vec![compare],
+                    ..TxnRequest::default()
+                });
+                Box::pin(async move { node.propose_for(txn, Caller::default(), &mut memory).await })
+            });
+            for call in &mut calls {
+                assert!(call.as_mut().now_or_never().is_none());
+            }
+            // Let the task of the first write run while memory is short.
+            tokio::task::yield_now().await;
+            drop(held);
+            let [first, second, _third, last] = calls;
+            first.await.expect("applied");
+            second.await.expect("applied");
+            last.await.expect("applied before the third write");
+        })
+        .await;
+    }
+
+    #[tokio::test]
     async fn stream_yields_before_it_counts_keys_at_an_old_revision() {
         alone::with_member("old-stream", async |node, _| {
             let request = RangeRequest {
