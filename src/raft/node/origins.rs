@@ -7,6 +7,7 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::Machine;
 use crate::mvcc::origin::Moment;
+use crate::net::memory::Account;
 use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::origins_request::Change;
 use crate::runtime::blocking::blocking;
@@ -18,19 +19,22 @@ impl Node {
         &self,
         who: &Who,
         changes: &[Change],
+        client: &Account,
     ) -> Result<(Vec<Origin>, i64), Error> {
         let find = |it: &Machine| Ok((it.changes(who, changes)?, it.store.revision()));
-        self.read_for_client(find, |(changes, revision), view| {
+        self.read_for_client(client, find, |(changes, revision), view| {
             Ok((changes.origins(view)?, revision))
         })
         .await
     }
 
     /// Returns the revision that the store had at the wall clock time `time_ms`. Any authenticated user may ask.
-    pub async fn moment(&self, who: &Who, time_ms: i64) -> Result<Moment, Error> {
+    pub async fn moment(&self, who: &Who, time_ms: i64, client: &Account) -> Result<Moment, Error> {
         let find = |it: &Machine| it.auth.check_user(who).map(|()| it.store.timeline());
-        self.read_for_client(find, move |timeline, view| timeline.find(view, time_ms))
-            .await
+        self.read_for_client(client, find, move |timeline, view| {
+            timeline.find(view, time_ms)
+        })
+        .await
     }
 
     /// Like [`Node::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
@@ -48,11 +52,12 @@ impl Node {
     /// deletion by a compaction. The thread holds the permit, because it continues if the call is cancelled.
     async fn read_for_client<F: Send + 'static, T: Send + 'static>(
         &self,
+        client: &Account,
         find: impl FnOnce(&Machine) -> Result<F, ApiError>,
         read: impl FnOnce(F, &dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         self.read_index().await?;
-        let permit = self.0.limits.origins.clone().acquire_owned();
+        let permit = self.0.limits.origins.acquire_shared(client);
         let permit = tokio::time::timeout(self.timing().request(), permit).await;
         let permit = permit.map_err(|_| ApiError::TooManyRequests)?;
         let (found, tables) = (self.query_local(find)?, self.tables().clone());

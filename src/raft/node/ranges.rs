@@ -11,7 +11,6 @@ use std::time::Duration;
 use std::time::Instant;
 
 use prost::Message;
-use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::auth::Who;
@@ -97,13 +96,12 @@ pub struct Limits {
     diverted_loads: Permits,
     /// Limits the concurrent requests for origins (when and by which client a change was made). One small request can
     /// read a thousand large records from disk.
-    pub origins: Arc<Semaphore>,
+    pub origins: Permits,
 }
 
 impl Limits {
     /// Returns the limits of a process whose memory limit is `memory_limit` bytes.
     pub fn new(memory_limit: usize) -> Limits {
-        let permits = |most| Arc::new(Semaphore::new(most));
         Limits {
             memory: Arc::default(),
             heavy_writes: Permits::new(1),
@@ -112,7 +110,7 @@ impl Limits {
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
             diverted_loads: Permits::new(8),
-            origins: permits(2),
+            origins: Permits::new(2),
         }
     }
 }

@@ -8,8 +8,9 @@ use crate::proto::kvpb::RevisionAtResponse;
 use crate::server::session::Session;
 
 pub async fn origins(session: &Session, request: OriginsRequest) -> Result<OriginsResponse> {
-    let member = &session.member;
-    let (origins, revision) = member.node.origins(&session.who, &request.changes).await?;
+    let (member, client) = (&session.member, &session.remote.memory);
+    let found = member.node.origins(&session.who, &request.changes, client);
+    let (origins, revision) = found.await?;
     let header = Some(member.header_at(revision));
     Ok(OriginsResponse { header, origins })
 }
@@ -21,7 +22,7 @@ pub async fn revision_at(
     let member = &session.member;
     let moment = member
         .node
-        .moment(&session.who, request.wall_time_ms)
+        .moment(&session.who, request.wall_time_ms, &session.remote.memory)
         .await?;
     Ok(RevisionAtResponse {
         header: Some(member.header_at(moment.newest)),
@@ -30,4 +31,33 @@ pub async fn revision_at(
         oldest_time_ms: moment.oldest_time_ms,
         keep_history_ms: member.config.keep_history.as_millis() as i64,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use crate::auth::Who;
+    use crate::net::Remote;
+    use crate::server::alone;
+
+    #[tokio::test]
+    async fn history_request_does_not_wait_for_all_requests_of_another_address() {
+        alone::with_member("history-waits", async |node, _| {
+            let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+            let (permits, who) = (&node.limits().origins, Who::Anonymous);
+            let _kept = permits.acquire_shared(&busy.memory).await;
+            let held = permits.acquire_shared(&busy.memory).await;
+            let mut calls =
+                [&busy, &busy, &other].map(|it| Box::pin(node.origins(&who, &[], &it.memory)));
+            for call in &mut calls {
+                assert!(call.as_mut().now_or_never().is_none());
+            }
+            drop(held);
+            let [first, _second, last] = calls;
+            first.await.expect("read");
+            last.await.expect("read before the second request");
+        })
+        .await;
+    }
 }
