@@ -299,6 +299,7 @@ impl Node {
     ) -> Result<(), ApiError> {
         let (id, mut bytes) = (LeaseId(response.id), 0);
         loop {
+            memory.account().next_step().await;
             let known = response.keys.len();
             let (more, all) =
                 self.query_local(|it| (it.add_lease_keys(response), it.lessor.key_count(id)));
@@ -311,7 +312,7 @@ impl Node {
                 .sum::<usize>();
             let needed = response_memory(keys, bytes);
             match memory.reserve(needed, extrapolate(needed, keys, all)) {
-                Ok(()) if more => tokio::task::yield_now().await,
+                Ok(()) if more => {}
                 Ok(()) => return Ok(()),
                 Err(_) => {
                     (response.keys, bytes) = (Vec::new(), 0);

@@ -104,6 +104,8 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;
     }
+    // A list that is sorted on this thread takes about as long as a step of a range read.
+    memory.account().next_step().await;
     let permit = member.services.lease_lists.clone().acquire_owned().await;
     let (leases, revision) = member
         .node
@@ -260,6 +262,21 @@ mod tests {
             assert!(remote.memory.used(Kind::Responses) > message::BUFFERED_FRAME_BYTES);
             drop(unread);
             assert_eq!(remote.memory.used(Kind::Responses), 0);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn lists_of_leases_and_of_their_keys_yield_before_their_first_step() {
+        alone::with_member("lease-list-steps", async |node, _| {
+            let server = alone::server(node);
+            let mut session = alone::session(&server);
+            let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
+            granted.expect("granted");
+            let all = LeaseLeasesRequest::default();
+            assert!(list(&mut session, all).now_or_never().is_none());
+            let keys = LeaseTimeToLiveRequest { id: 7, keys: true };
+            assert!(time_to_live(&mut session, keys).now_or_never().is_none());
         })
         .await;
     }
