@@ -38,6 +38,11 @@ use super::files::Revoked;
 
 type Certificate<'a> = CertificateDer<'a>;
 
+/// Maximum number of intermediate certificates from which a chain is built. webpki tries them in every order before it
+/// checks a signature, and parses all of them at each step. Five need at most 326 steps. Ten can reach its limit of
+/// 200,000 steps, which blocks a handshake thread for many seconds.
+const MAX_INTERMEDIATES: usize = 5;
+
 /// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
 pub struct Trusted {
@@ -121,6 +126,12 @@ fn may_sign(certificate: &Certificate<'_>) -> bool {
     let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
     let usage = parsed.key_usage();
     is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
+}
+
+/// Returns the certificates that may be part of a chain. Further ones are ignored, because a certificate file may end
+/// with a bundle of unrelated CAs.
+fn intermediates<'a, 'b>(others: &'a [Certificate<'b>]) -> &'a [Certificate<'b>] {
+    &others[..others.len().min(MAX_INTERMEDIATES)]
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
@@ -242,7 +253,7 @@ impl ClientCertVerifier for ClientVerifier {
                 .chains
                 .as_ref()
                 .ok_or(CertificateError::UnknownIssuer)?;
-            chains.verify_client_cert(leaf, others, now)?;
+            chains.verify_client_cert(leaf, intermediates(others), now)?;
         }
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
@@ -324,7 +335,7 @@ impl ServerCertVerifier for ServerVerifier {
                 verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
             }
             (Some(_), Some(chains)) => {
-                chains.verify_server_cert(leaf, others, name, ocsp, now)?;
+                chains.verify_server_cert(leaf, intermediates(others), name, ocsp, now)?;
             }
             (Some(_), None) => return Err(CertificateError::UnknownIssuer.into()),
         }
@@ -407,6 +418,33 @@ mod tests {
                 let server = servers.verify_server_cert(leaf, &[], &host, &[], now);
                 assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
             }
+        }
+    }
+
+    #[test]
+    fn chain_is_built_only_from_the_first_intermediates() {
+        let (mut params, key) = named("ca");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = params.self_signed(&key).unwrap().der().clone();
+        let issuer = Issuer::new(params, key);
+        let (mut params, key) = named("intermediate");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let intermediate = params.signed_by(&key, &issuer).unwrap().der().clone();
+        let issuer = Issuer::new(params, key);
+        let (params, key) = named("alice");
+        let leaf = params.signed_by(&key, &issuer).unwrap().der().clone();
+
+        let trusted = || Trusted::new(vec![ca.clone()], &RootCertStore::empty());
+        let (provider, now) = (Settings::default().provider, UnixTime::now());
+        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
+        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
+        let host = ServerName::try_from("host").unwrap();
+        for (position, expected) in [(MAX_INTERMEDIATES - 1, true), (MAX_INTERMEDIATES, false)] {
+            let mut others = vec![ca.clone(); 2 * MAX_INTERMEDIATES];
+            others[position] = intermediate.clone();
+            let client = clients.verify_client_cert(&leaf, &others, now);
+            let server = servers.verify_server_cert(&leaf, &others, &host, &[], now);
+            assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
         }
     }
 }
