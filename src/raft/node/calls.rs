@@ -187,7 +187,8 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
-        let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
+        let loaded =
+            tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let deletion = self.deleted_keys(&command) * DELETED_KEY_BYTES;
         let (proposal, written) = self.build_proposal(command, caller)?;

@@ -171,7 +171,7 @@ impl RangeStream {
             self.memory.set(SMALL_BYTES + self.chunks.ahead());
             Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
         };
-        node.load_for(&account, missing, &None, encode).await
+        node.load(Some(&*account), missing, &None, encode).await
     }
 }
 
@@ -240,9 +240,10 @@ impl Node {
             let permits = &self.0.limits.heavy_reads;
             let heavy = self.acquire_heavy_permit(request, permits, memory.account());
             let heavy = heavy.await?;
+            let client = heavy.is_none().then_some(&**memory.account());
             let values = self.machine().compared_values(who, request)?;
             let values = match heavy.is_some() || self.tables().is_slow_read(values.missing()) {
-                true => self.load_values(values, &heavy).await,
+                true => self.load_values(client, values, &heavy).await,
                 // These values are small. Do not wait in a queue with them, because their copies are not charged.
                 false => values.load(&**self.tables()),
             };
@@ -330,7 +331,7 @@ impl Node {
         client: &Account,
     ) -> Result<Permit, ApiError> {
         let is_heavy = self.machine().store.is_heavy(request);
-        if !is_heavy && !self.has_large_values(request).await? {
+        if !is_heavy && !self.has_large_values(request, client).await? {
             return Ok(None);
         }
         let permit = permits.acquire_shared(client);
@@ -341,7 +342,11 @@ impl Node {
 
     /// Returns true if the stored values that a transaction depends on make it heavy. Checks only single keys,
     /// because a comparison of the values of a range is always heavy.
-    async fn has_large_values(&self, request: &TxnRequest) -> Result<bool, ApiError> {
+    async fn has_large_values(
+        &self,
+        request: &TxnRequest,
+        client: &Account,
+    ) -> Result<bool, ApiError> {
         let stored = txn::stored(request);
         if stored.is_empty() {
             return Ok(false);
@@ -353,7 +358,7 @@ impl Node {
         // Box this future, so that the futures of calls that load no values stay small.
         let measured = Box::pin(tokio::time::timeout(
             timeout,
-            self.load(missing, &None, measure),
+            self.load(Some(client), missing, &None, measure),
         ));
         measured.await.map_err(|_| ApiError::Timeout)
     }
@@ -402,7 +407,7 @@ impl Node {
         };
         let found;
         (found, *memory) = self
-            .load_for(memory.account(), missing, &None, finish)
+            .load(Some(&**memory.account()), missing, &None, finish)
             .await;
         found
     }
@@ -476,14 +481,18 @@ impl Node {
     /// Preloads the stored values on which the outcome of a command depends. Most are then in the cache when the
     /// command is applied, so later commands do not wait for the disk. Fails if a value is damaged, because this member
     /// could not apply the command.
-    pub(super) async fn load_stored(&self, command: &Command) -> Result<(), Error> {
+    pub(super) async fn load_stored(
+        &self,
+        command: &Command,
+        client: Option<&Account>,
+    ) -> Result<(), Error> {
         let stored = command::stored(command);
         if stored.is_empty() {
             return Ok(());
         }
         let values = self.machine().store.missing_values(&stored);
         // Box this future, so that the futures of calls that load no values stay small.
-        let mut values = Box::pin(self.load_values(values, &None)).await;
+        let mut values = Box::pin(self.load_values(client, values, &None)).await;
         match values.take_refused().pop_first() {
             Some((_, Error::Fault(fault))) => Err(fault.into()),
             _ => Ok(()),
@@ -491,9 +500,14 @@ impl Node {
     }
 
     /// Loads from disk the stored values that a command depends on and that are not in memory yet.
-    pub async fn load_values(&self, values: Values, permit: &Permit) -> Values {
+    async fn load_values(
+        &self,
+        client: Option<&Account>,
+        values: Values,
+        permit: &Permit,
+    ) -> Values {
         let (tables, missing) = (self.tables().clone(), values.missing());
-        self.load(missing, permit, move || values.load(&*tables))
+        self.load(client, missing, permit, move || values.load(&*tables))
             .await
     }
 
@@ -502,21 +516,12 @@ impl Node {
     ///
     /// Even a few values can be large, or on a slow disk. After such a load has blocked this thread, the next loads use
     /// blocking threads for the same time. A burst of them then cannot stall the thread.
+    ///
+    /// Each `client` queues only behind the loads of its own address, because a small request can read gigabytes. A
+    /// heavy transaction passes no `client`: other addresses wait for its permit, so it must not wait in that queue.
     pub async fn load<T: Send + 'static>(
         &self,
-        missing: usize,
-        permit: &Permit,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        self.load_for(&self.0.limits.memory, missing, permit, work)
-            .await
-    }
-
-    /// Like [`Node::load`], for a range that `client` reads. Loads do not queue behind those of another address: a
-    /// small request for only the keys can read gigabytes.
-    async fn load_for<T: Send + 'static>(
-        &self,
-        client: &Account,
+        client: Option<&Account>,
         missing: usize,
         permit: &Permit,
         work: impl FnOnce() -> T + Send + 'static,
@@ -538,7 +543,7 @@ impl Node {
             }
             return done;
         };
-        let load = loads.acquire(client).await;
+        let load = loads.acquire(client.unwrap_or(&limits.memory)).await;
         let permits = (permit.clone(), load);
         blocking(move || {
             let _permits = permits;

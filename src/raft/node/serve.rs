@@ -492,7 +492,7 @@ impl Connection {
                 for command in &commands {
                     // Preload the stored values that the command depends on. Ignore a damaged value: other members may
                     // still be able to apply the command.
-                    let _ = node.load_stored(command).await;
+                    let _ = node.load_stored(command, None).await;
                 }
             });
             // Limit the preloading to half an election timeout, because the forwarding member times out after a whole

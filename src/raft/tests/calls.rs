@@ -691,13 +691,13 @@ async fn loads_use_blocking_threads_for_as_long_as_a_slow_load_took() {
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
     let node = node.expect("the member starts");
     let thread = || std::thread::current().id();
-    assert_eq!(node.load(1, &None, thread).await, thread());
+    assert_eq!(node.load(None, 1, &None, thread).await, thread());
     let (took, slow) = (Duration::from_millis(5), clock.clone());
-    node.load(1, &None, move || slow.advance(took)).await;
-    assert_ne!(node.load(1, &None, thread).await, thread());
-    assert_eq!(node.load(0, &None, thread).await, thread());
+    node.load(None, 1, &None, move || slow.advance(took)).await;
+    assert_ne!(node.load(None, 1, &None, thread).await, thread());
+    assert_eq!(node.load(None, 0, &None, thread).await, thread());
     clock.advance(took);
-    assert_eq!(node.load(1, &None, thread).await, thread());
+    assert_eq!(node.load(None, 1, &None, thread).await, thread());
     node.shutdown().await;
 }
 
@@ -709,7 +709,7 @@ async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
     let permit = permits.clone().try_acquire_owned().ok().map(Arc::new);
     let (end, ended) = std::sync::mpsc::channel::<()>();
     let work = move || ended.recv().is_err();
-    let mut canceled = Box::pin(node.load(SLOW_READ_RECORDS, &permit, work));
+    let mut canceled = Box::pin(node.load(None, SLOW_READ_RECORDS, &permit, work));
     assert!((&mut canceled).now_or_never().is_none());
     drop(canceled);
     drop(permit);

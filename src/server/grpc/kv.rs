@@ -256,8 +256,43 @@ mod tests {
                 until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
                 held.reads.store(false, Ordering::SeqCst);
             };
-            let (read, ()) = tokio::join!(node.load(1, &None, read), release);
+            let (read, ()) = tokio::join!(node.load(None, 1, &None, read), release);
             assert_eq!(read.expect("the value is loaded"), None);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn write_that_needs_a_stored_value_does_not_wait_for_loads_of_other_clients() {
+        let held = Held::default();
+        with_member_on(held.clone(), 0, "stored-loads", async |node, _| {
+            let put = PutRequest {
+                key: b"k".to_vec(),
+                ignore_value: true,
+                ..PutRequest::default()
+            };
+            let txn = TxnRequest {
+                success: vec![RequestOp {
+                    request: Some(request_op::Request::RequestPut(put.clone())),
+                }],
+                ..TxnRequest::default()
+            };
+            alone::put(node, b"k", 100).await;
+            let (limits, remote) = (node.limits(), Remote::new("10.0.0.1:1".into()));
+            let mut taken = Vec::new();
+            for _ in 0..limits.loads.available_permits() / 2 {
+                taken.push(limits.loads.acquire(&limits.memory).await);
+            }
+            for command in [Command::Put(put), Command::Txn(txn)] {
+                let mut memory = remote.memory.charge(Kind::Responses);
+                let mut call = Box::pin(node.propose_for(command, Caller::default(), &mut memory));
+                // While the engine blocks reads, even a single value needs a permit.
+                held.reads.store(true, Ordering::SeqCst);
+                let early = call.as_mut().now_or_never();
+                held.reads.store(false, Ordering::SeqCst);
+                assert!(early.is_none());
+                call.await.expect("applied");
+            }
         })
         .await;
     }
