@@ -88,7 +88,8 @@ pub type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
 pub struct Batch(Arc<Shared>);
 
 struct Shared {
-    proposals: Vec<kvpb::Proposal>,
+    /// Unset until the first use if the batch comes from [`Batch::deferred`].
+    proposals: OnceLock<Vec<kvpb::Proposal>>,
     /// The waiter of each proposal, in the same order. Empty if the batch has no waiters.
     waiters: Mutex<Vec<Option<Waiter>>>,
     /// The encoded proposals, shared by the log record and the messages to all followers.
@@ -105,10 +106,24 @@ impl Batch {
     pub fn with_waiters(proposals: Vec<kvpb::Proposal>, waiters: Vec<Option<Waiter>>) -> Batch {
         assert!(waiters.is_empty() || waiters.len() == proposals.len());
         Batch(Arc::new(Shared {
-            proposals,
+            proposals: OnceLock::from(proposals),
             waiters: Mutex::new(waiters),
             encoded: OnceLock::new(),
         }))
+    }
+
+    /// Creates a batch that is decoded at its first use. `data` must be a record that [`decode`] has accepted.
+    pub(super) fn deferred(data: Bytes) -> Batch {
+        Batch(Arc::new(Shared {
+            proposals: OnceLock::new(),
+            waiters: Mutex::new(Vec::new()),
+            encoded: OnceLock::from(data),
+        }))
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_decoded(&self) -> bool {
+        self.0.proposals.get().is_some()
     }
 
     /// Returns the batch as it is encoded in a log record. The result is cached.
@@ -123,7 +138,11 @@ impl Batch {
     }
 
     pub fn proposals(&self) -> &[kvpb::Proposal] {
-        &self.0.proposals
+        self.0.proposals.get_or_init(|| {
+            let data = self.0.encoded.get().expect("a deferred batch is encoded");
+            let read = kvpb::LogEntry::decode(data.clone());
+            read.expect("it was decoded before").proposals
+        })
     }
 
     /// Returns true while a local request waits for one of the proposals.

@@ -29,6 +29,7 @@ use openraft::vote::RaftVote;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use self::entry::Batch;
 use self::entry::Entry;
 use self::entry::LogId;
 use self::entry::Membership;
@@ -48,6 +49,10 @@ use crate::storage::wal::Wal;
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;
+
+/// One read from disk returns decoded proposals of at most this many bytes. Further ones are decoded at their first use.
+/// At startup, openraft reads 64 entries at once, and the transaction in each can take 14 MB.
+const DECODED_BYTES: usize = 16 << 20;
 
 /// Unapplied entries may take this many times `tail_bytes` of memory.
 const UNAPPLIED_TIMES: usize = 8;
@@ -406,7 +411,7 @@ impl Log {
     ) -> io::Result<Vec<Entry>> {
         let mut found = Vec::new();
         let mut next = range.start;
-        let mut bytes = 0;
+        let (mut bytes, mut decoded) = (0, 0);
         while next < range.end.min(tail_start) && bytes < max_bytes {
             let upto = range.end.min(tail_start);
             let records = self.wal.read(next..upto, max_bytes - bytes);
@@ -416,7 +421,12 @@ impl Log {
             }
             for record in &records {
                 bytes += record.data.len();
-                found.push(entry::decode(record)?);
+                let mut entry = entry::decode(record)?;
+                decoded += decoded_bytes(&entry);
+                if decoded > DECODED_BYTES && entry.payload.plain().is_some() {
+                    entry.payload.batch = Some(Batch::deferred(record.data.clone()));
+                }
+                found.push(entry);
             }
             next += records.len() as u64;
         }

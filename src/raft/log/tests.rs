@@ -25,7 +25,6 @@ use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::kvpb;
 use crate::proto::txn::TxnRequest;
-use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Payload;
 use crate::raft::log::entry::Snapshot;
 use crate::raft::log::entry::SnapshotMeta;
@@ -232,25 +231,47 @@ async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
     assert_eq!(all.len(), 401);
 }
 
-#[tokio::test]
-async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+/// Returns a transaction whose `operations` take 2 bytes each in the log, and over 50 bytes each in memory.
+fn empty_operations(operations: usize) -> kvpb::Proposal {
     let txn = |success| TxnRequest {
         success,
         ..Default::default()
     };
-    // The operations take 4 KB in the log, and over 100 KB in memory.
     let nested = RequestOp {
-        request: Some(Request::RequestTxn(txn(vec![RequestOp::default(); 2000]))),
+        request: Some(Request::RequestTxn(txn(vec![
+            RequestOp::default();
+            operations
+        ]))),
     };
-    let proposal = kvpb::Proposal {
+    kvpb::Proposal {
         request: Some(kvpb::InternalRaftRequest {
             command: Some(Command::Txn(txn(vec![nested]))),
             ..Default::default()
         }),
         origin: None,
-    };
+    }
+}
+
+#[tokio::test]
+async fn long_read_from_disk_decodes_later_transactions_at_their_first_use() {
+    let scratch = Scratch::new();
+    let mut store = scratch.open(0);
+    let batch = Batch::new(vec![empty_operations(20_000)]);
+    for index in 0..30 {
+        let entry = Entry::new(log_id(1, index), Payload::normal(batch.clone()));
+        store.blocking_append([entry]).await.expect("no disk error");
+    }
+    let read = store.try_get_log_entries(..).await.expect("all of them");
+    let read = |index: usize| read[index].payload.plain().expect("a batch");
+    assert!(read(0).is_decoded() && !read(25).is_decoded());
+    assert_eq!(read(25), &batch);
+}
+
+#[tokio::test]
+async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
+    let scratch = Scratch::new();
+    let mut store = scratch.open(1 << 20);
+    let proposal = empty_operations(2000);
     for index in 0..30 {
         let payload = Payload::normal(Batch::new(vec![proposal.clone()]));
         let appended = store.blocking_append([Entry::new(log_id(1, index), payload)]);

@@ -24,6 +24,7 @@ use super::install::Installer;
 use super::snapshot;
 use super::snapshot::Content;
 use crate::error::Fault;
+use crate::raft::log::decoded_bytes;
 use crate::raft::log::entry;
 use crate::raft::log::entry::LogId;
 use crate::raft::log::entry::Snapshot;
@@ -36,6 +37,9 @@ use crate::storage::buffer::Tables;
 /// How many proposals are applied before the store's lock is released, so that readers can run. The value equals two
 /// full log entries.
 const PROPOSALS_PER_LOCK: usize = 512;
+
+/// An entry counts as at least one proposal for this many decoded bytes. So a run ends once it has 8 MiB of them.
+const BYTES_PER_PROPOSAL: usize = 16 << 10;
 
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -51,7 +55,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(500);
 
 fn weight((entry, _): &Item) -> usize {
     let batch = entry.payload.batch.as_ref();
-    batch.map_or(1, |batch| batch.proposals().len())
+    let proposals = batch.map_or(1, |batch| batch.proposals().len());
+    proposals.max(decoded_bytes(entry) / BYTES_PER_PROPOSAL)
 }
 
 pub struct Adapter {
