@@ -34,6 +34,7 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -109,6 +110,11 @@ async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, 
     let pair = found.kvs.into_iter().next();
     let revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
     if let Some(failed) = asked.conditions.iter().find(|it| !it.holds(revision)) {
+        if charge.bytes() >= SMALL_BYTES {
+            // The value was copied, but is not sent. Yield with its charge, so that the budget stops thousands of such
+            // reads from running in a row.
+            client.remote.memory.next_step().await;
+        }
         let status = match failed.is_about_change() {
             true => StatusCode::NOT_MODIFIED,
             false => StatusCode::PRECONDITION_FAILED,
@@ -262,4 +268,40 @@ async fn change(
         Some(Done::ResponseDeleteRange(done)) => Ok((revision, done.deleted)),
         _ => Ok((revision, 0)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::server::alone;
+    use crate::server::grpc::Grpc;
+
+    #[tokio::test]
+    async fn a_value_that_is_not_sent_stays_charged_while_other_reads_run() {
+        alone::with_member("http-unchanged", async |node, _| {
+            let server = alone::server(node);
+            alone::put(node, b"a", 100_000).await;
+            let grpc = Arc::new(Grpc::new(server.member.clone()));
+            let gateway = Gateway::new(server.member.clone(), grpc);
+            let remote = Remote::new("127.0.0.1:1".into());
+            let request = Request::get("/v1/kv/a").header(header::IF_NONE_MATCH, "*");
+            let (parts, ()) = request.body(()).expect("a request").into_parts();
+            let asked = KeyRequest::of("a", &parts).expect("a key");
+            let client = Client {
+                gateway: &gateway,
+                parts,
+                remote: &remote,
+            };
+            let mut read = Box::pin(get(&client, &asked));
+            while remote.memory.used(Kind::Responses) == 0 {
+                assert!(read.as_mut().now_or_never().is_none());
+                tokio::task::yield_now().await;
+            }
+            let response = read.await.expect("the key exists");
+            assert_eq!(response.status(), StatusCode::NOT_MODIFIED);
+        })
+        .await;
+    }
 }
