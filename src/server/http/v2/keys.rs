@@ -26,7 +26,7 @@ use super::auth;
 use super::auth::Login;
 use super::form;
 use super::form::Form;
-use super::propose;
+use super::propose_for;
 use super::registry;
 use super::unavailable;
 use crate::error::ApiError;
@@ -171,7 +171,7 @@ async fn run(
             watch(listener, watch_options, account.clone())
         }
         Operation::Change { request, quiet } => {
-            let event = propose(member, request).await?;
+            let event = propose_for(member, request, account).await?;
             changed(member, event, quiet, account).await.map_err(|_| {
                 let status: Status = Unlisted::ResponseTooLarge.into();
                 Refusal::of_request(Code::RaftInternal, status.message())
@@ -519,6 +519,7 @@ fn watch_events(
 mod tests {
     use futures_util::FutureExt;
 
+    use super::super::propose;
     use super::*;
     use crate::net::memory::tests::accounts;
     use crate::proto::kvpb::V2Node;
@@ -608,6 +609,41 @@ mod tests {
             let first = call("/v2/keys/a").now_or_never().expect("a single key");
             let body = first.expect("the key exists").into_body();
             assert!(waits(body.collect()), "the second chunk");
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn refresh_does_not_wait_for_all_refreshes_of_another_address() {
+        with_member("v2-proposal-waits", async |node, _| {
+            let (server, method) = (server(node), Method::PUT);
+            let request = V2Request {
+                action: V2Action::Set as i32,
+                path: "/1/a".into(),
+                ..Default::default()
+            };
+            propose(&server.member, request).await.expect("a new key");
+            // These charges exceed the backlog limit of proposals.
+            let hold = |_| {
+                let mut charge = node.limits().memory.charge(Kind::Proposals);
+                charge.set(16 << 20);
+                charge
+            };
+            let held: Vec<Charge> = (0..17).map(hold).collect();
+            let remotes =
+                ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+            let mut calls = remotes.each_ref().map(|remote| {
+                let request = http::Request::put("/v2/keys/a?refresh=true&ttl=100");
+                let request = request.body(Some(Bytes::new())).expect("a valid URL");
+                Box::pin(run(&server.member, request, &method, &remote.memory))
+            });
+            for call in &mut calls {
+                assert!(call.as_mut().now_or_never().is_none());
+            }
+            drop(held);
+            let [first, _second, other] = calls;
+            first.await.expect("refreshed");
+            other.await.expect("refreshed before the second call");
         })
         .await;
     }

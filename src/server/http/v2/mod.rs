@@ -33,6 +33,7 @@ use super::answer;
 use super::gateway;
 use super::method_not_allowed;
 use super::not_found;
+use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::Command;
@@ -205,8 +206,18 @@ pub async fn read_body(mut body: RequestBody, remote: &Remote) -> Option<Bytes> 
     Some(charge.attach(bytes.freeze()))
 }
 
-/// Proposes a write to the v2 store and waits until it is applied.
+/// Like [`propose_for`], with the member's own account.
 async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
+    propose_for(member, request, &member.node.limits().memory).await
+}
+
+/// Proposes a write to the v2 store and waits until it is applied. If memory is short, the write waits behind the other
+/// writes from the address of `account`.
+async fn propose_for(
+    member: &Member,
+    request: V2Request,
+    account: &Arc<Account>,
+) -> Result<Arc<V2Event>, Refusal> {
     let most = member.config.max_request_bytes;
     if path_bytes(&request) > most {
         let cause = format!(
@@ -214,7 +225,11 @@ async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Re
         );
         return Err(Refusal::of_request(Code::InvalidField, cause));
     }
-    match member.propose(Command::V2(request)).await {
+    let (command, mut memory) = (Command::V2(request), account.charge(Kind::Responses));
+    let proposed = member
+        .node
+        .propose_for(command, Caller::member(), &mut memory);
+    match proposed.await {
         Ok(Reply::V2(done)) => done,
         Ok(other) => unreachable!("unexpected reply to a v2 write: {other:?}"),
         Err(error) => Err(raft_refusal(&error)),
