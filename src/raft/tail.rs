@@ -69,7 +69,7 @@ impl Tail {
             (machine.store.past(from, upto), machine.store.compacted())
         };
         // Try the in-memory history first, even for compacted revisions. The exception is the compaction revision
-        // itself: it must be read from the store, because only its keys that were not deleted are reported.
+        // itself, which is read from the store. The store keeps all changes of that revision, including deletions.
         if from != compacted
             && let Some((events, next)) = self.recent(from, upto, revisions, bytes)
         {
