@@ -132,6 +132,12 @@ impl Log {
         self.last.load(Ordering::Acquire)
     }
 
+    /// The term of the last saved vote.
+    pub fn saved_term(&self) -> u64 {
+        let vote = self.state.lock().vote;
+        vote.map_or(0, |vote| vote.leader_id().term)
+    }
+
     /// Bytes of the entries appended since startup.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Relaxed)

@@ -180,6 +180,8 @@ fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
             process: start,
             start: state.cluster().last_start(to),
             applied: peers.applied(to),
+            // The link adds the entry that the receiver has acknowledged.
+            ..Introduction::default()
         });
     })
 }

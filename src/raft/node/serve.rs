@@ -263,7 +263,9 @@ impl Connection {
         let (node, from) = (&self.node, self.from);
         let receiver = Receiver {
             incarnation: node.state().incarnation(),
+            // Read the term after the index: a truncation follows the vote that permits it.
             last_index: node.log().last_index(),
+            term: node.log().saved_term(),
             start: node.0.start,
             is_new: node.0.is_new,
             is_alone: node.is_alone_and_never_knew(from)
@@ -294,7 +296,7 @@ impl Connection {
                          {}, but member {from:x} knows of entry {} and start {}",
                         receiver.last_index,
                         receiver.start >> 32,
-                        introduction.applied,
+                        introduction.applied.max(introduction.acknowledged),
                         introduction.start >> 32
                     ),
                 };

@@ -35,6 +35,8 @@ pub struct Followed {
 struct Requests {
     sent: u64,
     accepted: BTreeMap<u64, Accepted>,
+    /// The term and index of the last entry of this leader that each follower has acknowledged.
+    acknowledged: BTreeMap<u64, (u64, u64)>,
 }
 
 impl Followed {
@@ -60,6 +62,19 @@ impl Followed {
         *last = (*last).max((term, sent));
         drop(requests);
         self.changed.notify_waiters();
+    }
+
+    /// Records that member `id` has synced entry `index`, which this member created as the leader of `term`.
+    pub fn acknowledge(&self, id: u64, term: u64, index: u64) {
+        let mut requests = self.requests.lock();
+        let last = requests.acknowledged.entry(id).or_default();
+        *last = (*last).max((term, index));
+    }
+
+    /// Returns the term and index of the last entry that member `id` has acknowledged, or zeros.
+    pub fn acknowledged(&self, id: u64) -> (u64, u64) {
+        let requests = self.requests.lock();
+        requests.acknowledged.get(&id).copied().unwrap_or_default()
     }
 
     /// Returns once a majority of each set of `voters` has accepted a request of `term` that was sent after `since`.

@@ -10,8 +10,8 @@
 //!
 //! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. The member has
 //! then lost votes and acknowledged entries. Its peers remember its applied index and its last [start](starts), and
-//! send both with the first request of each connection. A member that founded its cluster alone may even have lost all
-//! knowledge of the other members.
+//! its leader remembers the entries that it has acknowledged. They send these with the first request of each connection.
+//! A member that founded its cluster alone may even have lost all knowledge of the other members.
 
 use crate::proto::kvpb::Introduction;
 use crate::raft::start::starts;
@@ -21,6 +21,7 @@ use crate::raft::start::starts;
 pub struct Receiver {
     pub incarnation: u64,
     pub last_index: u64,
+    pub term: u64,
     /// The receiver's current [start number](starts).
     pub start: u64,
     /// True if the receiver started without a log, and the cluster admitted it.
@@ -57,6 +58,7 @@ impl Receiver {
         let knows_both = self.incarnation != 0 && incarnation != 0;
         let lacks_some = self.is_alone
             || introduction.applied > self.last_index
+            || introduction.acknowledged > self.last_index && introduction.term >= self.term
             || starts::is_outdated(self.start, introduction.start);
         match is_foreign {
             true => Some(Rejection::Foreign),
@@ -132,6 +134,31 @@ mod tests {
     }
 
     #[test]
+    fn acknowledged_entry_may_be_missing_only_in_a_later_term() {
+        let introduction = Introduction {
+            term: 4,
+            acknowledged: 18,
+            ..Introduction::default()
+        };
+        let outdated = Some(Rejection::Outdated);
+        for (term, last_index, expected) in [
+            (2, 16, outdated),
+            (4, 17, outdated),
+            (4, 18, None),
+            (5, 16, None),
+        ] {
+            let receiver = Receiver {
+                incarnation: 7,
+                last_index,
+                term,
+                ..Receiver::default()
+            };
+            let objection = receiver.objection(7, &introduction, || true);
+            assert_eq!(objection, expected, "{receiver:?}");
+        }
+    }
+
+    #[test]
     fn a_member_notices_that_its_data_is_older_than_what_others_remember() {
         let start = |count: u64, random| count << 32 | random;
         let cases = [
@@ -153,7 +180,7 @@ mod tests {
                 last_index: 10,
                 start: start(3, 5),
                 is_new,
-                is_alone: false,
+                ..Receiver::default()
             };
             let introduction = Introduction {
                 applied,

@@ -203,6 +203,7 @@ impl Links {
         let use_connection = LinkTask {
             own: self.own,
             sign: self.sign.clone(),
+            followed: self.followed.clone(),
             connect: self.connect.clone(),
             to,
             lane,
@@ -225,6 +226,7 @@ impl Links {
 /// The task that opens the connection of a [`Link`], sends its requests and reads the responses.
 struct LinkTask {
     own: Identity,
+    followed: Arc<Followed>,
     sign: Introducer,
     connect: Arc<dyn Connect>,
     to: u64,
@@ -335,6 +337,9 @@ impl LinkTask {
                         ..PeerRequest::default()
                     };
                     (self.sign)(self.to, is_first, &mut request);
+                    if let Some(it) = &mut request.introduction {
+                        (it.term, it.acknowledged) = self.followed.acknowledged(self.to);
+                    }
                     is_first = false;
                     write_frame(&mut out, self.number, &request);
                     let bytes = (out.len() - before) as u64 * ways;

@@ -44,6 +44,7 @@ use super::wire::Lane;
 use crate::proto::kvpb::Append;
 use crate::raft::log::Log;
 use crate::raft::log::decoded_bytes;
+use crate::raft::log::entry;
 use crate::raft::log::entry::LogId;
 use crate::raft::log::entry::Peer;
 use crate::raft::log::entry::Snapshot;
@@ -268,6 +269,12 @@ impl InFlight {
                     Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
                     // A log conflict also shows that the member accepts this leader.
                     Ok(_) => followed.accepted(to, term, sent),
+                }
+                // Only a later leader can make the member truncate an entry of this term.
+                if let (Ok(AppendEntriesResponse::Success), Some(last)) = (&answer, last)
+                    && entry::term(&last) == term
+                {
+                    followed.acknowledge(to, term, last.index());
                 }
                 answer
             }),
