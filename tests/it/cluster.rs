@@ -64,11 +64,12 @@ pub async fn count(server: &Server) -> Result<i64, Status> {
     Ok(kv.range(request).await?.into_inner().count)
 }
 
-/// Returns the hash of this member's own data up to `revision`.
-async fn hash(server: &Server, revision: i64) -> Result<u32, Status> {
+/// Returns the compact revision of this member, and the hash of its own data up to `revision`.
+async fn hash(server: &Server, revision: i64) -> Result<(i64, u32), Status> {
     let mut maintenance = MaintenanceClient::new(server.channel());
     let answer = maintenance.hash_kv(HashKvRequest { revision }).await?;
-    Ok(answer.into_inner().hash)
+    let answer = answer.into_inner();
+    Ok((answer.compact_revision, answer.hash))
 }
 
 pub async fn member_id(server: &Server) -> Result<u64, Status> {
@@ -79,9 +80,14 @@ pub async fn member_id(server: &Server) -> Result<u64, Status> {
 
 /// Asserts that all members have the same hash at `revision`, once they have reached it.
 pub async fn same_everywhere(servers: &[Server], revision: i64) {
-    let first = eventually("a hash", async || hash(&servers[0], revision).await.ok()).await;
     for server in &servers[1..] {
-        let own = eventually("a hash", async || hash(server, revision).await.ok()).await;
+        // A hash depends on the compact revision, which an automatic compaction can change between two calls.
+        let comparable = async || {
+            let first = hash(&servers[0], revision).await.ok()?;
+            let own = hash(server, revision).await.ok()?;
+            (own.0 == first.0).then_some((own, first))
+        };
+        let (own, first) = eventually("hashes with one compact revision", comparable).await;
         assert_eq!(own, first, "{}", server.client_url());
     }
 }
