@@ -48,8 +48,9 @@ impl Cuts {
                 let first = gate.accept().await;
                 let others = std::iter::from_fn(|| gate.accept().now_or_never());
                 let callers: Vec<_> = std::iter::once(first).chain(others).collect();
+                // The read fails while the runtime shuts down.
                 let table = tokio::fs::read_to_string("/proc/net/tcp").await;
-                let table = table.expect("the table of sockets");
+                let table = table.unwrap_or_default();
                 for caller in callers {
                     let (caller, from) = caller.expect("a caller");
                     if let Some(from) = owner(&table, from.port(), address.port()) {
