@@ -26,7 +26,6 @@ use crate::machine::Command;
 use crate::machine::command;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::*;
-use crate::raft::response_memory;
 use crate::rpc::Inbound;
 use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::boxed;
@@ -84,11 +83,6 @@ pub async fn time_to_live(
     // Check the user first, because an anonymous client must not reserve memory or cause requests to the leader.
     let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
     is_user.await?;
-    if request.keys {
-        // Wait for the minimum memory first, so that few calls copy the keys of a large lease at the same time.
-        let keys = node.query_local(|it| it.lessor.key_count(LeaseId(request.id)));
-        session.memory.wait(response_memory(keys, 0)).await?;
-    }
     let response = node.time_to_live(request, &mut session.memory).await?;
     Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
 }
