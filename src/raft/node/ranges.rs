@@ -27,6 +27,7 @@ use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
 use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
+use crate::mvcc::values;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -83,6 +84,8 @@ pub struct Limits {
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Permits,
+    /// Each heavy read can hold [`values::MAX_BYTES`] that are not charged. There are only as many permits as fit into a
+    /// fifth of the memory limit, but at least one.
     pub heavy_reads: Permits,
     /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
     /// thousands of them would delay the large writes of other addresses.
@@ -105,7 +108,7 @@ impl Limits {
         Limits {
             memory: Arc::default(),
             heavy_writes: Permits::new(1),
-            heavy_reads: Permits::new(4),
+            heavy_reads: Permits::new((memory_limit / 5 / values::MAX_BYTES).clamp(1, 4)),
             proposal_waits: Permits::new(2),
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
@@ -573,5 +576,11 @@ mod tests {
     fn concurrent_loads_fit_into_the_memory_limit() {
         let loads = |limit| Limits::new(limit).loads.available_permits();
         assert_eq!([0, 768 << 20, usize::MAX].map(loads), [8, 48, 256]);
+    }
+
+    #[test]
+    fn values_of_heavy_reads_fit_into_the_memory_limit() {
+        let reads = |limit| Limits::new(limit).heavy_reads.available_permits();
+        assert_eq!([192 << 20, 768 << 20, usize::MAX].map(reads), [1, 2, 4]);
     }
 }
