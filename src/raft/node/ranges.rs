@@ -55,6 +55,10 @@ const LONG_REPLY_KEYS: usize = 64;
 /// Size limit of the response to a write. If the response already exceeds it, reading a further range fails.
 const MAX_REPLY_BYTES: usize = 256 << 20;
 
+/// A transaction starts no further range after this time. Its scans keep compactions from freeing space, and one small
+/// request can scan all keys thousands of times. Kubernetes compacts at this interval.
+const MAX_RANGES_TIME: Duration = Duration::from_secs(300);
+
 /// The estimated memory in bytes for the scan of one key range, before the scan has read any keys.
 const SCAN_BYTES: usize = 1 << 10;
 /// The estimated memory in bytes that each key takes in a response.
@@ -416,7 +420,7 @@ impl Node {
     }
 
     /// Like `read_range`, for several ranges in one message. Fails before the next range if the results so far exceed
-    /// `most` bytes.
+    /// `most` bytes, or after `MAX_RANGES_TIME`.
     pub async fn read_ranges(
         &self,
         scans: Vec<RangeScan>,
@@ -427,9 +431,13 @@ impl Node {
         // Reserve the results of all single keys first, so that none is held or copied without a charge.
         let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
         memory.reserve(response_memory(0, used), 0)?;
+        let deadline = self.0.clock.uptime() + MAX_RANGES_TIME;
         for scan in scans {
             if bytes > most {
                 return Err(Error::Status(Box::new(too_long(bytes))));
+            }
+            if scan.has_steps() && self.0.clock.uptime() > deadline {
+                return Err(ApiError::Timeout.into());
             }
             if keys >= SLOW_READ_RECORDS {
                 memory.account().next_step().await;

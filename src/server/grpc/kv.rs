@@ -227,6 +227,7 @@ pub async fn compact(
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
+    use std::time::Duration;
 
     use futures_util::FutureExt;
 
@@ -319,6 +320,31 @@ mod tests {
             assert!(call.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
             assert_eq!(call.await.expect("readable").responses.len(), 2);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn slow_transaction_does_not_delay_compactions_without_limit() {
+        alone::with_member("txn-deadline", async |node, clock| {
+            alone::put(node, b"k", 1).await;
+            let read = RequestOp {
+                request: Some(request_op::Request::RequestRange(RangeRequest {
+                    key: "a".into(),
+                    range_end: "z".into(),
+                    serializable: true,
+                    ..RangeRequest::default()
+                })),
+            };
+            let request = TxnRequest {
+                success: vec![read; 2],
+                ..TxnRequest::default()
+            };
+            let (who, mut memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
+            let mut call = Box::pin(node.read_txn(&who, &request, &mut memory));
+            assert!(call.as_mut().now_or_never().is_none());
+            clock.advance(Duration::from_secs(301));
+            assert!(matches!(call.await, Err(Error::Api(ApiError::Timeout))));
         })
         .await;
     }
