@@ -88,7 +88,7 @@ pub struct Limits {
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Permits,
-    /// Each heavy read can hold [`values::MAX_BYTES`] that are not charged. There are only as many permits as fit into a
+    /// Each heavy read can hold [`values::MAX_BYTES`] that are not charged. There are as many permits as fit into a
     /// fifth of the memory limit, but at least one.
     pub heavy_reads: Permits,
     /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
