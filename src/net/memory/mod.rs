@@ -557,6 +557,26 @@ impl Charge {
         if self.is_urgent { others / 8 } else { others }
     }
 
+    /// Returns how many bytes of the share may be in use after this charge has grown to `bytes`. The part of the
+    /// account that counts in the share grows from `before` to `after` bytes.
+    fn pool_limit(&self, held: &Held, bytes: usize, before: usize, after: usize) -> usize {
+        let (budget, group) = (self.account.budget, self.account.group);
+        let (share, pool) = (budget.share(self.kind), &budget.pools[self.kind as usize]);
+        let siblings = group.map_or(0, |group| pool.used_by[group].load(SeqCst) - before);
+        let is_within =
+            |part: usize| group.is_some() && siblings.saturating_add(after) <= share / part;
+        match self.kind {
+            Kind::Requests | Kind::Responses | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
+                share + share / 4
+            }
+            // Another address may leave less memory free than a large charge must leave.
+            Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
+            _ => usable(share, bytes)
+                .saturating_sub(self.headroom(held, bytes))
+                .min(share.saturating_sub(siblings / ADDRESS_HEADROOM)),
+        }
+    }
+
     /// Sets the number of charged bytes. If `checked` is set and the memory budget does not allow that number, returns
     /// false and changes nothing.
     fn change(&mut self, bytes: usize, checked: bool) -> bool {
@@ -576,25 +596,7 @@ impl Charge {
         let of_address = account.group.map(|group| &pool.used_by[group]);
         if after > before {
             let most = match checked {
-                true => {
-                    let share = account.budget.share(self.kind);
-                    let siblings = of_address.map_or(0, |used| used.load(SeqCst) - before);
-                    let is_within = |part: usize| {
-                        of_address.is_some() && siblings.saturating_add(after) <= share / part
-                    };
-                    match self.kind {
-                        Kind::Requests | Kind::Responses | Kind::Watches
-                            if is_within(LIGHT_ADDRESS_SHARE) =>
-                        {
-                            share + share / 4
-                        }
-                        // Another address may leave less memory free than a large charge must leave.
-                        Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
-                        _ => usable(share, bytes)
-                            .saturating_sub(self.headroom(&held, bytes))
-                            .min(share.saturating_sub(siblings / ADDRESS_HEADROOM)),
-                    }
-                }
+                true => self.pool_limit(&held, bytes, before, after),
                 false => usize::MAX,
             };
             let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
