@@ -247,8 +247,8 @@ struct Held {
 }
 
 impl Held {
-    fn is_behind(&self, kind: Kind, backlogs: usize) -> bool {
-        self.is_backlog(kind, self.bytes[kind as usize] / backlogs)
+    fn is_behind(&self, kind: Kind) -> bool {
+        self.is_backlog(kind, self.bytes[kind as usize])
     }
 
     fn is_backlog(&self, kind: Kind, bytes: usize) -> bool {
@@ -342,7 +342,7 @@ impl Account {
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let held = self.held.lock();
         let own = held.bytes[kind as usize].saturating_sub(FREE_BYTES);
-        own < self.budget.available(kind) && !held.is_behind(kind, 1)
+        own < self.budget.available(kind) && !held.is_behind(kind)
     }
 
     /// Returns true if the whole share is in use, and this account has used up its `FREE_BYTES`.
@@ -502,8 +502,8 @@ impl Charge {
         };
         let pool = &account.budget.pools[kind as usize];
         loop {
-            if is_new && account.held.lock().is_behind(kind, 1) {
-                account.wait_while(|held| held.is_behind(kind, 1)).await;
+            if is_new && account.held.lock().is_behind(kind) {
+                account.wait_while(|held| held.is_behind(kind)).await;
                 (start, last_fit) = (Instant::now(), Instant::now());
             }
             // A charge that exceeds its whole share does not count as a waiter, because closing other connections would
@@ -520,7 +520,7 @@ impl Charge {
             if self.resize(bytes).is_ok() {
                 return Ok(());
             }
-            if !(is_new && account.held.lock().is_behind(kind, 1)) {
+            if !(is_new && account.held.lock().is_behind(kind)) {
                 let released = tokio::time::timeout_at(deadline, released).await;
                 released.map_err(|_| ApiError::TooManyRequests)?;
             }
@@ -557,6 +557,17 @@ impl Charge {
         if self.is_urgent { others / 8 } else { others }
     }
 
+    /// Returns true if this charge must not grow, because the other charges of its connection exceed the backlog limit.
+    /// A read can learn its size late, so a first small reservation does not exempt it. A large read is exempt, because
+    /// its restart is expensive. So is an urgent response that has started, because it cannot restart.
+    fn is_blocked(&self, held: &Held) -> bool {
+        let others = held.bytes[self.kind as usize] - self.bytes;
+        match self.is_urgent {
+            true => self.bytes == 0 && held.is_backlog(self.kind, others / URGENT_BACKLOGS),
+            false => !self.is_large() && held.is_backlog(self.kind, others),
+        }
+    }
+
     /// Returns how many bytes of the share may be in use after this charge has grown to `bytes`. The part of the
     /// account that counts in the share grows from `before` to `after` bytes.
     fn pool_limit(&self, held: &Held, bytes: usize, before: usize, after: usize) -> usize {
@@ -586,8 +597,7 @@ impl Charge {
         let (account, kind) = (&*self.account, self.kind as usize);
         let pool = &account.budget.pools[kind];
         let mut held = account.held.lock();
-        let backlogs = if self.is_urgent { URGENT_BACKLOGS } else { 1 };
-        if checked && self.bytes == 0 && held.is_behind(self.kind, backlogs) {
+        if checked && bytes > self.bytes && self.is_blocked(&held) {
             return false;
         }
         let others = held.bytes[kind] - self.bytes;
@@ -619,7 +629,7 @@ impl Charge {
                 "a pool counts all shared bytes of an account"
             );
         }
-        let was_behind = held.is_behind(self.kind, 1);
+        let was_behind = held.is_behind(self.kind);
         held.bytes[kind] = others + bytes;
         held.charges[kind] =
             held.charges[kind] + usize::from(bytes > 0) - usize::from(self.bytes > 0);

@@ -110,6 +110,23 @@ async fn a_backlog_blocks_only_its_own_connection() {
     assert_eq!(waiting.await, Ok(()));
 }
 
+#[test]
+fn a_small_reservation_does_not_escape_the_backlog_limit() {
+    let [slow] = accounts(16 << 30);
+    let start = |bytes| slow.try_charge(Responses, bytes).expect("no backlog yet");
+    let (mut list, mut stream) = (start(8 * MIB), start(SMALL_BYTES));
+    let mut reads: Vec<_> = (0..500).map(|_| start(SMALL_BYTES)).collect();
+    for read in &mut reads {
+        let _ = read.reserve(MIB, MIB);
+    }
+    assert!((128 * MIB..130 * MIB).contains(&slow.used(Responses)));
+    let _unread = slow.charge(Responses).unsent(1000 * MIB);
+    assert_eq!(reads[0].resize(SMALL_BYTES), Ok(()), "it shrinks");
+    assert_eq!(list.resize(9 * MIB), Ok(()));
+    stream.set_urgent();
+    assert_eq!(stream.resize(MIB), Ok(()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_read_frees_its_memory_while_it_waits() {
     let [one, other] = accounts(100 * MIB);
