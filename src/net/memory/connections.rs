@@ -82,6 +82,12 @@ struct Entry {
     buffer_bytes: usize,
 }
 
+impl Entry {
+    fn weight(&self) -> usize {
+        self.remote.memory.total() + self.buffer_bytes
+    }
+}
+
 /// The connections of one [`Source`], numbered from oldest to newest.
 struct Client {
     waiting: BTreeMap<u64, Entry>,
@@ -172,13 +178,19 @@ impl State {
         }
     }
 
+    /// Returns the weight of all admitted connections in bytes.
+    fn weight(&self) -> usize {
+        let entries = self.clients.values().flat_map(|it| it.admitted.values());
+        entries.map(Entry::weight).sum()
+    }
+
     /// Of the connections that weigh more than `exempt` bytes, evicts the heaviest, and among equals the newest. Leaves
     /// half of their weight if `is_half`, and always up to [`LIGHT_BYTES`]. Returns their clients, heaviest first.
     fn evict_by_weight(&mut self, exempt: usize, is_half: bool) -> Vec<Arc<Remote>> {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
-                let weight = entry.remote.memory.total() + entry.buffer_bytes;
+                let weight = entry.weight();
                 if weight > exempt {
                     ranked.push((weight, *number, *source));
                 }
@@ -341,9 +353,11 @@ impl Connections {
         let margin = limit / 16;
         let mut state = self.state.lock();
         let are_all_closed = state.sockets == state.waiting + state.admitted;
+        // If the data filled the memory, the budget would not grant more than `margin`. So more weight is never tolerated.
+        let is_overweight = size > limit - margin && state.weight() > margin;
         let overload = &mut state.overload;
         overload.tolerated = overload.tolerated.min(size + margin).max(limit - margin);
-        if size <= overload.tolerated {
+        if size <= overload.tolerated && !is_overweight {
             (overload.rounds, overload.pause) = (0, 0);
             return Vec::new();
         }
@@ -353,10 +367,14 @@ impl Connections {
             true => size > overload.size + margin / 2,
             false => rounds < ROUNDS,
         };
-        // Many light connections can together hold as much as a heavy one.
-        let exempt = if size > limit { 0 } else { LIGHT_BYTES };
+        // Many light connections can together hold as much as a heavy one. Only above the limit are all of them closed.
+        let is_half = rounds + 1 < ROUNDS;
+        let exempt = match size > limit || is_overweight && is_half {
+            true => 0,
+            false => LIGHT_BYTES,
+        };
         let closed = match is_due {
-            true => state.evict_by_weight(exempt, rounds + 1 < ROUNDS),
+            true => state.evict_by_weight(exempt, is_half),
             false => Vec::new(),
         };
         let overload = &mut state.overload;
@@ -481,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn heaviest_connections_are_closed_first_and_light_ones_only_above_the_limit() {
+    fn heaviest_connections_are_closed_first() {
         let connections = Connections::new();
         let _open = [8, 500, 3000, 600, 300, 200, 700].map(|kib| charged(&connections, kib));
         assert!(measure(&connections, 93).is_empty());
@@ -490,6 +508,32 @@ mod tests {
         assert_eq!(measure(&connections, 98), [700, 600]);
         assert_eq!(measure(&connections, 102), [500, 300]);
         assert!(measure(&connections, 110).is_empty());
+    }
+
+    #[test]
+    fn light_connections_are_closed_until_they_weigh_a_sixteenth_of_the_limit() {
+        let connections = Connections::new();
+        let _small: Vec<_> = (0..60).map(|_| charged(&connections, 10)).collect();
+        assert!(measure(&connections, 96).is_empty(), "it is the data");
+        // Neither the size that is now tolerated nor the end of the rounds protects a client that reconnects.
+        for _ in 0..2 * ROUNDS {
+            let _flood = [300; 4].map(|kib| charged(&connections, kib));
+            let closed = [measure(&connections, 96), measure(&connections, 96)];
+            assert_eq!(closed.concat(), [300; 3]);
+        }
+        assert!(measure(&connections, 96).is_empty());
+        let _flood = [300; 4].map(|kib| charged(&connections, kib));
+        assert!(measure(&connections, 93).is_empty());
+    }
+
+    #[test]
+    fn last_round_below_the_limit_does_not_close_all_light_connections() {
+        let connections = Connections::new();
+        let _small: Vec<_> = (0..60).map(|_| charged(&connections, 10)).collect();
+        for _ in 0..ROUNDS {
+            let _client = charged(&connections, 2000);
+            assert_eq!(measure(&connections, 96), [2000]);
+        }
     }
 
     #[test]
