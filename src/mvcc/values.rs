@@ -173,7 +173,9 @@ impl Store {
             missing: Vec::new(),
             reader: self.cache.reader(),
         };
-        for (version, handle) in ranges.iter().filter_map(|(key, _)| self.index.get(key)) {
+        let found = ranges.iter().filter_map(|(key, _)| self.index.get(key));
+        // A command that needs more than `MAX_VALUES` values is rejected, so no more are measured.
+        for (version, handle) in found.take(MAX_VALUES) {
             match self.cache.get(handle) {
                 Some((_, value)) => sizes.bytes += value.len(),
                 None => sizes.missing.push(version.modified),

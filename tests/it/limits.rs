@@ -425,6 +425,36 @@ fn txn_nesting_is_limited_to_what_the_log_can_decode() {
 }
 
 #[test]
+fn txn_is_rejected_if_its_kept_values_do_not_fit_into_memory() {
+    let dir = TempDir::new("hostile-kept");
+    let server = Server::start(dir.path(), &["--memory-limit=400MiB", LONG_REQUESTS]);
+    block_on(async {
+        let mut kv = KvClient::new(server.channel());
+        let mut keeps = Vec::new();
+        for number in 0..22 {
+            let mut request = put(&format!("k{number}"), 0, false);
+            let large = PutRequest {
+                value: vec![7; 1 << 20],
+                ..request.clone()
+            };
+            kv.put(large).await.expect("an answer");
+            request.ignore_value = true;
+            keeps.push(RequestOp {
+                request: Some(Request::RequestPut(request)),
+            });
+        }
+        let keep = |count: usize| TxnRequest {
+            success: keeps[..count].to_vec(),
+            ..Default::default()
+        };
+        let refused = kv.txn(keep(22)).await.expect_err("more than 20 MiB");
+        let text = "etcdserver: too many operations in txn request";
+        assert_eq!(refused.message(), text);
+        kv.txn(keep(15)).await.expect("less than 20 MiB");
+    });
+}
+
+#[test]
 fn expensive_txn_comparisons_do_not_starve_a_put() {
     const CALLS: u32 = 200;
     let dir = TempDir::new("hostile-compared");

@@ -81,6 +81,10 @@ const SLOW_LOAD: Duration = Duration::from_micros(200);
 /// charged, even if the response has only keys. With values of 1.5 MiB, they fit into a fifth of the limit.
 const LIMIT_PER_LOAD: usize = 16 << 20;
 
+/// A transaction that writes stored values again may depend on `1 / KEPT_FRACTION` of the memory limit. Every member
+/// holds about four copies of these values, which have to fit into the last fifth of the limit.
+const KEPT_FRACTION: usize = 20;
+
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
     /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
@@ -338,7 +342,8 @@ impl Node {
         client: &Account,
     ) -> Result<Permit, ApiError> {
         let is_heavy = self.machine().store.is_heavy(request);
-        if !is_heavy && !self.has_large_values(request, client).await? {
+        let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, Some(client));
+        if !is_heavy && !is_large.await? {
             return Ok(None);
         }
         let permit = permits.acquire_shared(client);
@@ -347,12 +352,31 @@ impl Node {
         Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
     }
 
-    /// Returns true if the stored values that a transaction depends on make it heavy. Checks only single keys,
-    /// because a comparison of the values of a range is always heavy.
-    async fn has_large_values(
+    /// Fails if a transaction may write more stored values again than fit into memory. The request can be tiny.
+    pub(super) async fn check_kept(
         &self,
         request: &TxnRequest,
-        client: &Account,
+        client: Option<&Account>,
+    ) -> Result<(), ApiError> {
+        let longest = self.0.max_request_bytes;
+        let most = (BUDGET.limit() / KEPT_FRACTION).max(longest);
+        // Beyond `MAX_BYTES`, the transaction is rejected when it is applied.
+        let kept = (txn::kept(request) as usize)
+            .saturating_mul(longest)
+            .min(values::MAX_BYTES);
+        match kept > most && self.values_exceed(request, most, client).await? {
+            true => Err(ApiError::TooManyOps),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns true if the stored values that a transaction depends on have more than `most` bytes. Checks only single
+    /// keys: a comparison of the values of a range is always heavy, and does not write them again.
+    async fn values_exceed(
+        &self,
+        request: &TxnRequest,
+        most: usize,
+        client: Option<&Account>,
     ) -> Result<bool, ApiError> {
         let stored = txn::stored(request);
         if stored.is_empty() {
@@ -360,12 +384,12 @@ impl Node {
         }
         let sizes = self.machine().store.value_sizes(&stored);
         let (tables, missing) = (self.tables().clone(), sizes.missing());
-        let measure = move || sizes.exceed(LIGHT_VALUE_BYTES, &*tables);
+        let measure = move || sizes.exceed(most, &*tables);
         let timeout = self.0.timing.request();
         // Box this future, so that the futures of calls that load no values stay small.
         let measured = Box::pin(tokio::time::timeout(
             timeout,
-            self.load(Some(client), missing, &None, measure),
+            self.load(client, missing, &None, measure),
         ));
         measured.await.map_err(|_| ApiError::Timeout)
     }
