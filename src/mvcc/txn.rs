@@ -192,6 +192,15 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
+/// Returns true if the transaction or a nested one contains a deletion.
+pub fn has_deletion(request: &TxnRequest) -> bool {
+    branches(request).any(|op| match &op.request {
+        Some(Request::RequestDeleteRange(_)) => true,
+        Some(Request::RequestTxn(txn)) => has_deletion(txn),
+        _ => false,
+    })
+}
+
 /// Returns true if a read-only transaction may be served from local state: all its ranges must be serializable. A
 /// transaction without ranges is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {

@@ -211,8 +211,9 @@ impl Node {
                     Err(error) => return Some(Err(error.into())),
                 }
             }
+            let command = command::of(&proposal).expect("it was built from a command");
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            if let Err(refusal) = self.check_memory(command::of(&proposal)?, deletion) {
+            if let Err(refusal) = self.check_memory(command, deletion) {
                 return Some(Err(refusal.into()));
             }
             let pending = Pending {
@@ -272,7 +273,10 @@ impl Node {
     fn deleted_keys(&self, command: &Command) -> usize {
         match command {
             Command::DeleteRange(request) => self.machine().store.deleted_by(request) as usize,
-            Command::Txn(request) => self.machine().store.deleted_by_txn(request) as usize,
+            // Transactions without a deletion do not take the store's lock.
+            Command::Txn(request) if mvcc::txn::has_deletion(request) => {
+                self.machine().store.deleted_by_txn(request) as usize
+            }
             Command::LeaseRevoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
             _ => 0,
         }
