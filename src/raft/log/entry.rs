@@ -398,6 +398,21 @@ pub fn log_id_record(id: &LogId) -> kvpb::LogId {
     }
 }
 
+impl kvpb::LogId {
+    /// Returns true if a log that ends with this entry cannot contain `entry`. Terms never decrease within a log.
+    pub fn lacks(self, entry: kvpb::LogId) -> bool {
+        self.term < entry.term || self.index < entry.index
+    }
+
+    /// Returns the higher term and the higher index.
+    pub fn highest(self, other: kvpb::LogId) -> kvpb::LogId {
+        kvpb::LogId {
+            term: self.term.max(other.term),
+            index: self.index.max(other.index),
+        }
+    }
+}
+
 pub fn encode_log_id(id: &LogId) -> Bytes {
     log_id_record(id).encode_to_vec().into()
 }

@@ -40,6 +40,7 @@ use self::entry::Vote;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::proto::kvpb;
 use crate::raft::sole_voter;
 use crate::raft::sole_voter::SoleVoter;
 use crate::storage::wal::Done;
@@ -92,6 +93,15 @@ struct State {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
+    /// The highest term and the highest index that were truncated since startup.
+    truncated: kvpb::LogId,
+}
+
+impl State {
+    fn reached(&self) -> kvpb::LogId {
+        let last = self.last.as_ref().map(entry::log_id_record);
+        last.unwrap_or_default().highest(self.truncated)
+    }
 }
 
 impl Log {
@@ -130,6 +140,12 @@ impl Log {
     /// Index of the last entry; zero if there is none.
     pub fn last_index(&self) -> u64 {
         self.last.load(Ordering::Acquire)
+    }
+
+    /// The term and the index of the last entry, or higher ones that were truncated since startup. Before openraft
+    /// installs a snapshot that conflicts with the log, it can truncate entries that the leader has committed.
+    pub fn reached(&self) -> kvpb::LogId {
+        self.state.lock().reached()
     }
 
     /// The term of the last saved vote.
@@ -485,6 +501,7 @@ impl Log {
         if last >= state.last {
             return;
         }
+        state.truncated = state.reached();
         let keep = last.map_or(0, |id| id.index() + 1);
         while let Some((newest, size)) = state.tail.back()
             && newest.log_id.index() >= keep

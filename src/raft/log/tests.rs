@@ -464,3 +464,18 @@ async fn sole_voter_status_follows_appends_and_truncations() {
     store.log.set_membership(&membership(&[2]));
     assert!(!store.log.is_sole_voter());
 }
+
+#[tokio::test]
+async fn truncated_entries_still_count_as_reached() {
+    let scratch = Scratch::new();
+    let mut store = scratch.open(1 << 20);
+    let blank = |term, index| Entry::new(log_id(term, index), Payload::default());
+    let appended = store.blocking_append([blank(1, 1), blank(2, 2), blank(2, 3)]);
+    appended.await.expect("no fault");
+    let cut = store.truncate_after(Some(log_id(1, 1))).await;
+    cut.expect("queued");
+    assert_eq!(store.log.reached(), kvpb::LogId { term: 2, index: 3 });
+    let appended = store.blocking_append([blank(3, 2)]);
+    appended.await.expect("no fault");
+    assert_eq!(store.log.reached(), kvpb::LogId { term: 3, index: 3 });
+}

@@ -174,14 +174,16 @@ struct Startup {
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
 /// also adds what this member knows about the receiver.
 fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
-    Arc::new(move |to, is_first, request| {
+    Arc::new(move |to, followed, request| {
         request.incarnation = state.incarnation();
-        request.introduction = is_first.then(|| Introduction {
-            process: start,
-            start: state.cluster().last_start(to),
-            applied: peers.applied(to),
-            // The link adds the entry that the receiver has acknowledged.
-            ..Introduction::default()
+        request.introduction = followed.map(|followed| {
+            let (committed, acknowledged) = followed.acknowledged(to);
+            Introduction {
+                process: start,
+                start: state.cluster().last_start(to),
+                committed: Some(committed.highest(peers.applied(to))),
+                acknowledged: Some(acknowledged),
+            }
         });
     })
 }

@@ -30,6 +30,7 @@ use crate::proto::kvpb::Forwarded;
 use crate::proto::kvpb::Greeting;
 use crate::proto::kvpb::Introduction;
 use crate::proto::kvpb::LogEntry;
+use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::PeerRequest;
 use crate::proto::kvpb::PeerResponse;
 use crate::proto::kvpb::Ping;
@@ -159,11 +160,19 @@ impl Node {
 
     fn pong(&self, from: u64) -> Pong {
         let leader = self.0.role.leader();
+        let applied = *self.0.state.applied.borrow();
+        let index = applied.index.min(self.log().durable());
+        // The synced part of the log may end in an earlier term than the applied entry.
+        let term = if index == applied.index {
+            applied.term
+        } else {
+            0
+        };
         Pong {
             version: self.0.version.clone(),
             marks: self.0.state.hashes.newest(),
             process: self.0.start,
-            applied: self.0.state.index().min(self.log().durable()),
+            applied: Some(LogId { term, index }),
             leader: if self.peers().is_connected(leader) {
                 leader
             } else {
@@ -263,8 +272,7 @@ impl Connection {
         let (node, from) = (&self.node, self.from);
         let receiver = Receiver {
             incarnation: node.state().incarnation(),
-            // Read the term after the index: a truncation follows the vote that permits it.
-            last_index: node.log().last_index(),
+            last: node.log().reached(),
             term: node.log().saved_term(),
             start: node.0.start,
             is_new: node.0.is_new,
@@ -286,17 +294,20 @@ impl Connection {
             // outdated.
             Rejection::Outdated if self.is_removed() => None,
             Rejection::Outdated => {
+                let known = receiver.expected(introduction);
                 let reason = match receiver.is_alone {
                     true => format!(
                         "unknown member {from:x} has connected with the ID of this cluster: the data of \
                          this member was lost, or replaced by an older copy"
                     ),
                     false => format!(
-                        "the data of this member was replaced by an older copy: its log ends at entry {}, and this is start \
-                         {}, but member {from:x} knows of entry {} and start {}",
-                        receiver.last_index,
+                        "the data of this member was replaced by an older copy: its log ends at entry {} of term {}, \
+                         and this is start {}, but member {from:x} knows of entry {} of term {} and start {}",
+                        receiver.last.index,
+                        receiver.last.term,
                         receiver.start >> 32,
-                        introduction.applied.max(introduction.acknowledged),
+                        known.index,
+                        known.term,
                         introduction.start >> 32
                     ),
                 };
@@ -452,8 +463,8 @@ impl Connection {
                 "the candidate does not respond at the peer address of its member",
             ));
         }
-        let last = request_vote.last.map_or(0, |last| last.index);
-        if last < self.node.peers().applied(self.from) {
+        let last = request_vote.last.unwrap_or_default();
+        if last.lacks(self.node.peers().applied(self.from)) {
             return Ok(refuse(
                 "the log of the candidate lacks entries that it has confirmed before",
             ));

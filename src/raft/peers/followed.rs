@@ -11,6 +11,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::proto::kvpb;
+use crate::raft::log::entry;
+use crate::raft::log::entry::LogId;
 use crate::runtime::sync::Mutex;
 use crate::runtime::sync::Notify;
 
@@ -35,8 +38,18 @@ pub struct Followed {
 struct Requests {
     sent: u64,
     accepted: BTreeMap<u64, Accepted>,
-    /// The term and index of the last entry of this leader that each follower has acknowledged.
-    acknowledged: BTreeMap<u64, (u64, u64)>,
+    acknowledged: BTreeMap<u64, Acknowledged>,
+}
+
+/// The entries that a follower has synced. They are kept after this member has lost its leadership.
+#[derive(Clone, Copy, Debug, Default)]
+struct Acknowledged {
+    /// The last term in which the follower has accepted this leader.
+    term: u64,
+    /// The last entry that the follower has acknowledged in `term`.
+    last: Option<LogId>,
+    /// The last acknowledged entry that is known to be committed.
+    committed: Option<LogId>,
 }
 
 impl Followed {
@@ -55,26 +68,38 @@ impl Followed {
         self.requests.lock().sent
     }
 
-    /// Records that member `id` has accepted a request of this leader.
-    pub fn accepted(&self, id: u64, term: u64, sent: Sent) {
+    /// Records that member `id` has accepted a request of this leader. `synced` is the last entry of the request, if
+    /// the member has appended it. `commit` is the commit position in the request.
+    pub fn accepted(
+        &self,
+        id: u64,
+        term: u64,
+        sent: Sent,
+        synced: Option<LogId>,
+        commit: Option<LogId>,
+    ) {
         let mut requests = self.requests.lock();
         let last = requests.accepted.entry(id).or_insert((term, sent));
         *last = (*last).max((term, sent));
+        let known = requests.acknowledged.entry(id).or_default();
+        (known.term, known.last) = (known.term, known.last).max((term, synced));
+        // Both entries must come from the log of one leader. An entry that was acknowledged in an earlier term may have
+        // been truncated before it was committed.
+        if known.term == term {
+            known.committed = known.committed.max(known.last.min(commit));
+        }
         drop(requests);
         self.changed.notify_waiters();
     }
 
-    /// Records that member `id` has synced entry `index`, which this member created as the leader of `term`.
-    pub fn acknowledge(&self, id: u64, term: u64, index: u64) {
-        let mut requests = self.requests.lock();
-        let last = requests.acknowledged.entry(id).or_default();
-        *last = (*last).max((term, index));
-    }
-
-    /// Returns the term and index of the last entry that member `id` has acknowledged, or zeros.
-    pub fn acknowledged(&self, id: u64) -> (u64, u64) {
+    /// Returns two entries that member `id` has acknowledged, or zeros: the last one that is known to be committed, and
+    /// the last one if this member created it in the same term.
+    pub fn acknowledged(&self, id: u64) -> (kvpb::LogId, kvpb::LogId) {
         let requests = self.requests.lock();
-        requests.acknowledged.get(&id).copied().unwrap_or_default()
+        let known = requests.acknowledged.get(&id).copied().unwrap_or_default();
+        let own = known.last.filter(|last| entry::term(last) == known.term);
+        let record = |it: Option<LogId>| it.as_ref().map(entry::log_id_record).unwrap_or_default();
+        (record(known.committed), record(own))
     }
 
     /// Returns once a majority of each set of `voters` has accepted a request of `term` that was sent after `since`.
@@ -137,22 +162,45 @@ mod tests {
         let mut majority = Box::pin(followed.by_majority(1, &voters, 7, since));
         let after = followed.next();
         for id in [2, 3, 4] {
-            followed.accepted(id, 7, before);
-            followed.accepted(id, 6, after);
+            followed.accepted(id, 7, before, None, None);
+            followed.accepted(id, 6, after, None, None);
         }
         assert!((&mut majority).now_or_never().is_none());
-        followed.accepted(2, 7, after);
+        followed.accepted(2, 7, after, None, None);
         assert!(
             (&mut majority).now_or_never().is_none(),
             "both voter sets need a majority"
         );
-        followed.accepted(4, 7, after);
+        followed.accepted(4, 7, after, None, None);
         assert!(majority.now_or_never().is_some());
-        followed.accepted(4, 7, before);
+        followed.accepted(4, 7, before, None, None);
         assert!(
             followed.is_majority(1, &voters, 7, since),
             "a late response changes nothing"
         );
+    }
+
+    #[test]
+    fn entry_is_kept_as_committed_only_if_its_commit_is_known_in_the_term_of_its_acknowledgement() {
+        let followed = Followed::default();
+        let id = |term, index| Some(entry::log_id(term, index));
+        let steps = [
+            // Columns: the leader's term, the synced entry, the commit position, and the expected entries.
+            (4, id(3, 8), id(4, 10), [(3, 8), (0, 0)]),
+            (4, id(4, 12), id(4, 10), [(4, 10), (4, 12)]),
+            (4, None, id(4, 11), [(4, 11), (4, 12)]),
+            // A late response changes nothing.
+            (4, id(4, 9), id(3, 8), [(4, 11), (4, 12)]),
+            // The leader of term 5 may have truncated entry 12.
+            (6, None, id(6, 20), [(4, 11), (0, 0)]),
+            (6, id(6, 22), id(6, 20), [(6, 20), (6, 22)]),
+            (4, id(4, 30), id(4, 11), [(6, 20), (6, 22)]),
+        ];
+        for (term, synced, commit, expected) in steps {
+            followed.accepted(2, term, followed.next(), synced, commit);
+            let (committed, own) = followed.acknowledged(2);
+            assert_eq!([committed, own].map(|it| (it.term, it.index)), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -162,9 +210,9 @@ mod tests {
         let before_pause = followed.next();
         tokio::time::advance(limit).await;
         let after_pause = followed.next();
-        followed.accepted(2, 7, before_pause);
+        followed.accepted(2, 7, before_pause, None, None);
         assert!(!is_recent(7));
-        followed.accepted(2, 7, after_pause);
+        followed.accepted(2, 7, after_pause, None, None);
         assert!(is_recent(7) && !is_recent(8));
     }
 
@@ -177,8 +225,8 @@ mod tests {
             let follower = |id| {
                 let followed = followed.clone();
                 shuttle::thread::spawn(move || {
-                    followed.accepted(id, 7, before);
-                    followed.accepted(id, 7, followed.next());
+                    followed.accepted(id, 7, before, None, None);
+                    followed.accepted(id, 7, followed.next(), None, None);
                 })
             };
             let _followers = [follower(2), follower(3)];

@@ -9,18 +9,20 @@
 //! of an earlier start of this member. In that case, this member's data was replaced by older data.
 //!
 //! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. The member has
-//! then lost votes and acknowledged entries. Its peers remember its applied index and its last [start](starts), and
-//! its leader remembers the entries that it has acknowledged. They send these with the first request of each connection.
+//! then lost votes and acknowledged entries. Its peers remember its last [start](starts) and the entries that it
+//! has synced. They send these with the first request of each connection.
 //! A member that founded its cluster alone may even have lost all knowledge of the other members.
 
 use crate::proto::kvpb::Introduction;
+use crate::proto::kvpb::LogId;
 use crate::raft::start::starts;
 
 /// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Receiver {
     pub incarnation: u64,
-    pub last_index: u64,
+    /// See [`Log::reached`](crate::raft::log::Log::reached).
+    pub last: LogId,
     pub term: u64,
     /// The receiver's current [start number](starts).
     pub start: u64,
@@ -40,6 +42,14 @@ pub enum Rejection {
 }
 
 impl Receiver {
+    /// Returns the term and the index that the receiver's log must have reached. A synced entry leaves a log only if it
+    /// is not committed, and only through the leader of a later term. This holds however old the introduction is.
+    pub fn expected(&self, introduction: &Introduction) -> LogId {
+        let acknowledged = introduction.acknowledged.filter(|it| it.term >= self.term);
+        let committed = introduction.committed.unwrap_or_default();
+        committed.highest(acknowledged.unwrap_or_default())
+    }
+
     /// Returns why a request from another member must be refused, or `None` if it is accepted. `incarnation` is that of
     /// the sender's cluster. `has_started` returns whether the sender is known to have started in the receiver's
     /// cluster.
@@ -55,14 +65,12 @@ impl Receiver {
             (_, 0) => self.is_alone || has_started(),
             _ => true,
         };
-        let knows_both = self.incarnation != 0 && incarnation != 0;
-        let lacks_some = self.is_alone
-            || introduction.applied > self.last_index
-            || introduction.acknowledged > self.last_index && introduction.term >= self.term
+        let lacks_some = self.is_alone && self.incarnation != 0
+            || self.last.lacks(self.expected(introduction))
             || starts::is_outdated(self.start, introduction.start);
         match is_foreign {
             true => Some(Rejection::Foreign),
-            false if knows_both && lacks_some && !self.is_new => Some(Rejection::Outdated),
+            false if incarnation != 0 && lacks_some && !self.is_new => Some(Rejection::Outdated),
             false => None,
         }
     }
@@ -71,6 +79,10 @@ impl Receiver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn id(term: u64, index: u64) -> LogId {
+        LogId { term, index }
+    }
 
     #[test]
     fn members_of_two_clusters_with_the_same_ids_refuse_each_other() {
@@ -120,12 +132,12 @@ mod tests {
         for (incarnation, applied, expected) in cases {
             let receiver = Receiver {
                 incarnation: 7,
-                last_index: 10,
+                last: id(1, 10),
                 is_alone: true,
                 ..Receiver::default()
             };
             let introduction = Introduction {
-                applied,
+                committed: Some(id(1, applied)),
                 ..Introduction::default()
             };
             let objection = receiver.objection(incarnation, &introduction, || false);
@@ -134,27 +146,40 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_entry_may_be_missing_only_in_a_later_term() {
+    fn synced_entry_may_be_missing_only_if_it_is_uncommitted_and_the_term_is_later() {
         let introduction = Introduction {
-            term: 4,
-            acknowledged: 18,
+            committed: Some(id(3, 15)),
+            acknowledged: Some(id(4, 18)),
             ..Introduction::default()
         };
         let outdated = Some(Rejection::Outdated);
-        for (term, last_index, expected) in [
-            (2, 16, outdated),
-            (4, 17, outdated),
-            (4, 18, None),
-            (5, 16, None),
+        for (term, last, expected) in [
+            // Columns: the receiver's term, its last entry, expected objection.
+            (4, id(4, 18), None),
+            (4, id(4, 17), outdated),
+            (3, id(3, 16), outdated),
+            // The log is longer, but ends in an earlier term.
+            (4, id(3, 30), outdated),
+            (5, id(2, 30), outdated),
+            // A later leader may have truncated the entries after the committed one.
+            (5, id(3, 15), None),
+            (5, id(5, 16), None),
+            (5, id(3, 14), outdated),
+            (5, id(5, 14), outdated),
         ] {
-            let receiver = Receiver {
-                incarnation: 7,
-                last_index,
-                term,
-                ..Receiver::default()
-            };
-            let objection = receiver.objection(7, &introduction, || true);
-            assert_eq!(objection, expected, "{receiver:?}");
+            // A receiver with a short log may not know the incarnation.
+            for incarnation in [0, 7] {
+                let receiver = Receiver {
+                    incarnation,
+                    last,
+                    term,
+                    ..Receiver::default()
+                };
+                let objection = receiver.objection(7, &introduction, || true);
+                assert_eq!(objection, expected, "{receiver:?}");
+                // A sender without an incarnation may remember a member of another cluster.
+                assert_eq!(receiver.objection(0, &introduction, || false), None);
+            }
         }
     }
 
@@ -177,13 +202,13 @@ mod tests {
         for (applied, published, is_new, expected) in cases {
             let receiver = Receiver {
                 incarnation: 7,
-                last_index: 10,
+                last: id(1, 10),
                 start: start(3, 5),
                 is_new,
                 ..Receiver::default()
             };
             let introduction = Introduction {
-                applied,
+                committed: Some(id(1, applied)),
                 start: published,
                 ..Introduction::default()
             };

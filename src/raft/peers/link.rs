@@ -71,8 +71,8 @@ impl LinkError {
 }
 
 /// Adds the sender's incarnation to a request, and an introduction to the first request of a connection. The arguments
-/// are the receiver's ID, whether the request is the first, and the request.
-pub type Introducer = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
+/// are the receiver's ID, the acknowledgements if the request is the first, and the request.
+pub type Introducer = Arc<dyn Fn(u64, Option<&Followed>, &mut PeerRequest) + Send + Sync>;
 
 type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
@@ -336,10 +336,7 @@ impl LinkTask {
                         ask: Some(ask),
                         ..PeerRequest::default()
                     };
-                    (self.sign)(self.to, is_first, &mut request);
-                    if let Some(it) = &mut request.introduction {
-                        (it.term, it.acknowledged) = self.followed.acknowledged(self.to);
-                    }
+                    (self.sign)(self.to, is_first.then_some(&*self.followed), &mut request);
                     is_first = false;
                     write_frame(&mut out, self.number, &request);
                     let bytes = (out.len() - before) as u64 * ways;

@@ -80,8 +80,8 @@ struct Peer {
     /// The [start number](crate::raft::start::starts) of the process that last responded at the peer's address; 0 if
     /// none has.
     process: u64,
-    /// The index of the last entry that the peer has reported as applied and synced.
-    applied: u64,
+    /// The last entry that the peer has reported as applied and synced.
+    applied: LogId,
     /// When a refusal to vote for the peer was last logged.
     refused_vote_logged: Option<Uptime>,
     /// The time since which the peer reports that another process responds at the address of this member.
@@ -101,7 +101,7 @@ impl Peers {
         peer.is_disk_low = pong.disk_low;
         peer.has_reported_removal = false;
         peer.process = pong.process;
-        peer.applied = pong.applied;
+        peer.applied = pong.applied.unwrap_or_default();
         peer.duplicate_since = None;
         peer.missed = 0;
         peer.silent_since = None;
@@ -207,9 +207,9 @@ impl Peers {
     }
 
     /// The last entry that a member has reported as applied and synced.
-    pub(super) fn applied(&self, id: u64) -> u64 {
+    pub(super) fn applied(&self, id: u64) -> LogId {
         let peers = self.known.lock();
-        peers.get(&id).map_or(0, |peer| peer.applied)
+        peers.get(&id).map_or(LogId::default(), |peer| peer.applied)
     }
 
     /// Returns true if a process other than `process` responds at the address of the member.

@@ -44,7 +44,6 @@ use super::wire::Lane;
 use crate::proto::kvpb::Append;
 use crate::raft::log::Log;
 use crate::raft::log::decoded_bytes;
-use crate::raft::log::entry;
 use crate::raft::log::entry::LogId;
 use crate::raft::log::entry::Peer;
 use crate::raft::log::entry::Snapshot;
@@ -251,7 +250,8 @@ impl InFlight {
     fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> InFlight {
         // Raise the commit index before it is sent. The receiver may acknowledge these writes to clients before
         // openraft reports the commit here, and a read on another thread would miss them: see `Node::read_index`.
-        log.raise_committed(request.leader_commit.map_or(0, |id| id.index()));
+        let commit = request.leader_commit;
+        log.raise_committed(commit.map_or(0, |id| id.index()));
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
@@ -267,14 +267,11 @@ impl InFlight {
                 let answer = answer.await;
                 match &answer {
                     Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
+                    Ok(AppendEntriesResponse::Success) => {
+                        followed.accepted(to, term, sent, last, commit)
+                    }
                     // A log conflict also shows that the member accepts this leader.
-                    Ok(_) => followed.accepted(to, term, sent),
-                }
-                // Only a later leader can make the member truncate an entry of this term.
-                if let (Ok(AppendEntriesResponse::Success), Some(last)) = (&answer, last)
-                    && entry::term(&last) == term
-                {
-                    followed.acknowledge(to, term, last.index());
+                    Ok(_) => followed.accepted(to, term, sent, None, None),
                 }
                 answer
             }),

@@ -105,11 +105,12 @@ impl Installer {
             let compacted = machine.store.compacted();
             state.compacted.send_replace(compacted);
             let now = Applied {
+                term: meta.last_log_id.as_ref().map_or(0, entry::term),
                 index: meta.last_log_id.map_or(0, |id| id.index()),
                 revision: machine.store.revision(),
             };
             state.hashes.restart(&machine);
-            waiters.fail_covered(meta.last_log_id.as_ref().map_or(0, entry::term));
+            waiters.fail_covered(now.term);
             let restart = |history: &History| history.restart(now.as_change(clock.uptime()));
             self.applier.publish(&machine, restart);
             (now, (files, former))

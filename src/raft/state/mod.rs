@@ -43,9 +43,10 @@ use crate::storage::buffer::Tables;
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
-/// The last applied log index, and the store's revision after it.
+/// The last applied log entry, and the store's revision after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
+    pub term: u64,
     pub index: u64,
     pub revision: i64,
 }
@@ -118,6 +119,7 @@ impl State {
     ) -> Result<State, Fault> {
         let last = machine.applied().unwrap_or_default();
         let applied = Applied {
+            term: last.term,
             index: last.index,
             revision: machine.store.revision(),
         };
@@ -212,6 +214,7 @@ impl State {
         let last = machine.applied().unwrap_or_default();
         send_if_changed(&self.term, last.term);
         self.applied.send_replace(Applied {
+            term: last.term,
             index: last.index,
             revision: machine.store.revision(),
         });

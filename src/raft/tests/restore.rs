@@ -198,7 +198,7 @@ async fn member_with_outdated_data_stops_before_it_votes() {
     let remember = || {
         nodes[..2]
             .iter()
-            .all(|node| node.peers().applied(id) >= applied)
+            .all(|node| node.peers().applied(id).index >= applied)
     };
     until("the peers know of the start", remember).await;
     net.stop(nodes.remove(2)).await;
