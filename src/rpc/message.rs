@@ -28,10 +28,10 @@ use tonic::Code;
 use tonic::Status;
 
 use super::head::excerpt;
-use super::permits::Permits;
 use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
+use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;

@@ -6,7 +6,6 @@ pub mod head;
 pub mod message;
 mod method;
 pub mod paths;
-pub mod permits;
 mod watch_ids;
 
 pub use message::Encoding;
