@@ -185,7 +185,7 @@ impl<S: Service> Connection<S> {
             return Ok(());
         };
         let accepted = tokio::select! {
-            accepted = tls.accept(stream, &self.remote.address, deadline) => accepted,
+            accepted = tls.accept(stream, &self.remote, deadline) => accepted,
             () = self.stop.cancelled() => None,
         };
         let Some(mut accepted) = accepted else {

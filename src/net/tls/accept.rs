@@ -32,7 +32,7 @@ use super::threads;
 use super::verify;
 use super::verify::ClientVerifier;
 use super::verify::Trusted;
-use crate::net::ClientKey;
+use crate::net::Remote;
 use crate::net::stream::Stream;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
@@ -121,11 +121,11 @@ impl Acceptor {
     pub async fn accept(
         self: &Arc<Acceptor>,
         stream: Stream,
-        from: &str,
+        client: &Remote,
         deadline: Instant,
     ) -> Option<Accepted> {
-        let mut server_name = String::new();
-        let accepted = self.try_accept(stream, &mut server_name);
+        let (from, mut server_name) = (client.address.as_str(), String::new());
+        let accepted = self.try_accept(stream, client, &mut server_name);
         let error = match threads::until(deadline, accepted).await {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
@@ -185,11 +185,12 @@ impl Acceptor {
     async fn try_accept(
         self: &Arc<Acceptor>,
         stream: Stream,
+        client: &Remote,
         server_name: &mut String,
     ) -> io::Result<Accepted> {
         let remote = stream.remote();
         let own = self.clone();
-        let (sni, stream) = threads::run_for(ClientKey::new(remote), async move {
+        let (sni, stream) = threads::run_for(client.memory.clone(), async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
             let sni = hello.client_hello().server_name().map(str::to_string);
             let config = own.loaded.get().config.clone();

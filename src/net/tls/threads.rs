@@ -7,16 +7,17 @@ use std::future::Future;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::LazyLock;
 use std::task::Poll;
 use std::thread;
 
 use tokio::runtime::Builder;
 use tokio::runtime::Runtime;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::net::ClientKey;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::runtime::task;
 
 /// The niceness of the handshake threads, so that threads with established connections have priority.
@@ -49,13 +50,12 @@ pub async fn run<T: Send + 'static>(
     running.await.map_err(io::Error::other)?
 }
 
-/// For each group of client addresses, one permit for each step of a handshake that may be ready to run.
-static STEPS: [Semaphore; ClientKey::GROUPS] =
-    [const { Semaphore::const_new(MAX_THREADS) }; ClientKey::GROUPS];
+/// One permit for each step of a handshake that may be ready to run. One address can use all threads.
+static STEPS: LazyLock<Permits> = LazyLock::new(|| Permits::new(2 * MAX_THREADS));
 
 /// Like [`run`], but the handshakes of `client` queue behind each other, so that a flood does not delay other clients.
 pub async fn run_for<T: Send + 'static>(
-    client: ClientKey,
+    client: Arc<Account>,
     handshake: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
     run(in_steps(client, handshake)).await
@@ -63,11 +63,10 @@ pub async fn run_for<T: Send + 'static>(
 
 /// Takes a permit of `client` for each poll of `handshake`. A handshake that waits for the network holds no permit, so
 /// a slow client does not block others behind the same load balancer.
-async fn in_steps<T>(client: ClientKey, handshake: impl Future<Output = T>) -> T {
-    let steps = &STEPS[client.group()];
+async fn in_steps<T>(client: Arc<Account>, handshake: impl Future<Output = T>) -> T {
     let mut handshake = pin!(handshake);
     loop {
-        let permit = steps.acquire().await;
+        let permit = STEPS.acquire(&client).await;
         // Yield with the permit, so that the client's other handshakes move from the run queue to the semaphore.
         tokio::task::yield_now().await;
         let polled = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
@@ -95,14 +94,17 @@ pub async fn until<T>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering::SeqCst;
 
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::net::client_key;
+    use crate::net::Remote;
+
+    fn client(from: &str) -> Arc<Account> {
+        Remote::new(from.into()).memory.clone()
+    }
 
     #[tokio::test]
     async fn flood_of_handshakes_does_not_delay_another_address() {
@@ -110,7 +112,7 @@ mod tests {
         let start = |from: &str| {
             let finished = finished.clone();
             let handshake = async move { finished.fetch_add(1, SeqCst) };
-            tokio::spawn(in_steps(client_key(from), handshake))
+            tokio::spawn(in_steps(client(from), handshake))
         };
         let _flood: Vec<_> = (0..200).map(|_| start("10.0.0.1:1")).collect();
         assert!(start("10.0.0.2:1").await.unwrap() < 50);
@@ -118,13 +120,13 @@ mod tests {
 
     #[tokio::test]
     async fn handshakes_that_wait_for_the_network_do_not_block_their_address() {
-        let client = client_key("10.0.0.3:1");
+        let client = || client("10.0.0.3:1");
         let start = |_| {
             let (sender, received) = oneshot::channel::<()>();
-            (sender, tokio::spawn(in_steps(client, received)))
+            (sender, tokio::spawn(in_steps(client(), received)))
         };
         let slow: Vec<_> = (0..2 * MAX_THREADS).map(start).collect();
-        tokio::spawn(in_steps(client, async {})).await.unwrap();
+        tokio::spawn(in_steps(client(), async {})).await.unwrap();
         for (sender, handshake) in slow {
             sender.send(()).unwrap();
             handshake.await.unwrap().unwrap();
