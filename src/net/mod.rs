@@ -34,6 +34,7 @@ pub use permits::Permits;
 pub use pool::Pool;
 pub use remote::ClientKey;
 pub use remote::Remote;
+#[cfg(test)]
 pub use remote::client_key;
 pub use stream::Stream;
 pub use unread::RequestBody;

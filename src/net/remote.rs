@@ -52,6 +52,7 @@ impl ClientKey {
 }
 
 /// Returns the key of the client with this address and port.
+#[cfg(test)]
 pub fn client_key(from: &str) -> ClientKey {
     ClientKey::new(from.parse().ok().map(|it: SocketAddr| it.ip()))
 }

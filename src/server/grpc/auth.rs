@@ -172,11 +172,11 @@ pub async fn authenticate(
             .node
             .query(|machine| machine.auth.secret(&name))
             .await??;
-        let (revision, address) = (secret.revision, &session.remote.address);
+        let (revision, client) = (secret.revision, &session.remote.memory);
         if !member
             .logins
             .passwords
-            .check(address, password.clone(), secret)
+            .check(client, password.clone(), secret)
             .await?
         {
             // A password that is too long fails without a wait, so any client could flood the log with it.

@@ -4,11 +4,10 @@
 //! is cached as a digest with a per-process key, so a user that logs in often costs one check.
 //!
 //! The check for an unknown user takes as long as that for a known one. No address can occupy all threads, unless there
-//! is only one, so a client that tries many passwords does not lock out other addresses.
+//! is only one, so a client that tries many passwords does not lock out other addresses. The connections of
+//! one address take turns.
 
 use std::collections::HashMap;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -18,7 +17,6 @@ use std::thread;
 
 use aws_lc_rs::digest;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 
 use crate::auth::Secret;
@@ -26,12 +24,13 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
-use crate::net::client_key;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::runtime;
 use crate::runtime::blocking::SimScheduler;
 
 /// Maximum number of passwords that wait for a bcrypt thread. Most logins wait earlier, at the limit on concurrent
-/// checks per group of client addresses.
+/// checks per address.
 const QUEUED_PASSWORDS: usize = 1024;
 
 /// bcrypt ignores the bytes of a password beyond this length.
@@ -43,16 +42,6 @@ const MAX_CACHED: usize = 1 << 16;
 /// The niceness of the password threads: other threads have priority, but logins do not starve.
 const NICENESS: i32 = 5;
 
-/// Client addresses are hashed into this many groups. Each group has [`checks_per_group`] permits to check passwords.
-const ADDRESS_GROUPS: usize = 256;
-
-/// Queue slots for password checks that are reserved for each address group.
-const WAITING_PER_GROUP: usize = 256;
-
-/// Additional queue slots for password checks, shared by all address groups. They are needed after a restart, when all
-/// clients behind a proxy log in at once. One thread checks this many passwords in seven minutes.
-const WAITING_SHARED: usize = 8192;
-
 type Job = Box<dyn FnOnce() + Send>;
 
 pub struct Passwords {
@@ -60,10 +49,8 @@ pub struct Passwords {
     /// The job queue of the bcrypt threads. The threads start when the first password is hashed or checked.
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<ValidPasswords>,
-    /// Two semaphores per address group: permits to check a password, and queue slots to wait for such a permit.
-    groups: Vec<(Arc<Semaphore>, Semaphore)>,
-    shared: Semaphore,
-    hasher: RandomState,
+    /// Permits to check a password. Checks must not fill `queue`: a rejected guess would not wait for bcrypt.
+    checks: Permits,
 }
 
 /// The cache of valid passwords.
@@ -128,14 +115,7 @@ impl Passwords {
             cost,
             queue: OnceLock::new(),
             known: Arc::default(),
-            groups: (0..ADDRESS_GROUPS)
-                .map(|_| {
-                    let checks = Arc::new(Semaphore::new(checks_per_group(threads())));
-                    (checks, Semaphore::new(WAITING_PER_GROUP))
-                })
-                .collect(),
-            shared: Semaphore::new(WAITING_SHARED),
-            hasher: RandomState::new(),
+            checks: Permits::with_share(QUEUED_PASSWORDS / 2, checks_per_address(threads())),
         }
     }
 
@@ -154,8 +134,13 @@ impl Passwords {
         Ok(hashed.format_for_version(bcrypt::Version::TwoA))
     }
 
-    /// Returns true if `password` matches `secret`. `from` is the address of the client.
-    pub async fn check(&self, from: &str, password: String, secret: Secret) -> Result<bool, Error> {
+    /// Returns true if `password` matches `secret`.
+    pub async fn check(
+        &self,
+        client: &Account,
+        password: String,
+        secret: Secret,
+    ) -> Result<bool, Error> {
         // Reject early: no valid password is this long, and long passwords would fill the memory while they wait.
         if password.len() > MAX_PASSWORD_BYTES {
             return Ok(false);
@@ -163,13 +148,7 @@ impl Passwords {
         if self.known.has(&password, &secret, false) {
             return Ok(true);
         }
-        let group = self.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
-        let (checks, slots) = &self.groups[group];
-        let _slot = slots
-            .try_acquire()
-            .or_else(|_| self.shared.try_acquire())
-            .map_err(|_| ApiError::TooManyRequests)?;
-        let permit = checks.clone().acquire_owned().await;
+        let permit = self.checks.acquire(client).await;
         // Another login may have verified the same password meanwhile.
         if self.known.has(&password, &secret, true) {
             return Ok(true);
@@ -228,9 +207,9 @@ fn threads() -> usize {
     processors.div_ceil(2)
 }
 
-/// Returns how many passwords from one group of client addresses are checked at once: one less than the number of
+/// Returns how many passwords from one address are checked at once: one less than the number of
 /// threads, but at least 1. The limit is high because all clients behind a proxy or a load balancer share one address.
-fn checks_per_group(threads: usize) -> usize {
+fn checks_per_address(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }
 
@@ -272,7 +251,8 @@ mod tests {
     use super::*;
 
     async fn check(passwords: &Passwords, password: &str, secret: Secret) -> bool {
-        let checked = passwords.check("@", password.into(), secret);
+        let client = Account::default();
+        let checked = passwords.check(&client, password.into(), secret);
         checked.await.expect("an answer")
     }
 
@@ -289,31 +269,31 @@ mod tests {
     fn an_address_leaves_one_thread_to_the_others() {
         let cases = [(1, 1), (2, 1), (3, 2), (8, 7)];
         for (threads, checks) in cases {
-            assert_eq!(checks_per_group(threads), checks, "{threads} threads");
+            assert_eq!(checks_per_address(threads), checks, "{threads} threads");
         }
     }
 
-    #[tokio::test]
-    async fn an_address_that_fills_the_queue_does_not_lock_out_others() {
+    #[test]
+    fn flood_of_guesses_delays_another_connection_by_one_check() {
         let passwords = Passwords::new(4);
-        let group =
-            |from: &str| passwords.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
-        let mut others = (1..).map(|host| format!("10.0.0.{host}:1"));
-        let other = others.find(|it| group(it) != group("@")).expect("endless");
-        // Take all permits of the address group, so that all of its password checks wait.
-        passwords.groups[group("@")].0.forget_permits(usize::MAX);
-        let login = || Box::pin(passwords.check("@", String::new(), Secret::default()));
-        let mut waiting = Vec::new();
-        for _ in 0..WAITING_PER_GROUP + WAITING_SHARED {
-            let mut next = login();
-            assert!((&mut next).now_or_never().is_none());
-            waiting.push(next);
+        let (queue, jobs) = mpsc::sync_channel(QUEUED_PASSWORDS);
+        passwords.queue.get_or_init(|| queue);
+        let secret = Secret {
+            is_real: true,
+            ..Secret::default()
+        };
+        passwords.known.keep("secret", &secret);
+        let (busy, other) = (Account::default(), Account::default());
+        let guess =
+            |number: u32| Box::pin(passwords.check(&busy, number.to_string(), secret.clone()));
+        let mut guesses: Vec<_> = (0..10_000).map(guess).collect();
+        for guess in &mut guesses {
+            assert!(guess.as_mut().now_or_never().is_none());
         }
-        let rejected = login().await.expect_err("the queue is full");
-        assert!(matches!(rejected, Error::Api(ApiError::TooManyRequests)));
-        let secret = secret(&passwords, "secret").await;
-        let checked = passwords.check(&other, "secret".into(), secret).await;
-        assert!(checked.expect("another group has its own queue"));
+        let mut login = Box::pin(passwords.check(&other, "secret".into(), secret.clone()));
+        assert!(login.as_mut().now_or_never().is_none(), "may be a guess");
+        jobs.try_recv().expect("a job")();
+        assert!(matches!(login.now_or_never(), Some(Ok(true))));
     }
 
     #[tokio::test]
@@ -321,15 +301,9 @@ mod tests {
         let passwords = Passwords::new(4);
         let (queue, jobs) = mpsc::sync_channel(1);
         passwords.queue.get_or_init(|| queue);
-        let free = || -> usize {
-            passwords
-                .groups
-                .iter()
-                .map(|it| it.0.available_permits())
-                .sum()
-        };
-        let all = free();
-        let login = passwords.check("@", String::new(), Secret::default());
+        let free = || passwords.checks.available_permits();
+        let (all, client) = (free(), Account::default());
+        let login = passwords.check(&client, String::new(), Secret::default());
         assert!(login.now_or_never().is_none());
         assert_eq!(free(), all - 1);
         jobs.try_recv().expect("a job")();

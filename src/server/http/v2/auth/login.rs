@@ -18,6 +18,7 @@ use super::roles::Role;
 use super::roles::User;
 use crate::auth::Secret;
 use crate::net::Remote;
+use crate::net::memory::Account;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
 
@@ -32,26 +33,30 @@ pub enum Login {
     Basic {
         user: String,
         password: String,
-        /// The network address of the client that sent the request.
-        from: String,
+        client: Arc<Account>,
     },
     /// The user name from a verified client certificate.
     Certificate(String),
+}
+
+/// Returns the account of the connection that sent the request.
+pub fn account(request: &BufferedRequest) -> Arc<Account> {
+    let remote = request.extensions().get::<Arc<Remote>>();
+    remote.map(|it| it.memory.clone()).unwrap_or_default()
 }
 
 impl Login {
     pub fn of(request: &BufferedRequest) -> Login {
         let remote = request.extensions().get::<Arc<Remote>>();
         if let Some(value) = request.headers().get(header::AUTHORIZATION) {
-            let from = remote.map_or("", |remote| &remote.address);
-            return Login::basic(value, from).unwrap_or(Login::Malformed);
+            return Login::basic(value, account(request)).unwrap_or(Login::Malformed);
         }
         let credentials = Credentials::new(request.headers(), remote);
         let name = credentials.certificate().map(String::from);
         name.map_or(Login::Anonymous, Login::Certificate)
     }
 
-    fn basic(value: &HeaderValue, from: &str) -> Option<Login> {
+    fn basic(value: &HeaderValue, client: Arc<Account>) -> Option<Login> {
         let (kind, code) = value.to_str().ok()?.split_once(' ')?;
         let code = Some(code).filter(|_| kind.eq_ignore_ascii_case("basic"))?;
         let text = String::from_utf8(BASE64_STANDARD.decode(code).ok()?).ok()?;
@@ -59,7 +64,7 @@ impl Login {
         Some(Login::Basic {
             user: user.to_string(),
             password: password.to_string(),
-            from: from.to_string(),
+            client,
         })
     }
 
@@ -71,7 +76,7 @@ impl Login {
             Login::Basic {
                 user,
                 password,
-                from,
+                client,
             } => {
                 let user = User::find(member, user)?;
                 let secret = Secret {
@@ -80,7 +85,7 @@ impl Login {
                     ..Secret::default()
                 };
                 let passwords = &member.logins.passwords;
-                let checked = passwords.check(from, password.clone(), secret).await;
+                let checked = passwords.check(client, password.clone(), secret).await;
                 Some(user).filter(|_| checked.unwrap_or(false))?
             }
         };
