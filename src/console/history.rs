@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::hash::DefaultHasher;
 use std::hash::Hash;
 use std::hash::Hasher;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::json;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::Code;
@@ -33,6 +33,7 @@ use crate::client::history::Revision;
 use crate::client::history::Step;
 use crate::client::history::Target;
 use crate::client::history::Undo;
+use crate::net::Permits;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -225,9 +226,9 @@ async fn target(call: &Call) -> Result<Target> {
 /// Plans an undo for the data at revision `at`. Also returns the memory reservation for the plan.
 async fn plan(call: &Call, at: i64) -> Result<(Plan, Charge)> {
     // Compute one undo plan at a time, because each reserves memory for its maximum size until it is complete.
-    static PLANNING: Semaphore = Semaphore::const_new(1);
+    static PLANNING: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
     let (keys, target) = (call.params.keys()?, target(call).await?);
-    let _permit = PLANNING.acquire().await;
+    let _permit = PLANNING.acquire_shared(&call.remote.memory).await;
     let undo = Undo {
         keys,
         target,

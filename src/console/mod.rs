@@ -29,7 +29,6 @@ use http::Response;
 use http::StatusCode;
 use http::header;
 use http_body_util::BodyExt;
-use tokio::sync::Semaphore;
 use tokio_util::task::LocalPoolHandle;
 
 use self::call::Call;
@@ -41,6 +40,7 @@ pub use self::error::Error;
 use self::history::UndoProgress;
 use crate::client::Client;
 use crate::client::Config;
+use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::Charge;
@@ -61,9 +61,9 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// A call that pages through keys or revisions starts no further read after this time.
 const WORK_TIME: Duration = Duration::from_secs(1);
 
-/// Maximum number of concurrent API calls. Logins and long polls are slow, so each of these two kinds has a separate
-/// limit of the same size.
-const MAX_CALLS: usize = 16;
+/// Maximum number of concurrent API calls, half of them for one address. Logins and long polls are slow, so each of
+/// these two kinds has a separate limit of the same size.
+const MAX_CALLS: usize = 32;
 
 /// Maximum size of a request body. It fits a value of 1.5 MiB, which is etcd's limit, in base64 or with JSON escapes.
 const MAX_BODY_BYTES: usize = 4 << 20;
@@ -97,9 +97,9 @@ pub struct Console {
     is_writable: bool,
     pub charts: Arc<Charts>,
     undo_progress: Arc<UndoProgress>,
-    calls: Semaphore,
-    waiting_calls: Semaphore,
-    logins: Semaphore,
+    calls: Permits,
+    waiting_calls: Permits,
+    logins: Permits,
     /// The thread that runs all calls, so that they use at most one CPU and never delay a member's other threads.
     thread: LocalPoolHandle,
 }
@@ -111,9 +111,9 @@ impl Console {
             is_writable,
             charts: Arc::default(),
             undo_progress: Arc::default(),
-            calls: Semaphore::new(MAX_CALLS),
-            waiting_calls: Semaphore::new(MAX_CALLS),
-            logins: Semaphore::new(MAX_CALLS),
+            calls: Permits::new(MAX_CALLS),
+            waiting_calls: Permits::new(MAX_CALLS),
+            logins: Permits::new(MAX_CALLS),
             thread: LocalPoolHandle::new(1),
         }
     }
@@ -234,8 +234,8 @@ impl Console {
             "login" => &self.logins,
             _ => &self.calls,
         };
-        let busy = |_| Error::new(Code::Busy, "the console has too many open calls; try again");
-        let _permit = permits.try_acquire().map_err(busy)?;
+        let busy = || Error::new(Code::Busy, "the console has too many open calls; try again");
+        let _permit = permits.try_acquire(&remote.memory).ok_or_else(busy)?;
         let mut memory = remote.memory.try_charge(Kind::Responses, CALL_BYTES)?;
         let (is_member, is_writable) = (self.backend.is_member(), self.is_writable);
         let (charts, undo_progress) = (self.charts.clone(), self.undo_progress.clone());

@@ -29,6 +29,8 @@ use crate::metrics;
 use crate::mvcc::HashKv;
 use crate::mvcc::HashScan;
 use crate::mvcc::Store;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
@@ -69,7 +71,7 @@ pub struct Member {
     /// Permits to compute a hash for a request on the peer port.
     pub peer_hashes: Semaphore,
     /// One permit to measure the database. Any user can request the size, and must not occupy all blocking threads.
-    pub size_checks: Arc<Semaphore>,
+    pub size_checks: Permits,
 }
 
 impl Member {
@@ -159,9 +161,9 @@ impl Member {
     }
 
     /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
-    pub async fn sizes(&self) -> Result<(u64, u64), Error> {
+    pub async fn sizes(&self, client: &Account) -> Result<(u64, u64), Error> {
         let tables = self.node.tables().clone();
-        let permit = self.size_checks.clone().acquire_owned().await;
+        let permit = self.size_checks.acquire_shared(client).await;
         let (sizes, _) = blocking(move || (tables.size(), permit)).await;
         let (disk, live) = sizes?;
         Ok((self.allocated(disk.max(live)), live))

@@ -37,6 +37,7 @@ use super::version;
 use crate::error::Fault;
 use crate::net;
 use crate::net::Bound;
+use crate::net::Permits;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::raft::Node;
@@ -107,7 +108,7 @@ impl Running {
             allocated_by: AtomicU64::new(0),
             postponed: Default::default(),
             peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
-            size_checks: Arc::new(Semaphore::new(1)),
+            size_checks: Permits::new(1),
             reclaimed: finished,
         });
         let running = Running {

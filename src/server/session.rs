@@ -140,8 +140,9 @@ impl Session {
 #[derive(Clone)]
 pub struct Credentials {
     token: Option<HeaderValue>,
-    /// The client's connection, if its TLS certificate has a user name and the request was not forwarded by a gateway.
-    certified: Option<Arc<Remote>>,
+    remote: Option<Arc<Remote>>,
+    /// True if the connection's TLS certificate has a user name, and the request was not forwarded by a gateway.
+    is_certified: bool,
 }
 
 impl Credentials {
@@ -149,17 +150,18 @@ impl Credentials {
         let token = headers
             .get("token")
             .or_else(|| headers.get("authorization"));
-        let certified =
-            remote.filter(|it| it.common_name.is_some() && !headers.contains_key(VIA_GATEWAY));
+        let has_name = remote.is_some_and(|it| it.common_name.is_some());
         Credentials {
             token: token.cloned(),
-            certified: certified.cloned(),
+            remote: remote.cloned(),
+            is_certified: has_name && !headers.contains_key(VIA_GATEWAY),
         }
     }
 
     /// The user name in the client's certificate.
     pub fn certificate(&self) -> Option<&str> {
-        self.certified.as_ref()?.common_name.as_deref()
+        let remote = self.remote.as_ref().filter(|_| self.is_certified)?;
+        remote.common_name.as_deref()
     }
 
     /// The size of the token in bytes.
@@ -254,7 +256,10 @@ impl Member {
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
                     false => {
                         let shared = credentials.clone();
-                        jwt.run(move |jwt| jwt.bearer(shared.token()?, now)).await
+                        let client = credentials.remote.as_ref().map(|it| &it.memory);
+                        let client = client.unwrap_or(&self.node.limits().memory);
+                        jwt.run(client, move |jwt| jwt.bearer(shared.token()?, now))
+                            .await
                     }
                 }
             }

@@ -200,8 +200,9 @@ async fn issue_token(session: &Session, name: String, revision: u64) -> Result<S
     match &session.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let now = node.clock().wall_ms();
-            jwt.run(move |jwt| jwt.sign(&name, revision, now)).await
+            let (now, client) = (node.clock().wall_ms(), &session.remote.memory);
+            jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
+                .await
         }
         Tokens::Simple => {
             let caller = Caller {

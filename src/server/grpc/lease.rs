@@ -100,7 +100,8 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
     }
     // A list that is sorted on this thread takes about as long as a step of a range read.
     memory.account().next_step().await;
-    let permit = member.services.lease_lists.clone().acquire_owned().await;
+    let lists = &member.services.lease_lists;
+    let permit = lists.acquire_shared(memory.account()).await;
     let (leases, revision) = member
         .node
         .query_local(|it| (it.lease_leases(who), it.store.revision()));

@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use tokio::sync::SemaphorePermit;
+use tokio::sync::OwnedSemaphorePermit;
 use tracing::info;
 
 use super::Result;
@@ -46,8 +46,8 @@ pub async fn wait_for_engine(
     session: &Session,
     work: fn(&Tables) -> storage::Result<()>,
 ) -> Result<(), Error> {
-    let member = &session.member;
-    let permit = member.services.engine_waits.clone().acquire_owned().await;
+    let (member, client) = (&session.member, &session.remote.memory);
+    let permit = member.services.engine_waits.acquire_shared(client).await;
     let tables = member.node.tables().clone();
     let (done, _) = blocking(move || (work(&tables), permit)).await;
     done.map_err(Error::from)
@@ -73,7 +73,7 @@ pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<Alarm
 pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusResponse> {
     let node = &session.member.node;
     let status = node.status();
-    let (db_size, live) = session.member.sizes().await?;
+    let (db_size, live) = session.member.sizes(&session.remote.memory).await?;
     let mut response =
         node.query_local(|machine| machine.status(status.id, status.leader, &node.alarms()));
     response
@@ -95,7 +95,7 @@ pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusRespons
 pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<DefragmentResponse> {
     let (member, node) = (&session.member, &session.member.node);
     let dir = member.config.data_dir.display().to_string();
-    let (before, in_use) = member.sizes().await?;
+    let (before, in_use) = member.sizes(&session.remote.memory).await?;
     info!(
         path = dir,
         "current-db-size-bytes" = before,
@@ -106,7 +106,7 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
     wait_for_engine(session, Tables::compact).await?;
     node.measure_size().await.map_err(Error::from)?;
     member.allocated.store(0, Ordering::Relaxed);
-    let (after, in_use) = member.sizes().await?;
+    let (after, in_use) = member.sizes(&session.remote.memory).await?;
     info!(
         path = dir,
         "current-db-size-bytes-diff" = after as i64 - before as i64,
@@ -165,9 +165,9 @@ fn hash_page(
 }
 
 /// Waits for a permit to compute a hash. Then checks the root role again, because the user may have lost it.
-async fn hash_permit(session: &Session) -> Result<Option<SemaphorePermit<'_>>> {
-    let permit = session.member.services.hashes.acquire().await.ok();
-    let node = &session.member.node;
+async fn hash_permit(session: &Session) -> Result<OwnedSemaphorePermit> {
+    let (node, hashes) = (&session.member.node, &session.member.services.hashes);
+    let permit = hashes.acquire_shared(&session.remote.memory).await;
     node.query_local(|machine| machine.auth.check_root(&session.who))?;
     Ok(permit)
 }
@@ -278,6 +278,25 @@ mod tests {
                 assert_eq!(server.member.services.engine_waits.available_permits(), 0);
             }
             wait_for_engine(&session, work).await.expect("done");
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn hash_does_not_wait_for_all_hashes_of_another_connection() {
+        alone::with_member("hash-waits", async |node, _| {
+            let server = alone::server(node);
+            let (busy, other) = (alone::session(&server), alone::session(&server));
+            let _kept = hash_permit(&busy).await.expect("a permit");
+            let held = hash_permit(&busy).await.expect("a permit");
+            let mut calls = [&busy, &busy, &other].map(|it| Box::pin(hash_permit(it)));
+            for call in &mut calls {
+                assert!(call.as_mut().now_or_never().is_none());
+            }
+            drop(held);
+            let [first, _second, last] = calls;
+            assert!(first.now_or_never().is_some());
+            assert!(last.now_or_never().is_some());
         })
         .await;
     }

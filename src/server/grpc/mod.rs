@@ -29,7 +29,6 @@ use http::HeaderMap;
 use http::Request;
 use http::Response;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::Status;
@@ -45,6 +44,7 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::machine::follow;
+use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::Charge;
@@ -83,11 +83,11 @@ use expect_reply;
 /// The state that services keep between calls.
 pub struct Services {
     lease_ids: Ids,
-    lease_lists: Arc<Semaphore>,
+    lease_lists: Permits,
     /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
-    hashes: Semaphore,
+    hashes: Permits,
     /// Permits for [`maintenance::wait_for_engine`].
-    engine_waits: Arc<Semaphore>,
+    engine_waits: Permits,
     /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
     lock_keys: Mutex<lock_queue::Keys>,
 }
@@ -96,9 +96,9 @@ impl Services {
     pub fn new(node: &Node) -> Services {
         Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
-            lease_lists: Arc::new(Semaphore::new(lease::MAX_LISTS)),
-            hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
-            engine_waits: Arc::new(Semaphore::new(maintenance::MAX_ENGINE_WAITS)),
+            lease_lists: Permits::new(lease::MAX_LISTS),
+            hashes: Permits::new(MAX_CONCURRENT_HASHES),
+            engine_waits: Permits::new(maintenance::MAX_ENGINE_WAITS),
             lock_keys: Mutex::default(),
         }
     }

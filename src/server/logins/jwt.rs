@@ -16,7 +16,6 @@ use serde::Deserializer;
 use serde::de::DeserializeOwned;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::sync::Semaphore;
 use zeroize::ZeroizeOnDrop;
 
 use super::signing::Keys;
@@ -24,6 +23,8 @@ use crate::auth::Identity;
 use crate::auth::Who;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::runtime::blocking::blocking;
 use crate::server::config::JwtOptions;
 
@@ -39,7 +40,7 @@ pub struct Jwt {
     ttl: Duration,
     /// The cache of tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
-    permits: Arc<Semaphore>,
+    permits: Permits,
 }
 
 /// The contents of the key files. They are wiped when dropped.
@@ -117,7 +118,7 @@ impl Jwt {
             keys,
             ttl,
             seen: Mutex::default(),
-            permits: Arc::new(Semaphore::new(MAX_SIGNATURES)),
+            permits: Permits::new(MAX_SIGNATURES),
         })
     }
 
@@ -125,9 +126,10 @@ impl Jwt {
     /// concurrent signatures until it ends, even if the call is cancelled.
     pub async fn run<T: Send + 'static>(
         self: &Arc<Jwt>,
+        client: &Account,
         work: impl FnOnce(&Jwt) -> T + Send + 'static,
     ) -> T {
-        let (jwt, permit) = (self.clone(), self.permits.clone().acquire_owned().await);
+        let (jwt, permit) = (self.clone(), self.permits.acquire_shared(client).await);
         blocking(move || {
             let _permit = permit;
             work(&jwt)
@@ -245,15 +247,18 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_verification_keeps_its_permit_until_it_ends() {
         let jwt = Arc::new(jwt("HS256", "secret", "").expect("a key"));
+        let client = Account::default();
         let start = |_| {
             let (finish, finished) = std::sync::mpsc::channel::<()>();
-            assert!(jwt.run(move |_| finished.recv()).now_or_never().is_none());
+            let work = jwt.run(&client, move |_| finished.recv());
+            assert!(work.now_or_never().is_none());
             finish
         };
         let running: Vec<_> = (0..MAX_SIGNATURES).map(start).collect();
         assert_eq!(jwt.permits.available_permits(), 0);
         drop(running);
-        assert_eq!(jwt.run(|jwt| jwt.bearer("invalid", NOW_MS)).await, None);
+        let user = jwt.run(&client, |jwt| jwt.bearer("invalid", NOW_MS));
+        assert_eq!(user.await, None);
     }
 
     #[test]

@@ -151,7 +151,7 @@ async fn run(
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
     let writes = matches!(operation, Operation::Change { .. });
-    if !auth::may_use(member, &login, v2::shown(&path), writes, recursive).await {
+    if !auth::may_use(member, account, &login, v2::shown(&path), writes, recursive).await {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     match operation {
@@ -426,10 +426,10 @@ struct Listener {
 impl Listener {
     /// Returns true if the client may still read the path. Users and roles may have changed since the watch started.
     async fn may_read(&self) -> bool {
-        let member = &self.member;
+        let (member, client) = (&self.member, self.memory.account());
         let path = v2::shown(&self.path);
         super::v3_auth_permits(member, &self.credentials, false).await
-            && auth::may_use(member, &self.login, path, false, self.recursive).await
+            && auth::may_use(member, client, &self.login, path, false, self.recursive).await
     }
 }
 

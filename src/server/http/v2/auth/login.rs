@@ -96,6 +96,7 @@ impl Login {
 /// Returns true if the client may read the key, or write it if `writes` is set.
 pub async fn may_use(
     member: &Arc<Member>,
+    client: &Account,
     login: &Login,
     key: &str,
     writes: bool,
@@ -119,7 +120,7 @@ pub async fn may_use(
     if has_few {
         return covers(member.as_ref());
     }
-    read_many(member, covers).await
+    read_many(member, client, covers).await
 }
 
 /// Returns true if the client has the root role or v2 authentication is off. Changing users and members requires this.

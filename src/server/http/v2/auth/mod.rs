@@ -8,6 +8,7 @@ mod login;
 mod roles;
 
 use std::sync::Arc;
+use std::sync::LazyLock;
 
 use http::Method;
 use http::Response;
@@ -15,7 +16,6 @@ use http::StatusCode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::sync::Semaphore;
 
 use self::files::ENABLED_FILE;
 use self::files::file;
@@ -26,6 +26,7 @@ use self::files::read;
 use self::files::remove;
 use self::files::write;
 pub use self::login::Login;
+use self::login::account;
 pub use self::login::is_root;
 pub use self::login::may_use;
 use self::roles::Permissions;
@@ -37,6 +38,8 @@ use super::error_response;
 use super::form;
 use super::method_not_allowed;
 use super::no_credentials;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::runtime::blocking::blocking;
 use crate::server::body::Body;
 use crate::server::http::JSON;
@@ -221,9 +224,9 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest, rest: &str) -
     }
     let served = match (kind, name.as_str()) {
         ("enable", _) => switch(member, &method).await,
-        ("users", "") => read_many(member, all_users).await,
+        ("users", "") => read_many(member, &account(&request), all_users).await,
         ("users", name) => entry::<User>(member, request, name).await,
-        (_, "") => read_many(member, all_roles).await,
+        (_, "") => read_many(member, &account(&request), all_roles).await,
         (_, name) => entry::<Role>(member, request, name).await,
     };
     served.unwrap_or_else(|(status, text)| error_response(status, &text))
@@ -283,10 +286,11 @@ struct Roles {
 /// charged.
 async fn read_many<T: Send + 'static>(
     member: &Arc<Member>,
+    client: &Account,
     work: impl FnOnce(&Member) -> T + Send + 'static,
 ) -> T {
-    static V2_USER_READS: Semaphore = Semaphore::const_new(1);
-    let (member, permit) = (member.clone(), V2_USER_READS.acquire().await);
+    static V2_USER_READS: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
+    let (member, permit) = (member.clone(), V2_USER_READS.acquire_shared(client).await);
     blocking(move || {
         let _permit = permit;
         work(&member)
@@ -364,7 +368,7 @@ async fn entry<E: Entry>(
                 Some(entry) => entry.show(member),
                 None => Err(unknown(E::KIND, &name, "does not exist.")),
             };
-            read_many(member, show).await
+            read_many(member, &account(&request), show).await
         }
         Method::DELETE => {
             E::check_removal(member, name)?;
