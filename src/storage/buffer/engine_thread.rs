@@ -193,6 +193,10 @@ impl Shared {
         if !self.wait_for_log(generation.applied)? {
             return Ok(());
         }
+        debug_assert!(
+            generation.applied <= (self.durable)(),
+            "the engine is never ahead of the durable log"
+        );
         let mut live = self.live.lock().clone();
         let start = Instant::now();
         self.is_flushing.store(true, Ordering::Relaxed);
