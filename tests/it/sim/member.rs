@@ -430,9 +430,20 @@ impl Server {
         arrivals: &Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Arrival>>>,
     ) -> Result<InitialState, String> {
         let find = || async { self.find() }.boxed();
+        let is_joining_copy = self.is_copy && initial.state != InitialState::New;
         let receive: &Receive<'_> = &move |newcomer, decision| {
-            let arrivals = arrivals.clone();
-            async move { receive(&newcomer, &mut *arrivals.lock().await, decision).await }.boxed()
+            let (arrivals, recorder) = (arrivals.clone(), self.recorder.clone());
+            let address = self.address;
+            let decided = async move {
+                let state = receive(&newcomer, &mut *arrivals.lock().await, decision).await;
+                // A joining newcomer keeps its random ID only if it replaces a member.
+                let replaces = state == Ok(InitialState::Existing(Some(newcomer.identity())));
+                if is_joining_copy && replaces {
+                    recorder.report_violation(format!("m{address} was replaced by its duplicate"));
+                }
+                state
+            };
+            decided.boxed()
         };
         let (now, connect) = (environment.clock.wall_ms(), &environment.connect);
         let joining = Joining {
