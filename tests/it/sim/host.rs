@@ -73,6 +73,11 @@ impl Computer {
         self.runtime.is_some()
     }
 
+    /// Returns the time on this computer's monotonic clock.
+    pub fn uptime(&self) -> Uptime {
+        Uptime(self.now)
+    }
+
     /// Spawns a task on this computer.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.as_ref().expect("it is up").spawn(work);

@@ -29,6 +29,7 @@ use super::model::Compare;
 use super::model::Keys;
 use super::model::Request;
 use super::model::Txn;
+use super::network::Host;
 use super::revision_log::Event;
 use super::transport::Transport;
 use super::watch_checker::WatchMessage;
@@ -60,6 +61,20 @@ pub fn spawn_clients(context: &ClientContext, mut spawn: impl FnMut(BoxFuture<'s
             7..=8 => Box::pin(worker.lease()),
             _ => Box::pin(worker.watch()),
         });
+    }
+}
+
+/// Renews another client's lease on `host` five times a second for 3 s, so that an early end is noticed at once.
+pub async fn keep_lease(context: ClientContext, host: Host, id: i64) {
+    let Ok(client) = context.transport.connect(host).await else {
+        return;
+    };
+    let worker = Worker::new(context, 0);
+    for _ in 0..15 {
+        if worker.renew(&client, id).await != Some(true) {
+            return;
+        }
+        sleep(Duration::from_millis(200)).await;
     }
 }
 
@@ -284,18 +299,9 @@ impl Worker {
                 false => self.millis(end - 300..end),
             };
             sleep(pause).await;
-            let call = self.context.recorder.with(|records| records.moment());
-            let left = timeout(CALL_TIMEOUT, keep_alive(client, id))
-                .await
-                .ok()
-                .flatten()?;
-            if left == 0 {
-                self.context
-                    .recorder
-                    .with(|records| records.lease_is_gone(id));
+            if !self.renew(client, id).await? {
                 return Some(());
             }
-            self.renewed(id, call, left);
         }
         if self.rng.bool() {
             self.context.recorder.with(|records| {
@@ -305,6 +311,19 @@ impl Worker {
             known(self.ask(client, Request::Revoke(id), 0, false).await)?;
         }
         Some(())
+    }
+
+    /// Renews a lease, and returns whether it exists. Returns `None` if the call got no response.
+    async fn renew(&self, client: &Client, id: i64) -> Option<bool> {
+        let recorder = &self.context.recorder;
+        let call = recorder.with(|records| records.moment());
+        let left = timeout(CALL_TIMEOUT, keep_alive(client, id)).await;
+        let left = left.ok().flatten()?;
+        match left {
+            0 => recorder.with(|records| records.lease_is_gone(id)),
+            _ => self.renewed(id, call, left),
+        }
+        Some(left != 0)
     }
 
     fn renewed(&self, id: i64, call: u64, ttl: i64) {

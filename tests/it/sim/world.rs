@@ -3,6 +3,8 @@
 //! Time advances in ticks. In each tick, the network delivers what is due, and then every computer runs, in random
 //! order. After a phase with faults, all members must recover and converge. The checkers then verify the records.
 
+mod scenarios;
+
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -98,6 +100,8 @@ pub struct World {
     recorder: Recorder,
     scheduled: BTreeSet<(Duration, Recovery)>,
     fastest: u32,
+    /// Run the [`scenarios`] before the random faults.
+    has_scenarios: bool,
     /// Print every fault, for replaying a seed.
     verbose: bool,
 }
@@ -154,6 +158,7 @@ impl World {
             recorder: Recorder::default(),
             scheduled: BTreeSet::new(),
             fastest: 1000,
+            has_scenarios: seed % 4 == 2 && size >= 3,
             rng,
             verbose,
         }
@@ -181,8 +186,11 @@ impl World {
             let host = self.rng.usize(1..=self.members.len());
             self.start_twice(host);
         }
-        let fault_phase = Duration::from_secs(self.rng.u64(FAULT_PHASE_SECONDS));
-        while self.now < fault_phase {
+        if self.has_scenarios {
+            self.run_scenarios();
+        }
+        let until = self.now + Duration::from_secs(self.rng.u64(FAULT_PHASE_SECONDS));
+        while self.now < until {
             self.tick();
             // Inject a fault about twice a second.
             if self.rng.u32(..500) == 0 {
@@ -215,13 +223,24 @@ impl World {
             return;
         }
         self.clients.boot();
-        let context = ClientContext {
-            transport: Transport::Simulated(self.network.clone(), CLIENTS),
-            recorder: self.recorder.clone(),
-        };
+        let context = self.client_context();
         workload::spawn_clients(&context, |worker| self.clients.spawn(worker));
         if self.rng.bool() {
             self.clients.spawn(membership::run(context));
+        }
+    }
+
+    fn client_context(&self) -> ClientContext {
+        ClientContext {
+            transport: Transport::Simulated(self.network.clone(), CLIENTS),
+            recorder: self.recorder.clone(),
+        }
+    }
+
+    fn run_for(&mut self, time: Duration) {
+        let until = self.now + time;
+        while self.now < until {
+            self.tick();
         }
     }
 
@@ -742,10 +761,7 @@ impl World {
             }
         }
         for _ in 0..2 {
-            let until = self.now + QUIET_PERIOD;
-            while self.now < until {
-                self.tick();
-            }
+            self.run_for(QUIET_PERIOD);
             self.restore_image();
         }
     }

@@ -1,0 +1,132 @@
+//! Sequences of faults that random choice rarely produces. They run on a healthy cluster, before the random faults.
+//!
+//! A scenario checks nothing itself. It is skipped or cut short if the cluster does not reach the state that it needs.
+
+use std::time::Duration;
+
+use super::World;
+use crate::sim::member::Member;
+use crate::sim::network::Host;
+use crate::sim::workload;
+
+/// How long a scenario waits for a state of the cluster: enough for an election, or for the longest TTL of a lease.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Enough time for every client to send a request.
+const REQUEST_TIME: Duration = Duration::from_millis(200);
+
+/// Enough time for members to notice that a peer has stopped or is reachable again, and to act on it.
+const REACTION_TIME: Duration = Duration::from_millis(1500);
+
+/// A lease that expires this soon after its leader is isolated expires before that leader notices its isolation.
+const EXPIRES_SOON: Duration = Duration::from_millis(300);
+
+impl World {
+    pub(super) fn run_scenarios(&mut self) {
+        for scenario in [
+            World::isolate_leader_before_expiry,
+            World::delay_proposals_until_reelection,
+            World::duplicate_stopped_member,
+        ] {
+            let Some((leader, followers)) = self.run_until(World::roles) else {
+                return;
+            };
+            // A duplicate initial member relies on a network without faults.
+            self.end_copy();
+            scenario(self, leader, followers);
+        }
+    }
+
+    /// Isolates the leader, so that it cannot commit the expiry of a lease. A client then renews the lease on the next
+    /// leader. The former leader must not repeat the expiry when it is reachable again.
+    fn isolate_leader_before_expiry(&mut self, leader: Host, _: [Host; 2]) {
+        let expiring = self.run_until(|world| {
+            let member = world.members.get(&leader)?;
+            let (node, soon) = (member.node()?, member.computer.uptime() + EXPIRES_SOON);
+            node.query_local(|it| it.lessor.expired(soon, 1)).pop()
+        });
+        let Some(lease) = expiring else {
+            return;
+        };
+        self.log(|| format!("m{leader} is isolated before lease {} expires", lease.0));
+        for other in self.members.keys().filter(|it| **it != leader) {
+            self.network.cut(leader, *other);
+            self.network.cut(*other, leader);
+        }
+        if let Some(next) = self.run_until(|world| world.leaders().find(|it| *it != leader)) {
+            let renewals = workload::keep_lease(self.client_context(), next, lease.0);
+            self.clients.spawn(renewals);
+            self.run_for(REQUEST_TIME);
+        }
+        self.network.heal();
+        self.run_for(REACTION_TIME);
+    }
+
+    /// Delays forwarded proposals until their leader leads again in a later term. The follower has repeated them by
+    /// then, so the leader must reject them.
+    fn delay_proposals_until_reelection(&mut self, leader: Host, [follower, interim]: [Host; 2]) {
+        self.log(|| format!("m{follower} cannot send to m{leader} until it is elected again"));
+        self.network.cut(follower, leader);
+        self.run_for(REQUEST_TIME);
+        self.move_leader(leader, interim);
+        self.run_for(REQUEST_TIME);
+        self.move_leader(interim, leader);
+        self.network.heal();
+        self.run_for(REQUEST_TIME);
+    }
+
+    /// Starts a duplicate while the original is down. Only the leader can then detect that the member's address does
+    /// not lead to the duplicate.
+    fn duplicate_stopped_member(&mut self, _: Host, [follower, _]: [Host; 2]) {
+        self.log(|| format!("m{follower} is killed"));
+        self.kill(follower);
+        self.start_twice(follower);
+        self.run_for(REACTION_TIME);
+    }
+
+    /// Returns the leader and two voters that follow it, once the clients run.
+    fn roles(&self) -> Option<(Host, [Host; 2])> {
+        let leader = self.leaders().next().filter(|_| self.clients.is_up())?;
+        let node = self.members[&leader].node()?;
+        let follows = |id: u64| node.has_vote(id) && node.peers().is_active(id);
+        let hosts = self.members.keys().copied();
+        let mut followers = hosts.filter(|it| *it != leader && self.id(*it).is_some_and(follows));
+        Some((leader, [followers.next()?, followers.next()?]))
+    }
+
+    /// Returns the hosts whose members act as the leader.
+    fn leaders(&self) -> impl Iterator<Item = Host> {
+        let members = self.members.values();
+        let leaders = members.filter(|it| it.node().is_some_and(|node| node.is_leader()));
+        leaders.map(|it| it.host)
+    }
+
+    /// Returns the ID of the member that runs on `host`.
+    fn id(&self, host: Host) -> Option<u64> {
+        Some(self.members.get(&host)?.node()?.identity().member_id)
+    }
+
+    /// Requests a leadership transfer, and waits for it.
+    fn move_leader(&mut self, from: Host, to: Host) {
+        let node = self.members.get(&from).and_then(Member::node);
+        let (Some(node), Some(id)) = (node, self.id(to)) else {
+            return;
+        };
+        self.members[&from].computer.spawn(async move {
+            node.transfer_leader(id).await.ok();
+        });
+        self.run_until(|world| world.leaders().find(|it| *it == to));
+    }
+
+    /// Runs until `find` returns a value, or for [`STATE_TIMEOUT`].
+    fn run_until<T>(&mut self, find: impl Fn(&World) -> Option<T>) -> Option<T> {
+        let until = self.now + STATE_TIMEOUT;
+        while self.now < until {
+            if let Some(found) = find(self) {
+                return Some(found);
+            }
+            self.tick();
+        }
+        None
+    }
+}
