@@ -4,6 +4,7 @@ use super::Freed;
 use super::Handle;
 use super::Version;
 use super::blocks::Blocks;
+use super::node::touch;
 use super::stamp::Stamp;
 use crate::mvcc::Revision;
 
@@ -175,12 +176,15 @@ impl Entry {
     }
 
     /// Appends the key's creations (+1) and deletions (−1), each with its revision. A revision may appear several
-    /// times.
+    /// times. Stops when `turns` has `limit` elements.
     ///
     /// Steps back one generation (creation to deletion) at a time, so a million overwrites cost only one search.
-    pub(super) fn transitions(&self, turns: &mut Vec<(i64, i32)>) {
+    pub(super) fn transitions(&self, turns: &mut Vec<(i64, i32)>, limit: usize) {
         let mut end = self.len();
-        while let Some(last) = end.checked_sub(1) {
+        while turns.len() < limit
+            && let Some(last) = end.checked_sub(1)
+        {
+            touch();
             let stamp = self.get(last);
             if !stamp.is_live() {
                 if last > 0 && self.get(last - 1).is_live() {

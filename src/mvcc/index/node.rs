@@ -24,6 +24,10 @@ use super::log::Log;
 use super::separators::Separators;
 use crate::mvcc::Revision;
 
+/// A split rebuilds the log of a node only from fewer key creations and deletions than this, which takes about 2 ms.
+/// One transaction can split the same node 60 times.
+pub(super) const REPLAY_LIMIT: usize = 16_384;
+
 #[derive(Debug)]
 pub(super) enum Node<const N: usize> {
     Leaf(Box<Leaf<N>>),
@@ -330,7 +334,7 @@ impl<const N: usize> Node<N> {
                     inner.insert_child(inner.children.len(), &separator, node);
                 }
                 if !root {
-                    inner.begin_log(now, compacted);
+                    inner.begin_log(now, compacted, usize::MAX);
                 }
                 row.push((separator, Node::Inner(Box::new(inner))));
             }
@@ -567,27 +571,26 @@ impl<const N: usize> Inner<N> {
                 (separator, right)
             }
         };
-        self.begin_log(now, compacted);
-        right.begin_log(now, compacted);
+        self.begin_log(now, compacted, REPLAY_LIMIT);
+        right.begin_log(now, compacted, REPLAY_LIMIT);
         let right = Node::Inner(Box::new(right));
         Some(Split { separator, right })
     }
 
     /// Starts the log of live key counts after a node is split. A parent of leaves rebuilds its whole log from their
-    /// versions. That would take too long for higher nodes. Their log starts at `now`, and earlier revisions are
-    /// counted from their children.
-    fn begin_log(&mut self, now: i64, compacted: i64) {
+    /// versions. That would take too long for higher nodes, or with `limit` key creations and deletions. The log then
+    /// starts at `now`, and earlier revisions are counted from the children.
+    fn begin_log(&mut self, now: i64, compacted: i64, limit: usize) {
         let mut turns = Vec::new();
         for child in &self.children {
-            match child {
-                Node::Leaf(leaf) => leaf
-                    .entries()
-                    .iter()
-                    .for_each(|e| e.transitions(&mut turns)),
-                Node::Inner(_) => {
-                    self.log = Some(Log::starting(now, self.live()));
-                    return;
+            if let Node::Leaf(leaf) = child {
+                for entry in leaf.entries() {
+                    entry.transitions(&mut turns, limit);
                 }
+            }
+            if matches!(child, Node::Inner(_)) || turns.len() >= limit {
+                self.log = Some(Log::starting(now, self.live()));
+                return;
             }
         }
         self.log = Some(Log::replay(turns, compacted));
@@ -696,7 +699,7 @@ impl<const N: usize> Inner<N> {
 }
 
 #[inline]
-fn touch() {
+pub(super) fn touch() {
     #[cfg(test)]
     touched::NODES.set(touched::NODES.get() + 1);
 }
@@ -796,7 +799,8 @@ impl<const N: usize> Inner<N> {
     }
 }
 
-/// Counts the nodes that reads and compactions visit, so that tests can measure cost without a clock.
+/// Counts the nodes that reads and compactions visit, and the versions that splits replay, so that tests can measure
+/// cost without a clock.
 #[cfg(test)]
 pub(super) mod touched {
     use std::cell::Cell;

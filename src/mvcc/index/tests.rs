@@ -13,6 +13,7 @@ use super::Version;
 use super::excess_bytes;
 use super::key_bytes;
 use super::model;
+use super::node::REPLAY_LIMIT;
 use super::node::Span;
 use super::node::touched;
 use crate::mvcc::Revision;
@@ -623,6 +624,32 @@ fn hot_key_costs_its_history_and_frees_it_in_slices() {
     let expected: Vec<_> = (1..writes - 10).map(at).collect();
     assert!(freed.iter().map(|it| it.at).eq(expected));
     assert_eq!(tree.count(&KeyRange::new(b"hot", b""), writes - 10), 1);
+}
+
+#[test]
+fn a_split_does_not_replay_a_long_history() {
+    let mut tree = Index::new();
+    let now = 4 * REPLAY_LIMIT as i64;
+    for main in (1..now).step_by(2) {
+        tree.put(b"a", at(main), Handle::BARE);
+        tree.delete(b"a", at(main + 1));
+    }
+    // Descending keys split the nodes that have the first key again and again.
+    for sub in 0..10_000 {
+        let key = format!("b{:05}", 10_000 - sub);
+        let cost = touched::by(|| {
+            tree.put(
+                key.as_bytes(),
+                Revision { main: now + 1, sub },
+                Handle::BARE,
+            );
+        });
+        assert!(cost <= 2 * REPLAY_LIMIT, "a put replayed {cost} versions");
+    }
+    tree.check(now + 1);
+    let all = KeyRange::new(b"\0", b"\0");
+    let counts = [now - 1, now, now + 1].map(|revision| tree.count(&all, revision));
+    assert_eq!(counts, [1, 0, 10_000]);
 }
 
 #[test]
