@@ -32,6 +32,7 @@ use super::stream::TimedWrites;
 use super::tls;
 use super::tls::Acceptor;
 use super::unread::Calls;
+use super::unread::Counted;
 use super::unread::FRAME_OVERHEAD;
 use super::unread::Reader;
 use super::unread::RequestBody;
@@ -59,7 +60,7 @@ const HEAD_BYTES: usize = 128 << 10;
 
 /// An HTTP request handler.
 pub trait Service: Send + Sync + 'static {
-    type Body: Body<Data: Send, Error: Into<Failure>> + Send + 'static;
+    type Body: Body<Data: Send, Error: Into<Failure>> + Send + Unpin + 'static;
 
     fn call(
         &self,
@@ -240,8 +241,11 @@ impl<S: Service> Connection<S> {
         let (service, remote, counter) = (self.service, self.remote.clone(), unread.clone());
         let handler = service_fn(move |request: Request<Incoming>| {
             let request = request.map(|body| RequestBody::new(body, counter.clone()));
-            let (service, remote) = (service.clone(), remote.clone());
-            async move { Ok::<_, std::convert::Infallible>(service.call(request, remote).await) }
+            let (service, remote, counter) = (service.clone(), remote.clone(), counter.clone());
+            async move {
+                let response = service.call(request, remote).await;
+                Ok::<_, std::convert::Infallible>(response.map(|body| Counted(body, counter)))
+            }
         });
         let stopped = self.stop.cancelled();
         if let Some(unread) = unread {

@@ -84,7 +84,7 @@ struct Entry {
 
 impl Entry {
     fn weight(&self) -> usize {
-        self.remote.memory.total() + self.buffer_bytes
+        self.remote.memory.weight() + self.buffer_bytes
     }
 }
 
@@ -495,7 +495,7 @@ mod tests {
     fn measure(connections: &Connections, percent: usize) -> Vec<usize> {
         let close = |_| connections.close_heaviest(LIMIT / 100 * percent, LIMIT);
         let closed = (0..PAUSE_MEASUREMENTS).flat_map(close);
-        closed.map(|it| it.memory.total() >> 10).collect()
+        closed.map(|it| it.memory.weight() >> 10).collect()
     }
 
     #[test]
