@@ -297,8 +297,8 @@ fn merge<T: Nesting>(
 }
 
 /// Estimates the memory that decoding adds to a request: a comparison or an operation of two bytes grows a
-/// hundredfold. Returns `None` if there are more than `max` of them, including nested ones. Malformed input is left for
-/// the decoder to reject.
+/// hundredfold. Returns `None` if there are more than `max` of them, including nested ones, or if a malformed field
+/// could hide that many. Other malformed input is left for the decoder to reject.
 pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
     let mut is_malformed = false;
     let mut parts = max - take_parts(request, 0, max, &mut is_malformed)?;
@@ -307,7 +307,7 @@ pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
         parts = request.len() / 2;
     }
     // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
-    Some(parts * 2 * size_of::<RequestOp>())
+    (parts <= max).then(|| parts * 2 * size_of::<RequestOp>())
 }
 
 /// Returns true if an encoded message has more than `max` length-delimited fields, without the nested ones.
@@ -474,20 +474,21 @@ mod tests {
         let empty = [0x12, 0].repeat(1000);
         assert!(has_more_than(999, &empty));
         assert!(!has_more_than(1000, &empty));
-        // Malformed or too deeply nested input is left for the decoder to reject.
+        // Truncated or too deeply nested input is left for the decoder to reject.
         assert!(!has_more_than(0, &[0x12, 9, 0x22]));
         let deep = request(2000).encode_to_vec();
         assert!(!has_more_than(2 * MAX_DEPTH + 2, &deep));
     }
 
     #[test]
-    fn operations_behind_a_wrong_nested_length_are_charged() {
+    fn operations_behind_a_wrong_nested_length_are_charged_and_limited() {
         let hidden = [0x12, 0].repeat(1000);
         let honest = decoded_bytes(usize::MAX, &hidden);
         // Each start ends with a key whose length, 2007, is outside the enclosing message.
         for start in [&[0x12_u8, 1, 0x22][..], &[0x12, 3, 0x22, 1, 0x12][..]] {
             let request = [start, &[0xd7, 0x0f][..], &hidden[..], &[0; 7][..]].concat();
             assert!(decoded_bytes(usize::MAX, &request) >= honest, "{start:?}");
+            assert!(has_more_than(999, &request), "{start:?}");
         }
         // The decoder rejects a truncated request before it builds the truncated operation.
         assert_eq!(decoded_bytes(0, &[0x12, 9, 0x22]), Some(0));
