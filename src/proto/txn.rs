@@ -64,11 +64,7 @@ impl TxnRequest {
 
 impl Message for TxnRequest {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        // Measure each nested transaction once. prost would measure it again for each enclosing message, which can take
-        // 0.3 s on the consensus thread.
-        let mut lengths = Vec::new();
-        measure(self, &mut lengths);
-        encode_measured(self, &mut lengths.into_iter(), buf);
+        encode(self, buf);
     }
 
     fn merge_field(
@@ -92,11 +88,19 @@ impl Message for TxnRequest {
     }
 }
 
+/// Encodes `txn`, and measures each nested transaction once. prost would measure it again for each enclosing message,
+/// which can block a thread for 0.3 s.
+fn encode<T: Nesting>(txn: &T, buf: &mut impl BufMut) {
+    let mut lengths = Vec::new();
+    measure(txn, &mut lengths);
+    encode_measured(txn, &mut lengths.into_iter(), buf);
+}
+
 /// Returns the encoded length of `txn`. Appends the lengths of its nested transactions to `lengths`, in encoding order.
-fn measure(txn: &TxnRequest, lengths: &mut Vec<usize>) -> usize {
-    let mut total = message::encoded_len_repeated(1, &txn.compare);
-    for operation in txn.success.iter().chain(&txn.failure) {
-        let Some(Request::RequestTxn(inner)) = &operation.request else {
+fn measure<T: Nesting>(txn: &T, lengths: &mut Vec<usize>) -> usize {
+    let mut total = txn.other_len();
+    for (_, operation) in txn.tagged() {
+        let Some(inner) = T::nested(operation) else {
             total += field_len(operation.encoded_len());
             continue;
         };
@@ -110,25 +114,23 @@ fn measure(txn: &TxnRequest, lengths: &mut Vec<usize>) -> usize {
 }
 
 /// Encodes `txn` with the `lengths` from [`measure`].
-fn encode_measured(
-    txn: &TxnRequest,
+fn encode_measured<T: Nesting>(
+    txn: &T,
     lengths: &mut impl Iterator<Item = usize>,
     buf: &mut impl BufMut,
 ) {
-    message::encode_repeated(1, &txn.compare, buf);
-    for (tag, operations) in [(2, &txn.success), (3, &txn.failure)] {
-        for operation in operations {
-            let Some(Request::RequestTxn(inner)) = &operation.request else {
-                message::encode(tag, operation, buf);
-                continue;
-            };
-            let length = lengths.next().expect("each transaction was measured");
-            for (tag, length) in [(tag, field_len(length)), (INNER, length)] {
-                encode_key(tag, WireType::LengthDelimited, buf);
-                encode_varint(length as u64, buf);
-            }
-            encode_measured(inner, lengths, buf);
+    txn.encode_other(buf);
+    for (tag, operation) in txn.tagged() {
+        let Some(inner) = T::nested(operation) else {
+            message::encode(tag, operation, buf);
+            continue;
+        };
+        let length = lengths.next().expect("each transaction was measured");
+        for (tag, length) in [(tag, field_len(length)), (INNER, length)] {
+            encode_key(tag, WireType::LengthDelimited, buf);
+            encode_varint(length as u64, buf);
         }
+        encode_measured(inner, lengths, buf);
     }
 }
 
@@ -139,13 +141,7 @@ fn field_len(length: usize) -> usize {
 
 impl Message for TxnResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        if let Some(header) = &self.header {
-            message::encode(1, header, buf);
-        }
-        if self.succeeded {
-            encoding::bool::encode(2, &self.succeeded, buf);
-        }
-        message::encode_repeated(3, &self.responses, buf);
+        encode(self, buf);
     }
 
     fn merge_field(
@@ -159,10 +155,7 @@ impl Message for TxnResponse {
     }
 
     fn encoded_len(&self) -> usize {
-        let header = self.header.as_ref();
-        header.map_or(0, |header| message::encoded_len(1, header))
-            + if self.succeeded { 2 } else { 0 }
-            + message::encoded_len_repeated(3, &self.responses)
+        self.other_len() + message::encoded_len_repeated(3, &self.responses)
     }
 
     fn clear(&mut self) {
@@ -180,6 +173,18 @@ trait Nesting: Message + Default {
 
     /// Returns the nested transaction of an operation. Any other kind of operation is replaced by an empty transaction.
     fn inner(operation: &mut Self::Operation) -> &mut Self;
+
+    /// Returns all operations with their field numbers, in encoding order.
+    fn tagged(&self) -> impl Iterator<Item = (u32, &Self::Operation)>;
+
+    /// Returns the nested transaction of an operation, or `None` for any other kind of operation.
+    fn nested(operation: &Self::Operation) -> Option<&Self>;
+
+    /// Returns the encoded length of the fields that do not hold operations.
+    fn other_len(&self) -> usize;
+
+    /// Encodes the fields that do not hold operations.
+    fn encode_other(&self, buf: &mut impl BufMut);
 
     /// Decodes a field that does not hold operations.
     fn merge_other(
@@ -201,6 +206,26 @@ impl Nesting for TxnRequest {
             3 => Some(&mut self.failure),
             _ => None,
         }
+    }
+
+    fn tagged(&self) -> impl Iterator<Item = (u32, &RequestOp)> {
+        let success = self.success.iter().map(|it| (2, it));
+        success.chain(self.failure.iter().map(|it| (3, it)))
+    }
+
+    fn nested(operation: &RequestOp) -> Option<&TxnRequest> {
+        match &operation.request {
+            Some(Request::RequestTxn(txn)) => Some(txn),
+            _ => None,
+        }
+    }
+
+    fn other_len(&self) -> usize {
+        message::encoded_len_repeated(1, &self.compare)
+    }
+
+    fn encode_other(&self, buf: &mut impl BufMut) {
+        message::encode_repeated(1, &self.compare, buf);
     }
 
     fn inner(operation: &mut RequestOp) -> &mut TxnRequest {
@@ -233,6 +258,32 @@ impl Nesting for TxnResponse {
 
     fn operations(&mut self, tag: u32) -> Option<&mut Vec<ResponseOp>> {
         (tag == 3).then_some(&mut self.responses)
+    }
+
+    fn tagged(&self) -> impl Iterator<Item = (u32, &ResponseOp)> {
+        self.responses.iter().map(|it| (3, it))
+    }
+
+    fn nested(operation: &ResponseOp) -> Option<&TxnResponse> {
+        match &operation.response {
+            Some(Response::ResponseTxn(txn)) => Some(txn),
+            _ => None,
+        }
+    }
+
+    fn other_len(&self) -> usize {
+        let header = self.header.as_ref();
+        header.map_or(0, |header| message::encoded_len(1, header))
+            + if self.succeeded { 2 } else { 0 }
+    }
+
+    fn encode_other(&self, buf: &mut impl BufMut) {
+        if let Some(header) = &self.header {
+            message::encode(1, header, buf);
+        }
+        if self.succeeded {
+            encoding::bool::encode(2, &self.succeeded, buf);
+        }
     }
 
     fn inner(operation: &mut ResponseOp) -> &mut TxnResponse {
@@ -461,6 +512,17 @@ mod tests {
         let bytes = txn.encode_to_vec();
         assert_eq!(bytes.len(), txn.encoded_len());
         assert_eq!(TxnRequest::decode(&bytes[..]), Ok(txn));
+    }
+
+    #[test]
+    fn nested_responses_are_encoded_with_their_own_lengths() {
+        let mut txn = response(30);
+        for depth in [1, 0, 3] {
+            txn.responses.extend(response(depth).responses);
+        }
+        let bytes = txn.encode_to_vec();
+        assert_eq!(bytes.len(), txn.encoded_len());
+        assert_eq!(TxnResponse::decode(&bytes[..]), Ok(txn));
     }
 
     #[test]
