@@ -399,8 +399,21 @@ pub fn check_origins(message: &[u8]) -> Result<(), Status> {
     }
 }
 
+/// A message may be this many bytes longer than the encoding of its fields. Some clients also encode default values.
+const PADDING_BYTES: usize = 256;
+
+/// Decodes a message, so that its fields take about as much memory as their length.
+///
+/// If a field occurs twice, prost keeps the last value in the buffer of the first, which can have megabytes. The log
+/// and the watches count only lengths. So a message with such padding is decoded again without it.
 pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
-    M::decode(message).map_err(refusal)
+    let decoded = M::decode(message).map_err(refusal)?;
+    if message.len() <= PADDING_BYTES || message.len() <= decoded.encoded_len() + PADDING_BYTES {
+        return Ok(decoded);
+    }
+    let unpadded = decoded.encode_to_vec();
+    drop(decoded);
+    M::decode(unpadded.as_slice()).map_err(refusal)
 }
 
 /// Converts prost's error to the less detailed one of Go's protobuf. prost exposes the cause only as text.
@@ -547,6 +560,18 @@ mod tests {
             let received = receive_chunks(&chunks, Encoding::Identity);
             assert_eq!(received, Ok(vec![1, 2, 3]), "in steps of {step}");
         }
+    }
+
+    #[test]
+    fn overwritten_field_keeps_no_memory() {
+        let put = |length: usize| PutRequest {
+            value: vec![1; length],
+            ..PutRequest::default()
+        };
+        let message = [put(1 << 20).encode_to_vec(), put(1).encode_to_vec()].concat();
+        let decoded: PutRequest = decode(&message).expect("it is valid");
+        assert_eq!(decoded, put(1));
+        assert!(decoded.value.capacity() <= PADDING_BYTES);
     }
 
     #[test]
