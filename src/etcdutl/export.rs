@@ -224,5 +224,5 @@ fn with_progress<T>(
 fn has_v2_data(machine: &Machine) -> bool {
     [v2::KEYS, v2::AUTH]
         .iter()
-        .any(|path| !machine.v2.names(path).is_empty())
+        .any(|path| machine.v2.names(path).next().is_some())
 }

@@ -185,15 +185,15 @@ impl Store {
         path_bytes(request) + self.read(&request.path).map_or(0, str::len)
     }
 
-    /// The names in a directory, sorted.
-    pub fn names(&self, path: &str) -> Vec<String> {
+    /// The names in a directory, sorted. The iterator reads a copy of the tree, so it needs no lock.
+    pub fn names(&self, path: &str) -> impl Iterator<Item = String> + use<> {
         let node_path = NodePath::new(path);
         let below = Walk::listed(&self.nodes, &node_path, false).skip(1);
         let name = |(node_path, _): (NodePath, _)| {
             let path = node_path.to_string();
             path.rsplit('/').next().unwrap_or_default().to_string()
         };
-        below.map(name).collect()
+        below.map(name)
     }
 
     /// Returns the listing for a get request.

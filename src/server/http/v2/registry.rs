@@ -13,11 +13,13 @@ use http::Uri;
 use http::header;
 
 use super::BufferedRequest;
+use super::auth::read_many;
 use super::form::Form;
 use super::propose;
 use super::read_request;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::memory::Account;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
@@ -84,7 +86,7 @@ pub async fn serve(
                 "unknown or expired discovery URL: get a new one from /new",
             );
         }
-        if !is_entry(&request) || !may_write_entry(member, &path) {
+        if !is_entry(&request) || !may_write_entry(member, &remote.memory, &path).await {
             let text = "a discovery URL accepts only the entries of its members, and only as many as a cluster can have";
             return error(StatusCode::FORBIDDEN, text);
         }
@@ -113,15 +115,26 @@ fn is_entry(request: &BufferedRequest) -> bool {
 /// Returns true if a client may write `path`: it must name a member's entry in a discovery directory, and that entry
 /// must exist or the directory must not be full. The directory itself is not writable, or a client could remove its
 /// TTL.
-fn may_write_entry(member: &Member, path: &str) -> bool {
+async fn may_write_entry(member: &Arc<Member>, client: &Account, path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let [token, name] = parts[..] else {
         return false;
     };
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
-    let names = member.node.query_local(|it| it.v2.names(&directory));
+    let entry = format!("{directory}/{name}");
+    let exists = member.node.query_local(|it| it.v2.read(&entry).is_some());
     let is_member = !name.is_empty() && !name.starts_with('_');
-    is_member && (names.len() as u64 <= MAX_MEMBERS || names.iter().any(|it| *it == name))
+    is_member && (exists || !has_more(member, client, directory, MAX_MEMBERS as usize).await)
+}
+
+/// Returns true if a directory has more than `count` entries. Counting takes milliseconds, and an anonymous client can
+/// send thousands of requests at once.
+async fn has_more(member: &Arc<Member>, client: &Account, directory: String, count: usize) -> bool {
+    let has_more = move |member: &Member| {
+        let mut names = member.node.query_local(|it| it.v2.names(&directory));
+        names.nth(count).is_some()
+    };
+    read_many(member, client, has_more).await
 }
 
 /// Returns true if `/new` has created the token in `path`. On a miss, catches up with the leader and checks again.
@@ -132,7 +145,11 @@ async fn token_exists(member: &Member, path: &str) -> bool {
     is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 
-async fn create(member: &Member, request: &BufferedRequest, remote: &Remote) -> Response<Body> {
+async fn create(
+    member: &Arc<Member>,
+    request: &BufferedRequest,
+    remote: &Remote,
+) -> Response<Body> {
     let host = request.headers().get(header::HOST);
     let host = host.and_then(|host| host.to_str().ok());
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
@@ -146,7 +163,7 @@ async fn create(member: &Member, request: &BufferedRequest, remote: &Remote) -> 
         return error(StatusCode::BAD_REQUEST, &text);
     };
     let registry = format!("{}{DIRECTORY}", v2::KEYS);
-    if member.node.query_local(|it| it.v2.names(&registry).len()) >= MAX_CLUSTERS {
+    if has_more(member, &remote.memory, registry, MAX_CLUSTERS - 1).await {
         let text = "too many discovery URLs were created in the last week; try again later";
         return error(StatusCode::SERVICE_UNAVAILABLE, text);
     }
@@ -178,7 +195,33 @@ async fn begin(member: &Member, token: &str, size: u64) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::server::alone::server;
+    use crate::server::alone::with_member;
+
+    #[tokio::test]
+    async fn directories_are_counted_one_at_a_time() {
+        with_member("v2-registry", async |node, _| {
+            let (server, client) = (server(node), Account::default());
+            let member = &server.member;
+            begin(member, "token", 3).await.expect("a new token");
+            let registry = format!("{}{DIRECTORY}", v2::KEYS);
+            assert!(has_more(member, &client, registry.clone(), 0).await);
+            assert!(!has_more(member, &client, registry, 1).await);
+
+            let (release, released) = tokio::sync::oneshot::channel::<()>();
+            let work = move |_: &Member| released.blocking_recv().is_ok();
+            let mut other = Box::pin(read_many(member, &client, work));
+            assert!(other.as_mut().now_or_never().is_none());
+            let mut check = Box::pin(may_write_entry(member, &client, "/token/a"));
+            assert!(check.as_mut().now_or_never().is_none());
+            release.send(()).expect("the other read waits");
+            assert!(other.await && check.await);
+        })
+        .await;
+    }
 
     #[test]
     fn a_token_is_the_first_part_of_a_path() {

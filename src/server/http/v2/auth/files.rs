@@ -25,6 +25,7 @@ pub fn names(member: &Member, directory: &str) -> Vec<String> {
     member
         .node
         .query_local(|it| it.v2.names(&auth_path(directory)))
+        .collect()
 }
 
 pub fn is_enabled(member: &Member) -> bool {

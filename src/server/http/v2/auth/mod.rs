@@ -282,15 +282,15 @@ struct Roles {
     roles: Vec<Role>,
 }
 
-/// Runs work that parses many users or roles on a blocking thread. Only one runs at a time, because its memory is not
-/// charged.
-async fn read_many<T: Send + 'static>(
+/// Runs work that reads many users, roles or discovery entries on a blocking thread. Only one runs at a time, because
+/// its memory is not charged.
+pub async fn read_many<T: Send + 'static>(
     member: &Arc<Member>,
     client: &Account,
     work: impl FnOnce(&Member) -> T + Send + 'static,
 ) -> T {
-    static V2_USER_READS: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
-    let (member, permit) = (member.clone(), V2_USER_READS.acquire_shared(client).await);
+    static V2_LONG_READS: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
+    let (member, permit) = (member.clone(), V2_LONG_READS.acquire_shared(client).await);
     blocking(move || {
         let _permit = permit;
         work(&member)
