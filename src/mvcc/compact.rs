@@ -53,6 +53,10 @@ const SLICE_RECORDS: usize = 1024;
 /// lock.
 const MAX_SLICE_FACTOR: usize = 128;
 
+/// Deleting a record makes the storage engine rewrite the other records in its page, and keep them in memory. After
+/// about this many bytes of them, a slice ends, and the engine has to flush. It is the size of a full write buffer.
+const REWRITE_BYTES: u64 = 16 << 20;
+
 /// How many hashes of finished compactions are kept, as in etcd.
 const REMEMBERED_HASHES: usize = 10;
 
@@ -90,6 +94,10 @@ pub(super) struct Compactor {
     pending_deletes: PendingDeletes,
     /// The number of records that were written since the last compaction slice.
     pub(super) written: usize,
+    /// The record that was deleted last.
+    dropped: Revision,
+    /// See [`Store::take_rewritten`].
+    rewritten: u64,
     jobs: VecDeque<Job>,
     /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
@@ -125,6 +133,8 @@ impl Compactor {
             reclaimed: finished,
             pending_deletes: PendingDeletes::default(),
             written: 0,
+            dropped: Revision::default(),
+            rewritten: 0,
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
             answers: VecDeque::new(),
@@ -332,11 +342,15 @@ impl Store {
         if !self.compactor.pending_deletes.is_sealed() {
             self.free(target, share * SLICE_LEAVES);
         }
+        let until = self.compactor.rewritten + REWRITE_BYTES;
         for _ in 0..records.min(share * SLICE_RECORDS) {
             let Some(at) = self.compactor.pending_deletes.pop() else {
                 break;
             };
             self.drop_record(&mut batch, at);
+            if self.compactor.rewritten >= until {
+                break;
+            }
         }
         debug_assert!(
             batch.writes.len() <= records,
@@ -415,7 +429,9 @@ impl Store {
         if self.compactor.is_pinned() {
             return batch;
         }
+        let until = self.compactor.rewritten + REWRITE_BYTES;
         while self.compactor.pending_deletes.is_empty()
+            && self.compactor.rewritten < until
             && batch.writes.len() < most
             && let Some(&at) = self.compactor.held.first()
             && self.compactor.is_released(at)
@@ -426,7 +442,16 @@ impl Store {
         batch
     }
 
+    /// Returns the estimated bytes of remaining records that deletions have made the engine rewrite, once they reach
+    /// `REWRITE_BYTES`. The caller must let the engine free them before it deletes more.
+    pub fn take_rewritten(&mut self) -> Option<u64> {
+        let rewritten = &mut self.compactor.rewritten;
+        (*rewritten >= REWRITE_BYTES).then(|| std::mem::take(rewritten))
+    }
+
     fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
+        let previous = std::mem::replace(&mut self.compactor.dropped, at);
+        self.compactor.rewritten += self.sizes.rewritten(previous, at);
         self.sizes.free(at);
         batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
     }
@@ -458,6 +483,21 @@ impl Sizes {
         block.bytes += bytes as u64;
         self.records += 1;
         self.total += bytes as u64;
+    }
+
+    /// Estimates the bytes that the engine rewrites to delete the record `at` after the record `previous`: those
+    /// between the two, but at most one page.
+    fn rewritten(&self, previous: Revision, at: Revision) -> u64 {
+        let Some(block) = self.blocks.get(&Sizes::number(at.main)) else {
+            return 0;
+        };
+        let distance = match at.main.abs_diff(previous.main) {
+            0 => u64::from(at.sub.abs_diff(previous.sub)),
+            revisions => revisions.saturating_mul(block.records.div_ceil(1 << BLOCK_BITS)),
+        };
+        let mean = block.bytes / block.records;
+        let between = distance.saturating_sub(1).saturating_mul(mean);
+        between.min(storage::page_bytes(mean))
     }
 
     pub(super) fn free(&mut self, at: super::Revision) {
@@ -503,5 +543,34 @@ impl Sizes {
 
     pub(super) fn total(&self) -> u64 {
         self.total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::range::tests::Bench;
+
+    #[test]
+    fn scattered_deletions_end_a_slice_and_ask_for_a_flush() {
+        let mut bench = Bench::new(0);
+        bench.put_all(4000, &[0; 8 << 10]);
+        bench.put((0..4000).step_by(4), b"new");
+        let store = &mut bench.store;
+        let revision = store.revision();
+        store.compact(&mut Batch::default(), revision).unwrap();
+        while store.compact_slice().0.is_empty() {}
+        assert!(store.take_rewritten().is_some());
+        assert_eq!(store.take_rewritten(), None);
+        assert!(store.is_reclaiming(), "one slice has deleted all records");
+    }
+
+    #[test]
+    fn consecutive_deletions_ask_for_no_flush() {
+        let mut bench = Bench::new(0);
+        bench.put_all(4000, &[0; 8 << 10]);
+        bench.put_all(4000, b"new");
+        assert_eq!(bench.compact(), Progress::Done);
+        assert_eq!(bench.store.take_rewritten(), None);
     }
 }

@@ -321,6 +321,10 @@ async fn reclaim_all(
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
 /// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
+    if let Some(bytes) = node.take_rewritten() {
+        let tables = node.tables().clone();
+        blocking(move || tables.flush_rewritten(bytes)).await;
+    }
     let flush = || {
         let tables = node.tables().clone();
         blocking(move || tables.flush())

@@ -283,6 +283,12 @@ impl Tables {
         let _ = wait.recv();
     }
 
+    /// Flushes deletions that make the engine rewrite `bytes` of other records, and lets it free that memory. Blocks.
+    pub fn flush_rewritten(&self, bytes: u64) {
+        self.shared.engine.note_rewritten(bytes as usize);
+        self.wait_idle();
+    }
+
     /// Returns true once the engine thread has failed or exited. The tables are then unusable.
     pub fn has_ended(&self) -> bool {
         self.shared.control.lock().check().is_err()

@@ -28,6 +28,11 @@ impl Node {
         (progress, machine.store.compaction_finished())
     }
 
+    /// See [`crate::mvcc::Store::take_rewritten`].
+    pub fn take_rewritten(&self) -> Option<u64> {
+        self.machine_mut().store.take_rewritten()
+    }
+
     /// Stores the hash of a pending compaction, which members compare to detect corruption.
     pub fn record_compaction_hash(&self, hash: HashKv) {
         self.machine_mut().store.compaction_hashed(hash);

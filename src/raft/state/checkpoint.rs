@@ -377,6 +377,13 @@ impl Checkpointer {
             }
             let applied = machine.applied().map_or(0, |applied| applied.index);
             self.state.tables.write(batch, applied);
+            if let Some(bytes) = machine.store.take_rewritten() {
+                drop(machine);
+                self.state.tables.flush_rewritten(bytes);
+                if self.stop.is_cancelled() {
+                    return;
+                }
+            }
         }
     }
 

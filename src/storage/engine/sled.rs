@@ -495,6 +495,10 @@ impl Upkeep for Sled {
         self.refresh_within(memory::BUDGET.limit())
     }
 
+    fn note_rewritten(&self, bytes: usize) {
+        self.writer.lock().written += bytes;
+    }
+
     fn condition(&self) -> Condition {
         if self.reopens.load(Ordering::Acquire) {
             Condition::Busy
