@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use bytes::BytesMut;
 use prost::Message;
+use prost::encoding::decode_varint;
 use prost::encoding::encode_varint;
 use prost::encoding::encoded_len_varint;
 
@@ -74,6 +75,12 @@ impl Event {
     /// Like [`Event::encoded`], with `prev_kv`.
     pub fn encoded_with(&self, prev_kv: &KeyValue) -> Bytes {
         self.encode(Some(prev_kv))
+    }
+
+    /// Returns true if a result of [`Event::encoded`] is a deletion.
+    pub fn is_encoded_deletion(encoded: &[u8]) -> bool {
+        let mut fields = encoded.get(1..).unwrap_or_default();
+        decode_varint(&mut fields).is_ok() && fields.starts_with(DELETE)
     }
 
     fn encode(&self, prev_kv: Option<&KeyValue>) -> Bytes {

@@ -29,6 +29,7 @@ use tonic::Status;
 use super::super::data::Joined;
 use super::super::hub::Requests;
 use super::super::hub::Responses;
+use super::super::hub::frame;
 use super::super::session::Session;
 use super::kv;
 use super::lease;
@@ -46,6 +47,7 @@ use crate::error::Unlisted;
 use crate::error::plain_reason;
 use crate::lease::LeaseId;
 use crate::machine::Command;
+use crate::mvcc::Event;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -498,7 +500,15 @@ impl LocalWatch {
     async fn receive(&mut self) -> Result<(), Status> {
         let responses = &self.responses;
         let frames = poll_fn(|cx| responses.poll(cx, BATCH_BYTES)).await;
-        let frames = frames.ok_or(ApiError::Stopped)??;
+        let mut frames = frames.ok_or(ApiError::Stopped)??;
+        for frame in &mut frames {
+            // Locks and elections need only a deletion, or else the newest value. Decoding all events of a large
+            // revision takes 10 ms, and thousands of observers can get it at once.
+            let events = frame.events.as_slice();
+            let deletion = events.iter().find(|it| Event::is_encoded_deletion(it));
+            let needed = deletion.or(events.last()).cloned();
+            frame.events = needed.map_or(frame::Events::None, frame::Events::One);
+        }
         // Charge the decoded responses: watchers share an encoded event, but each watcher decodes its own copy.
         let bytes = response_memory(0, frames.iter().map(|frame| frame.size()).sum());
         let mut memory = self.account.charge(Kind::Responses);
@@ -602,6 +612,37 @@ mod tests {
             let (_, line) = taken.expect("queued");
             assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
             assert!(line.first.is_some());
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_local_watch_decodes_only_a_deletion_or_the_newest_event() {
+        alone::with_member("lock-one-event", async |node, _| {
+            let server = alone::server(node);
+            let client = LocalClient::new(&alone::session(&server));
+            let put = |key: &[u8]| {
+                let put = PutRequest {
+                    key: key.to_vec(),
+                    ..PutRequest::default()
+                };
+                put_if(put, TargetUnion::Version(0))
+            };
+            let watch = WatchCreateRequest {
+                key: b"a".to_vec(),
+                range_end: b"z".to_vec(),
+                ..WatchCreateRequest::default()
+            };
+            let mut events = client.watch(watch).await.expect("created");
+            let delete = delete_if(b"a", TargetUnion::Version(1));
+            for (mut txn, last, needed) in [(put(b"a"), b"b", b"b"), (delete, b"c", b"a")] {
+                txn.success.extend(put(last).success);
+                client.txn(txn).await.expect("applied");
+                let response = events.next().await.expect("a response");
+                assert_eq!(response.events.len(), 1);
+                let kv = response.events[0].kv.as_ref().expect("a key");
+                assert_eq!(kv.key.to_vec(), needed.to_vec());
+            }
         })
         .await;
     }
