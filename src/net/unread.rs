@@ -14,6 +14,9 @@
 //! The library's queues of streams and frames never shrink. So their largest size stays the weight of a connection,
 //! even if it is idle and has no charges.
 //!
+//! A DATA frame, or a pseudo-header in the HPACK table, is a slice of a read buffer. So one byte can keep a buffer of
+//! 64 KiB allocated. The library does not report this either, so it is estimated from the received bytes.
+//!
 //! For a SETTINGS or GOAWAY frame of a few bytes, the library visits every stream of the connection. So a connection
 //! that sends many of these frames is closed.
 
@@ -48,6 +51,7 @@ use tokio::time::Instant;
 use tokio::time::Sleep;
 use tracing::warn;
 
+use super::http::FRAME_BYTES;
 use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
@@ -79,6 +83,12 @@ const ENDED_CALL_BYTES: usize = 2 << 10;
 
 /// The queue memory in bytes for each reference to [`Unread`]. A call has two to four, and an unsent frame has one.
 const REFERENCE_BYTES: usize = 512;
+
+/// The library enlarges its read buffer of 8 KiB only for frames with more than this many bytes.
+const SMALL_FRAME_BYTES: usize = 4000;
+
+/// The HPACK table has 4096 bytes, and a pseudo-header takes at least 37 of them.
+const TABLE_ENTRIES: usize = 4096 / 37;
 
 /// How often a connection that is paused for lack of memory checks whether it may read again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
@@ -314,6 +324,12 @@ struct Scanner {
     calls: usize,
     /// The number of SETTINGS and GOAWAY frames that [`Reader::limit_sweeps`] has not counted yet.
     sweeps: usize,
+    /// The bytes received since the calls had last read all data.
+    received: usize,
+    /// The size in bytes of the largest frame since the last HEADERS frame.
+    largest: usize,
+    /// The bytes of enlarged read buffers that the HPACK table may keep allocated.
+    kept_by_table: usize,
 }
 
 impl Scanner {
@@ -326,12 +342,16 @@ impl Scanner {
             header_len: 0,
             calls: 0,
             sweeps: 0,
+            received: 0,
+            largest: 0,
+            kept_by_table: 0,
         }
     }
 
     /// Scans the next `bytes` from the socket. Returns the total size of the HTTP/2 DATA frames that these bytes
     /// complete.
     fn scan(&mut self, mut bytes: &[u8]) -> usize {
+        self.received = self.received.saturating_add(bytes.len());
         let mut total = 0;
         while let Some(rest) = bytes.get(self.skip..) {
             self.frames += usize::from(self.pending > 0);
@@ -349,6 +369,11 @@ impl Scanner {
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
             self.calls += usize::from(kind == HEADERS);
             self.sweeps += usize::from(matches!(kind, SETTINGS | GOAWAY));
+            self.largest = self.largest.max(self.skip);
+            if kind == HEADERS && self.largest > SMALL_FRAME_BYTES {
+                let kept = self.kept_by_table + std::mem::take(&mut self.largest);
+                self.kept_by_table = kept.min(TABLE_ENTRIES * FRAME_BYTES as usize);
+            }
             if kind == DATA {
                 self.pending = frame_bytes(self.skip);
             }
@@ -415,9 +440,17 @@ impl<IO> Reader<IO> {
         }
     }
 
-    /// Reports the size of the library's queues. Rounds it down, so that an idle connection has no weight.
+    /// Reports the size of the library's queues and old read buffers. Rounds them down, so that an idle connection has
+    /// no weight.
     fn note_queues(&self) {
-        let received = self.unread.frames.load(Relaxed) * FRAME_OVERHEAD;
+        let frames = self.unread.frames.load(Relaxed);
+        let kept_by_frames = frames.saturating_mul(FRAME_BYTES as usize);
+        let kept = kept_by_frames.min(self.scanner.received) + self.scanner.kept_by_table;
+        let uncharged = kept.saturating_sub(self.charge.bytes());
+        self.remote
+            .memory
+            .note_read_buffers(uncharged - uncharged % SMALL_BYTES);
+        let received = frames * FRAME_OVERHEAD;
         let bytes = received + Arc::strong_count(&self.unread) * REFERENCE_BYTES + self.unsent;
         self.remote.memory.note_queues(bytes - bytes % SMALL_BYTES);
     }
@@ -482,6 +515,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
         if std::mem::replace(&mut self.has_waited, true) && self.unread.busy.load(Relaxed) == 0 {
             self.unread.bytes.store(0, Relaxed);
             self.unread.frames.store(0, Relaxed);
+            self.scanner.received = 0;
         }
         // The library reads before it sends, so the frames of new responses are still in its queue.
         self.note_queues();
@@ -623,6 +657,21 @@ mod tests {
         drop(queued);
         end_poll(&mut reader, false);
         assert_eq!(remote.memory.weight(), 1024 * REFERENCE_BYTES);
+    }
+
+    #[tokio::test]
+    async fn small_frames_count_with_the_read_buffers_that_they_can_keep() {
+        const UNKNOWN: u8 = 0xff;
+        for (filler, kind, mib) in [(60_000, HEADERS, 6), (60_000, DATA, 11), (3000, HEADERS, 0)] {
+            let frames = [frame(UNKNOWN, filler), frame(kind, 3)].concat();
+            let bytes = [vec![b'P'; PREFACE_BYTES], frames.repeat(200)].concat();
+            let remote = Remote::new("@".into());
+            let mut reader = Reader::new(&bytes[..], remote.clone(), Arc::default());
+            while reader.read(&mut [0; 4096]).await.expect("bytes") > 0 {
+                end_poll(&mut reader, false);
+            }
+            assert_eq!(remote.memory.read_buffers() >> 20, mib);
+        }
     }
 
     #[test]

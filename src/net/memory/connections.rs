@@ -86,6 +86,11 @@ impl Entry {
     fn weight(&self) -> usize {
         self.remote.memory.weight() + self.buffer_bytes
     }
+
+    /// Includes the read buffers. Their size is only an upper bound, so they never make a connection heavy.
+    fn full_weight(&self) -> usize {
+        self.weight() + self.remote.memory.read_buffers()
+    }
 }
 
 /// The connections of one [`Source`], numbered from oldest to newest.
@@ -181,7 +186,7 @@ impl State {
     /// Returns the weight of all admitted connections in bytes.
     fn weight(&self) -> usize {
         let entries = self.clients.values().flat_map(|it| it.admitted.values());
-        entries.map(Entry::weight).sum()
+        entries.map(Entry::full_weight).sum()
     }
 
     /// Of the connections that weigh more than `exempt` bytes, evicts the heaviest, and among equals the newest. Leaves
@@ -190,7 +195,10 @@ impl State {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
-                let weight = entry.weight();
+                let weight = match exempt {
+                    0 => entry.full_weight(),
+                    _ => entry.weight(),
+                };
                 if weight > exempt {
                     ranked.push((weight, *number, *source));
                 }
@@ -524,6 +532,20 @@ mod tests {
         assert!(measure(&connections, 96).is_empty());
         let _flood = [300; 4].map(|kib| charged(&connections, kib));
         assert!(measure(&connections, 93).is_empty());
+    }
+
+    #[test]
+    fn read_buffers_close_connections_only_if_they_exceed_a_sixteenth_of_the_limit() {
+        let connections = Connections::new();
+        let _idle = charged(&connections, 0);
+        for (bytes, closed) in [(500 << 10, 0), (7 << 20, 1)] {
+            for client in connections.state.lock().clients.values() {
+                for entry in client.admitted.values() {
+                    entry.remote.memory.note_read_buffers(bytes);
+                }
+            }
+            assert_eq!(measure(&connections, 96).len(), closed);
+        }
     }
 
     #[test]

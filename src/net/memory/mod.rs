@@ -228,6 +228,8 @@ pub struct Account {
     sent: AtomicUsize,
     /// The largest size in bytes that the connection's HTTP/2 queues have had. They never shrink.
     retained: AtomicUsize,
+    /// The bytes of old HTTP/2 read buffers that may still be allocated. Far too high for an ordinary client.
+    read_buffers: AtomicUsize,
     released: Notify,
     /// Orders the calls of this connection that wait for memory. It has one permit, and only the call with the permit is
     /// woken when another connection releases memory.
@@ -272,6 +274,7 @@ impl Account {
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
             retained: AtomicUsize::new(0),
+            read_buffers: AtomicUsize::new(0),
             released: Notify::new(),
             queue: Semaphore::new(1),
             steps: Semaphore::new(READY_READS),
@@ -338,6 +341,14 @@ impl Account {
     /// Records the current size of the connection's HTTP/2 queues.
     pub fn note_queues(&self, bytes: usize) {
         self.retained.fetch_max(bytes, SeqCst);
+    }
+
+    pub fn note_read_buffers(&self, bytes: usize) {
+        self.read_buffers.store(bytes, SeqCst);
+    }
+
+    pub fn read_buffers(&self) -> usize {
+        self.read_buffers.load(SeqCst)
     }
 
     /// Estimates the bytes that closing the connection would free: all its charges, or the size of its queues.
