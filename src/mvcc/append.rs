@@ -151,6 +151,18 @@ mod tests {
     }
 
     #[test]
+    fn value_of_a_partly_compacted_revision_is_found_in_the_same_entry() {
+        let mut store = Store::restore(&Memory::new(), 0).unwrap();
+        let rows = [("a", 7, 1, 7, 1), ("b", 7, 1000, 7, 1), ("c", 8, 0, 8, 1)];
+        let (batch, changes) = (&mut Batch::default(), changes(&rows, 10));
+        store.append(batch, &changes, &Origin::default()).unwrap();
+        for (key, main, sub, ..) in rows {
+            let kv = store.value(None, key.as_bytes(), Revision { main, sub });
+            assert_eq!(kv.key, key.as_bytes());
+        }
+    }
+
+    #[test]
     fn only_records_that_continue_the_history_are_appended() {
         // The store is at revision 10. `a` was created at 3, and has version 4.
         let cases: &[(&[Row], i64, Option<i64>)] = &[

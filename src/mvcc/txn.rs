@@ -371,11 +371,14 @@ impl<'a> Decision<'a> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let is_stored = compares_stored(compare);
         let (mut any, mut holds) = (false, true);
-        let mut visit = |_: &[u8], version: Version, _| {
+        let mut visit = |key: &[u8], version: Version, _| {
             any = true;
             self.left = self.left.saturating_sub(1);
             holds = match is_stored {
-                true => satisfies(self.store.value(self.values, version.modified), compare),
+                true => satisfies(
+                    self.store.value(self.values, key, version.modified),
+                    compare,
+                ),
                 false => {
                     let kv = KeyValue {
                         create_revision: version.created,

@@ -228,14 +228,23 @@ impl Store {
         values
     }
 
-    /// Returns the `KeyValue` that was written at revision `at`. It comes from the preloaded `values`, or from an
-    /// earlier change in the same log entry. Its key may be empty.
-    pub(super) fn value<'a>(&'a self, values: Option<&'a Values>, at: Revision) -> &'a KeyValue {
+    /// Returns the `KeyValue` that was written to `key` at revision `at`. It comes from the preloaded `values`, or from
+    /// an earlier change in the same log entry. Its key may be empty.
+    pub(super) fn value<'a>(
+        &'a self,
+        values: Option<&'a Values>,
+        key: &[u8],
+        at: Revision,
+    ) -> &'a KeyValue {
         let loaded = values.and_then(|values| values.kvs.get(&at));
         loaded.unwrap_or_else(|| {
-            // Events are in revision order, and `sub` is the index of an event in its revision.
+            // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
+            // if the revision was copied from a cluster that had compacted a part of it.
             let first = self.events.partition_point(|it| it.revision() < at.main);
-            &self.events[first + at.sub as usize].kv
+            let end = self.events.len().min(first + at.sub as usize + 1);
+            let mut candidates = self.events[first..end].iter().rev();
+            let event = candidates.find(|it| it.revision() == at.main && it.kv.key == key);
+            &event.expect("it is loaded, or changed in this entry").kv
         })
     }
 }
