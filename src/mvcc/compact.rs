@@ -493,7 +493,9 @@ impl Sizes {
         };
         let distance = match at.main.abs_diff(previous.main) {
             0 => u64::from(at.sub.abs_diff(previous.sub)),
-            revisions => revisions.saturating_mul(block.records.div_ceil(1 << BLOCK_BITS)),
+            revisions => revisions
+                .saturating_mul(block.records)
+                .div_ceil(1 << BLOCK_BITS),
         };
         let mean = block.bytes / block.records;
         let between = distance.saturating_sub(1).saturating_mul(mean);
