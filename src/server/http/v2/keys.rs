@@ -325,8 +325,6 @@ async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, 
         if listing.is_done() {
             return Ok(None);
         }
-        // A fast client would otherwise keep this thread busy for the whole listing.
-        account.next_step().await;
         let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
         Ok::<_, Status>(Some((chunk, (listing, account))))
     });
@@ -338,6 +336,10 @@ async fn next_chunk(mut listing: Listing, mut charge: Charge) -> Result<(Data, L
     let bytes = listing.next_bytes();
     if reserve(&mut charge, bytes).is_err() {
         charge.retry().await?;
+    }
+    if charge.bytes() > 0 {
+        // The budget alone does not end a series of chunks: a fast client or a cancelled call frees each one at once.
+        charge.account().next_step().await;
     }
     let build = move || (listing.next().unwrap_or_default(), listing);
     let ((chunk, listing), charge) = serialize(bytes, charge, build).await;
@@ -596,13 +598,15 @@ mod tests {
     async fn long_reads_wait_for_the_other_reads_of_their_connection() {
         with_member("v2-steps", async |node, _| {
             let (server, [account]) = (server(node), accounts(1 << 30));
-            let request = V2Request {
-                action: V2Action::Set as i32,
-                path: "/1/a".into(),
-                value: "x".repeat(40_000),
-                ..Default::default()
-            };
-            propose(&server.member, request).await.expect("a new key");
+            for (path, bytes) in [("/1/a", 40_000), ("/1/b", 1000)] {
+                let request = V2Request {
+                    action: V2Action::Set as i32,
+                    path: path.into(),
+                    value: "x".repeat(bytes),
+                    ..Default::default()
+                };
+                propose(&server.member, request).await.expect("a new key");
+            }
             let mut others: Vec<_> = (0..50).map(|_| Box::pin(account.next_step())).collect();
             for other in &mut others {
                 assert!(other.as_mut().now_or_never().is_none());
@@ -615,9 +619,8 @@ mod tests {
             assert!(waits(call("/v2/keys/")));
             assert!(waits(call("/v2/keys/a?wait=true&waitIndex=1000")));
             assert!(!waits(call("/v2/keys/a?wait=true")));
-            let first = call("/v2/keys/a").now_or_never().expect("a single key");
-            let body = first.expect("the key exists").into_body();
-            assert!(waits(body.collect()), "the second chunk");
+            assert!(waits(call("/v2/keys/a")), "a long value");
+            assert!(!waits(call("/v2/keys/b")), "a short value");
         })
         .await;
     }
