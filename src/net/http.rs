@@ -32,7 +32,6 @@ use super::stream::TimedWrites;
 use super::tls;
 use super::tls::Acceptor;
 use super::unread::Calls;
-use super::unread::Counted;
 use super::unread::FRAME_OVERHEAD;
 use super::unread::Reader;
 use super::unread::RequestBody;
@@ -47,7 +46,7 @@ const STREAM_WINDOW: u32 = 2 << 20;
 /// h2 closes a connection if its unread frames exceed half of this window, counting 256 bytes per small frame. With 16
 /// MiB, a client can renew 30,000 leases at once.
 const CONNECTION_WINDOW: u32 = 16 << 20;
-pub(super) const FRAME_BYTES: u32 = 64 << 10;
+const FRAME_BYTES: u32 = 64 << 10;
 /// How many HTTP/2 stream resets may be pending on one connection. The limit is high because a client that cancels many
 /// watches resets many streams at once.
 const PENDING_RESETS: usize = 4096;
@@ -60,7 +59,7 @@ const HEAD_BYTES: usize = 128 << 10;
 
 /// An HTTP request handler.
 pub trait Service: Send + Sync + 'static {
-    type Body: Body<Data: Send, Error: Into<Failure>> + Send + Unpin + 'static;
+    type Body: Body<Data: Send, Error: Into<Failure>> + Send + 'static;
 
     fn call(
         &self,
@@ -241,11 +240,8 @@ impl<S: Service> Connection<S> {
         let (service, remote, counter) = (self.service, self.remote.clone(), unread.clone());
         let handler = service_fn(move |request: Request<Incoming>| {
             let request = request.map(|body| RequestBody::new(body, counter.clone()));
-            let (service, remote, counter) = (service.clone(), remote.clone(), counter.clone());
-            async move {
-                let response = service.call(request, remote).await;
-                Ok::<_, std::convert::Infallible>(response.map(|body| Counted(body, counter)))
-            }
+            let (service, remote) = (service.clone(), remote.clone());
+            async move { Ok::<_, std::convert::Infallible>(service.call(request, remote).await) }
         });
         let stopped = self.stop.cancelled();
         if let Some(unread) = unread {

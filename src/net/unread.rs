@@ -11,18 +11,11 @@
 //! poll of a connection reads only a few of them. And it keeps the last frames of ended calls while the socket is full.
 //! These are charged like unread request data.
 //!
-//! The library's queues of streams and frames never shrink. So their largest size stays the weight of a connection,
-//! even if it is idle and has no charges.
-//!
-//! A DATA frame, or a pseudo-header in the HPACK table, is a slice of a read buffer. So one byte can keep a buffer of
-//! 64 KiB allocated. The library does not report this either, so it is estimated from the received bytes.
-//!
 //! For a SETTINGS or GOAWAY frame of a few bytes, the library visits every stream of the connection. So a connection
 //! that sends many of these frames is closed.
 
 use std::future::Future;
 use std::io;
-use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -35,7 +28,6 @@ use std::task::Waker;
 use std::task::ready;
 use std::time::Duration;
 
-use bytes::Buf;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
@@ -51,7 +43,6 @@ use tokio::time::Instant;
 use tokio::time::Sleep;
 use tracing::warn;
 
-use super::http::FRAME_BYTES;
 use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
@@ -81,15 +72,6 @@ const READ_AHEAD_BYTES: usize = 8 << 10;
 /// What the HTTP/2 library keeps for an ended call until its status is sent: the stream, and the headers or trailers.
 const ENDED_CALL_BYTES: usize = 2 << 10;
 
-/// The queue memory in bytes for each reference to [`Unread`]. A call has two to four, and an unsent frame has one.
-const REFERENCE_BYTES: usize = 512;
-
-/// The library enlarges its read buffer of 8 KiB only for frames with more than this many bytes.
-const SMALL_FRAME_BYTES: usize = 4000;
-
-/// The HPACK table has 4096 bytes, and a pseudo-header takes at least 37 of them.
-const TABLE_ENTRIES: usize = 4096 / 37;
-
 /// How often a connection that is paused for lack of memory checks whether it may read again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -101,8 +83,6 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Unread {
     bytes: AtomicUsize,
-    /// The number of frames that `bytes` counts.
-    frames: AtomicUsize,
     /// Counts the signs that a request body may have buffered data: see [`RequestBody::is_active`] and
     /// [`Arrival::has_data`]. Zero means that the calls of this connection have read all received data.
     busy: AtomicUsize,
@@ -128,48 +108,6 @@ fn frame_bytes(payload: usize) -> usize {
     match payload {
         0 => 0,
         _ => payload + FRAME_OVERHEAD,
-    }
-}
-
-/// A response body, or one of its frames. With HTTP/2, it holds a reference to [`Unread`], by which it is counted.
-pub struct Counted<T>(pub T, pub Option<Arc<Unread>>);
-
-impl<B: Body + Unpin> Body for Counted<B> {
-    type Data = Counted<B::Data>;
-    type Error = B::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, B::Error>>> {
-        let polled = Pin::new(&mut self.0).poll_frame(cx);
-        polled.map_ok(|frame| frame.map_data(|data| Counted(data, self.1.clone())))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
-    }
-}
-
-impl<D: Buf> Buf for Counted<D> {
-    fn remaining(&self) -> usize {
-        self.0.remaining()
-    }
-
-    fn chunk(&self) -> &[u8] {
-        self.0.chunk()
-    }
-
-    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        self.0.chunks_vectored(slices)
-    }
-
-    fn advance(&mut self, count: usize) {
-        self.0.advance(count);
     }
 }
 
@@ -286,8 +224,6 @@ impl Body for RequestBody {
                 let taken = frame_bytes(frame.data_ref().map_or(0, Bytes::len));
                 let subtract = |bytes: usize| bytes.saturating_sub(taken);
                 unread.bytes.update(Relaxed, Relaxed, subtract);
-                let subtract = |frames: usize| frames.saturating_sub(usize::from(taken > 0));
-                unread.frames.update(Relaxed, Relaxed, subtract);
             }
             _ => self.set_active(false),
         }
@@ -316,20 +252,12 @@ struct Scanner {
     /// The size in bytes of the DATA frame that is being received. It is counted as unread only once the frame is
     /// complete, because no call can read it earlier.
     pending: usize,
-    /// The number of complete DATA frames that [`Unread::frames`] does not count yet.
-    frames: usize,
     header: [u8; HEADER_BYTES],
     header_len: usize,
     /// The number of HEADERS frames in the current poll of the connection.
     calls: usize,
     /// The number of SETTINGS and GOAWAY frames that [`Reader::limit_sweeps`] has not counted yet.
     sweeps: usize,
-    /// The bytes received since the calls had last read all data.
-    received: usize,
-    /// The size in bytes of the largest frame since the last HEADERS frame.
-    largest: usize,
-    /// The bytes of enlarged read buffers that the HPACK table may keep allocated.
-    kept_by_table: usize,
 }
 
 impl Scanner {
@@ -337,24 +265,18 @@ impl Scanner {
         Scanner {
             skip: PREFACE_BYTES,
             pending: 0,
-            frames: 0,
             header: [0; HEADER_BYTES],
             header_len: 0,
             calls: 0,
             sweeps: 0,
-            received: 0,
-            largest: 0,
-            kept_by_table: 0,
         }
     }
 
     /// Scans the next `bytes` from the socket. Returns the total size of the HTTP/2 DATA frames that these bytes
     /// complete.
     fn scan(&mut self, mut bytes: &[u8]) -> usize {
-        self.received = self.received.saturating_add(bytes.len());
         let mut total = 0;
         while let Some(rest) = bytes.get(self.skip..) {
-            self.frames += usize::from(self.pending > 0);
             total += std::mem::take(&mut self.pending);
             self.skip = 0;
             let count = rest.len().min(HEADER_BYTES - self.header_len);
@@ -369,11 +291,6 @@ impl Scanner {
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
             self.calls += usize::from(kind == HEADERS);
             self.sweeps += usize::from(matches!(kind, SETTINGS | GOAWAY));
-            self.largest = self.largest.max(self.skip);
-            if kind == HEADERS && self.largest > SMALL_FRAME_BYTES {
-                let kept = self.kept_by_table + std::mem::take(&mut self.largest);
-                self.kept_by_table = kept.min(TABLE_ENTRIES * FRAME_BYTES as usize);
-            }
             if kind == DATA {
                 self.pending = frame_bytes(self.skip);
             }
@@ -440,21 +357,6 @@ impl<IO> Reader<IO> {
         }
     }
 
-    /// Reports the size of the library's queues and old read buffers. Rounds them down, so that an idle connection has
-    /// no weight.
-    fn note_queues(&self) {
-        let frames = self.unread.frames.load(Relaxed);
-        let kept_by_frames = frames.saturating_mul(FRAME_BYTES as usize);
-        let kept = kept_by_frames.min(self.scanner.received) + self.scanner.kept_by_table;
-        let uncharged = kept.saturating_sub(self.charge.bytes());
-        self.remote
-            .memory
-            .note_read_buffers(uncharged - uncharged % SMALL_BYTES);
-        let received = frames * FRAME_OVERHEAD;
-        let bytes = received + Arc::strong_count(&self.unread) * REFERENCE_BYTES + self.unsent;
-        self.remote.memory.note_queues(bytes - bytes % SMALL_BYTES);
-    }
-
     /// Call this after each poll of the connection. `is_full` is true if the socket has not taken all pending frames.
     /// Fails if the connection must be closed.
     pub fn end_poll(&mut self, is_full: bool, cx: &mut Context<'_>) -> io::Result<()> {
@@ -464,7 +366,6 @@ impl<IO> Reader<IO> {
         if is_full {
             self.unsent = before + ended * ENDED_CALL_BYTES;
         }
-        self.note_queues();
         // Do not leave the charge to the next read: the library may not read again while the socket is full.
         let was_paused = self.pause.is_some();
         if self.unsent.max(before) > 0 && self.poll_charge(cx)?.is_ready() && was_paused {
@@ -514,11 +415,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
     ) -> Poll<io::Result<()>> {
         if std::mem::replace(&mut self.has_waited, true) && self.unread.busy.load(Relaxed) == 0 {
             self.unread.bytes.store(0, Relaxed);
-            self.unread.frames.store(0, Relaxed);
-            self.scanner.received = 0;
         }
-        // The library reads before it sends, so the frames of new responses are still in its queue.
-        self.note_queues();
         ready!(self.poll_charge(cx))?;
         if self.scanner.calls >= CALLS_PER_POLL {
             // The connection is polled again after the new calls have started.
@@ -531,8 +428,6 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
         self.has_waited = false;
         let received = self.scanner.scan(&buffer.filled()[start..]);
         self.unread.bytes.fetch_add(received, Relaxed);
-        let frames = std::mem::take(&mut self.scanner.frames);
-        self.unread.frames.fetch_add(frames, Relaxed);
         let allowed = self.limit_sweeps();
         if allowed.is_err() {
             // A read that fails must not return bytes.
@@ -629,49 +524,6 @@ mod tests {
         assert_eq!(remote.memory.used(Kind::Unread), 32 * ENDED_CALL_BYTES);
         end_poll(&mut reader, false);
         assert_eq!(remote.memory.used(Kind::Unread), 0);
-    }
-
-    #[tokio::test]
-    async fn burst_of_request_frames_stays_the_weight_of_an_idle_connection() {
-        for (length, count, weight) in [(1, 4096, 4096 * FRAME_OVERHEAD), (60_000, 16, 0)] {
-            let burst = [vec![b'P'; PREFACE_BYTES], frame(DATA, length).repeat(count)].concat();
-            let remote = Remote::new("@".into());
-            let mut reader = Reader::new(&burst[..], remote.clone(), Arc::default());
-            reader.read_to_end(&mut Vec::new()).await.expect("bytes");
-            drop(reader);
-            assert_eq!(remote.memory.used(Kind::Unread), 0);
-            assert_eq!(remote.memory.weight(), weight);
-        }
-    }
-
-    #[tokio::test]
-    async fn burst_of_response_frames_stays_the_weight_of_an_idle_connection() {
-        let (remote, unread) = (Remote::new("@".into()), Arc::<Unread>::default());
-        let mut reader = Reader::new(tokio::io::sink(), remote.clone(), unread.clone());
-        let mut queued = Vec::new();
-        for _ in 0..1024 {
-            let mut body = Counted(String::from("x"), Some(unread.clone()));
-            queued.push(http_body_util::BodyExt::frame(&mut body).await);
-        }
-        end_poll(&mut reader, false);
-        drop(queued);
-        end_poll(&mut reader, false);
-        assert_eq!(remote.memory.weight(), 1024 * REFERENCE_BYTES);
-    }
-
-    #[tokio::test]
-    async fn small_frames_count_with_the_read_buffers_that_they_can_keep() {
-        const UNKNOWN: u8 = 0xff;
-        for (filler, kind, mib) in [(60_000, HEADERS, 6), (60_000, DATA, 11), (3000, HEADERS, 0)] {
-            let frames = [frame(UNKNOWN, filler), frame(kind, 3)].concat();
-            let bytes = [vec![b'P'; PREFACE_BYTES], frames.repeat(200)].concat();
-            let remote = Remote::new("@".into());
-            let mut reader = Reader::new(&bytes[..], remote.clone(), Arc::default());
-            while reader.read(&mut [0; 4096]).await.expect("bytes") > 0 {
-                end_poll(&mut reader, false);
-            }
-            assert_eq!(remote.memory.read_buffers() >> 20, mib);
-        }
     }
 
     #[test]

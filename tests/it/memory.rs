@@ -350,6 +350,32 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
     assert!(peak(&member.server) < member.limit, "{}", member.report());
 }
 
+/// Each path in the header table of HTTP/2 keeps the buffer of its frame. So an idle connection holds 6 MB.
+#[tokio::test]
+async fn idle_connections_that_keep_read_buffers_are_closed() {
+    let member = Limited::start("memory-idle", &[]).await;
+    // HPACK: 60 KB that set the size of the table again and again, then `GET`, `http`, and a path for the table.
+    let sizes = [0x3f, 0xe1, 0x1f].repeat(20_000);
+    let head = [&sizes[..], b"\x82\x86\x44\x02/x"].concat();
+    let requests = (0..100).map(|n| frame(HEADERS, 5, 2 * n + 1, &head));
+    let bytes = [preface(1000), requests.collect::<Vec<_>>().concat()].concat();
+    let send = |_| {
+        let stream = TcpStream::connect(("127.0.0.1", member.server.client_port()));
+        let mut stream = stream.expect("a connection");
+        // The socket's buffers are smaller, so this waits for the member. It may close the connection.
+        let _ = stream.write_all(&bytes);
+        stream
+    };
+    let _flood: Vec<_> = (0..member.limit / bytes.len() * 3 / 2).map(send).collect();
+    eventually("connections are closed", async || {
+        member.server.log().contains("closing the newest")
+    })
+    .await;
+    // On a busy machine, the process can grow for a while between two measurements.
+    let most = member.limit + member.limit / 8;
+    assert!(peak(&member.server) < most, "{}", member.report());
+}
+
 /// Each WebSocket holds 2 MB without a charge, so a limit on the number of connections is not enough.
 #[tokio::test]
 async fn connections_with_uncharged_buffers_are_closed_and_a_light_one_stays() {

@@ -7,7 +7,8 @@
 //!
 //! A few connections can also fill the memory, with buffers that belong to their calls. The size of these buffers is
 //! unknown, but every call is charged. So if the process grows further, the connections with the highest charges are
-//! closed ([`Connections::close_heaviest`]).
+//! closed ([`Connections::close_heaviest`]). If that does not help either, nearly all others are closed too: a hostile
+//! client can make the HTTP/2 library keep megabytes for a connection without calls.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,8 +50,15 @@ const RESERVED_SHARE: usize = 32;
 /// A connection with at most this weight in bytes is light. It is enough for 50 small calls.
 const LIGHT_BYTES: usize = 400 << 10;
 
-/// Each round of closing takes half of the weight, but the last one takes all of it. The memory that is then still in
-/// use does not belong to heavy connections.
+/// The most memory in bytes that the HTTP/2 library can keep for a light connection: its queues never shrink, and each
+/// entry of its header table can keep a read buffer.
+const IDLE_BYTES: usize = 16 << 20;
+
+/// This many light connections always stay.
+const MIN_CONNECTIONS: usize = 2;
+
+/// The rounds of closing by weight, and then again by number. Each round takes half, but the last one takes all. The
+/// memory that is then still in use does not belong to connections.
 const ROUNDS: usize = 3;
 
 /// The number of measurements, 20 ms apart, in which closed connections can free their memory before the next round.
@@ -80,17 +88,6 @@ struct Entry {
     remote: Arc<Remote>,
     /// The bytes that the connection can buffer even without a call. They add to its weight.
     buffer_bytes: usize,
-}
-
-impl Entry {
-    fn weight(&self) -> usize {
-        self.remote.memory.weight() + self.buffer_bytes
-    }
-
-    /// Includes the read buffers. Their size is only an upper bound, so they never make a connection heavy.
-    fn full_weight(&self) -> usize {
-        self.weight() + self.remote.memory.read_buffers()
-    }
 }
 
 /// The connections of one [`Source`], numbered from oldest to newest.
@@ -183,30 +180,29 @@ impl State {
         }
     }
 
-    /// Returns the weight of all admitted connections in bytes.
-    fn weight(&self) -> usize {
-        let entries = self.clients.values().flat_map(|it| it.admitted.values());
-        entries.map(Entry::full_weight).sum()
+    /// Evicts by [`Rank`] until `kept` admitted connections remain. Waiting connections are evicted too, but do not
+    /// count, because they have no buffers.
+    fn evict_until(&mut self, kept: usize) {
+        while self.admitted > kept {
+            self.evict();
+        }
     }
 
-    /// Of the connections that weigh more than `exempt` bytes, evicts the heaviest, and among equals the newest. Leaves
-    /// half of their weight if `is_half`, and always up to [`LIGHT_BYTES`]. Returns their clients, heaviest first.
-    fn evict_by_weight(&mut self, exempt: usize, is_half: bool) -> Vec<Arc<Remote>> {
+    /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
+    /// weight if `is_half`. Returns their clients, heaviest first.
+    fn evict_by_weight(&mut self, is_half: bool) -> Vec<Arc<Remote>> {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
-                let weight = match exempt {
-                    0 => entry.full_weight(),
-                    _ => entry.weight(),
-                };
-                if weight > exempt {
+                let weight = entry.remote.memory.total() + entry.buffer_bytes;
+                if weight > LIGHT_BYTES {
                     ranked.push((weight, *number, *source));
                 }
             }
         }
         ranked.sort_unstable_by_key(|it| Reverse(*it));
         let mut left: usize = ranked.iter().map(|it| it.0).sum();
-        let kept = LIGHT_BYTES.max(if is_half { left / 2 } else { 0 });
+        let kept = if is_half { left / 2 } else { 0 };
         let mut evicted = Vec::new();
         for (weight, number, source) in ranked {
             if left <= kept {
@@ -345,55 +341,62 @@ impl Connections {
             // one to delete keys.
             state.tolerated = size + limit / 32;
         } else if size > state.tolerated {
-            // Waiting connections are evicted too, but do not count, because they have no buffers.
             let kept = state.admitted - (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
-            while state.admitted > kept {
-                state.evict();
-            }
+            state.evict_until(kept);
         }
         std::mem::take(&mut state.closed)
     }
 
-    /// Closes the heaviest connections if a process of `size` bytes is too large. Returns their clients, heaviest first.
+    /// Closes connections if a process of `size` bytes is too large: first by weight, then by their number. Returns the
+    /// clients of those that were closed by weight, heaviest first.
     pub(super) fn close_heaviest(&self, size: usize, limit: usize) -> Vec<Arc<Remote>> {
         // Clients can always be charged a sixteenth of the limit, so tolerate that much above the smallest size. Closing
         // starts after `enforce` has reduced the number of connections, and before writes are rejected.
         let margin = limit / 16;
         let mut state = self.state.lock();
-        let are_all_closed = state.sockets == state.waiting + state.admitted;
-        // If the data filled the memory, the budget would not grant more than `margin`. So more weight is never tolerated.
-        let is_overweight = size > limit - margin && state.weight() > margin;
+        let (admitted, are_all_closed) = (
+            state.admitted,
+            state.sockets == state.waiting + state.admitted,
+        );
         let overload = &mut state.overload;
         overload.tolerated = overload.tolerated.min(size + margin).max(limit - margin);
-        if size <= overload.tolerated && !is_overweight {
+        if size <= overload.tolerated {
             (overload.rounds, overload.pause) = (0, 0);
             return Vec::new();
         }
         overload.pause = overload.pause.saturating_sub(usize::from(are_all_closed));
-        let (rounds, is_paused) = (overload.rounds, overload.pause > 0);
+        let (mut round, is_paused) = (overload.rounds, overload.pause > 0);
         let is_due = match is_paused {
             true => size > overload.size + margin / 2,
-            false => rounds < ROUNDS,
+            false => round < 2 * ROUNDS,
         };
-        // Many light connections can together hold as much as a heavy one. Only above the limit are all of them closed.
-        let is_half = rounds + 1 < ROUNDS;
-        let exempt = match size > limit || is_overweight && is_half {
-            true => 0,
-            false => LIGHT_BYTES,
-        };
-        let closed = match is_due {
-            true => state.evict_by_weight(exempt, is_half),
-            false => Vec::new(),
-        };
+        let mut heaviest = Vec::new();
+        if is_due {
+            if round < ROUNDS || is_paused {
+                heaviest = state.evict_by_weight(round + 1 < ROUNDS);
+            }
+            if heaviest.is_empty() {
+                round = round.max(ROUNDS);
+            }
+            if round >= ROUNDS || size > limit {
+                let half = if round + 1 < 2 * ROUNDS {
+                    admitted / 2
+                } else {
+                    0
+                };
+                state.evict_until(half.max(margin / IDLE_BYTES).max(MIN_CONNECTIONS));
+            }
+        }
+        let has_closed = state.admitted < admitted;
         let overload = &mut state.overload;
-        if !closed.is_empty() {
+        if has_closed {
             (overload.rounds, overload.size, overload.pause) =
-                (rounds + 1, size, PAUSE_MEASUREMENTS);
+                (round + 1, size, PAUSE_MEASUREMENTS);
         } else if !is_paused {
             // The memory is used by stored data. So the clients that have reconnected may stay.
             (overload.rounds, overload.tolerated) = (0, size + margin);
         }
-        closed
+        heaviest
     }
 }
 
@@ -503,7 +506,7 @@ mod tests {
     fn measure(connections: &Connections, percent: usize) -> Vec<usize> {
         let close = |_| connections.close_heaviest(LIMIT / 100 * percent, LIMIT);
         let closed = (0..PAUSE_MEASUREMENTS).flat_map(close);
-        closed.map(|it| it.memory.weight() >> 10).collect()
+        closed.map(|it| it.memory.total() >> 10).collect()
     }
 
     #[test]
@@ -514,48 +517,33 @@ mod tests {
         assert_eq!(measure(&connections, 94), [3000]);
         assert!(measure(&connections, 94).is_empty(), "it is still open");
         assert_eq!(measure(&connections, 98), [700, 600]);
-        assert_eq!(measure(&connections, 102), [500, 300]);
-        assert!(measure(&connections, 110).is_empty());
+        assert_eq!(connections.state.lock().admitted, 4);
+        assert_eq!(measure(&connections, 102), [500]);
+        assert_eq!(
+            connections.state.lock().admitted,
+            2,
+            "it is above the limit"
+        );
     }
 
     #[test]
-    fn light_connections_are_closed_until_they_weigh_a_sixteenth_of_the_limit() {
+    fn light_connections_of_the_client_with_the_most_are_closed_until_that_helps() {
         let connections = Connections::new();
-        let _small: Vec<_> = (0..60).map(|_| charged(&connections, 10)).collect();
-        assert!(measure(&connections, 96).is_empty(), "it is the data");
-        // Neither the size that is now tolerated nor the end of the rounds protects a client that reconnects.
+        let connect = |from| connections.insert(&remote(from), false, usize::MAX, 0);
+        let mut slots: Vec<_> = (0..40).map(|_| connect(FLOOD)).collect();
+        let mut operator = connect(OPERATOR);
+        // Each step has the size of the process in percent, and the connections of the flood that stay.
+        for (percent, left) in [(93, 40), (95, 19), (93, 19), (95, 9), (95, 4), (95, 1)] {
+            measure(&connections, percent);
+            slots.retain_mut(|slot| !is_evicted(slot));
+            assert_eq!(slots.len(), left);
+        }
+        slots.extend((0..40).map(|_| connect(FLOOD)));
         for _ in 0..2 * ROUNDS {
-            let _flood = [300; 4].map(|kib| charged(&connections, kib));
-            let closed = [measure(&connections, 96), measure(&connections, 96)];
-            assert_eq!(closed.concat(), [300; 3]);
+            measure(&connections, 95);
         }
-        assert!(measure(&connections, 96).is_empty());
-        let _flood = [300; 4].map(|kib| charged(&connections, kib));
-        assert!(measure(&connections, 93).is_empty());
-    }
-
-    #[test]
-    fn read_buffers_close_connections_only_if_they_exceed_a_sixteenth_of_the_limit() {
-        let connections = Connections::new();
-        let _idle = charged(&connections, 0);
-        for (bytes, closed) in [(500 << 10, 0), (7 << 20, 1)] {
-            for client in connections.state.lock().clients.values() {
-                for entry in client.admitted.values() {
-                    entry.remote.memory.note_read_buffers(bytes);
-                }
-            }
-            assert_eq!(measure(&connections, 96).len(), closed);
-        }
-    }
-
-    #[test]
-    fn last_round_below_the_limit_does_not_close_all_light_connections() {
-        let connections = Connections::new();
-        let _small: Vec<_> = (0..60).map(|_| charged(&connections, 10)).collect();
-        for _ in 0..ROUNDS {
-            let _client = charged(&connections, 2000);
-            assert_eq!(measure(&connections, 96), [2000]);
-        }
+        assert!(!slots.iter_mut().any(is_evicted), "it is the data");
+        assert!(!is_evicted(&mut operator));
     }
 
     #[test]

@@ -226,10 +226,6 @@ pub struct Account {
     held: Mutex<Held>,
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
-    /// The largest size in bytes that the connection's HTTP/2 queues have had. They never shrink.
-    retained: AtomicUsize,
-    /// The bytes of old HTTP/2 read buffers that may still be allocated. Far too high for an ordinary client.
-    read_buffers: AtomicUsize,
     released: Notify,
     /// Orders the calls of this connection that wait for memory. It has one permit, and only the call with the permit is
     /// woken when another connection releases memory.
@@ -273,8 +269,6 @@ impl Account {
             group: None,
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
-            retained: AtomicUsize::new(0),
-            read_buffers: AtomicUsize::new(0),
             released: Notify::new(),
             queue: Semaphore::new(1),
             steps: Semaphore::new(READY_READS),
@@ -338,23 +332,9 @@ impl Account {
         self.held.lock().bytes[kind as usize]
     }
 
-    /// Records the current size of the connection's HTTP/2 queues.
-    pub fn note_queues(&self, bytes: usize) {
-        self.retained.fetch_max(bytes, SeqCst);
-    }
-
-    pub fn note_read_buffers(&self, bytes: usize) {
-        self.read_buffers.store(bytes, SeqCst);
-    }
-
-    pub fn read_buffers(&self) -> usize {
-        self.read_buffers.load(SeqCst)
-    }
-
-    /// Estimates the bytes that closing the connection would free: all its charges, or the size of its queues.
-    pub fn weight(&self) -> usize {
-        let charged: usize = self.held.lock().bytes.iter().sum();
-        charged.max(self.retained.load(SeqCst))
+    /// Returns the charged bytes of all kinds.
+    fn total(&self) -> usize {
+        self.held.lock().bytes.iter().sum()
     }
 
     /// Returns true if the connection may use more memory of this kind. The connection must be within its backlog
