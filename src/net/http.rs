@@ -245,7 +245,7 @@ impl<S: Service> Connection<S> {
         });
         let stopped = self.stop.cancelled();
         if let Some(unread) = unread {
-            let calls = Calls(unread.clone());
+            let calls = Calls(unread.clone(), self.remote.turns.clone());
             let (io, sender) = outgoing::gather(Reader::new(io, self.remote, unread));
             let connection = self
                 .settings

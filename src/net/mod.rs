@@ -16,6 +16,7 @@ mod pool;
 mod remote;
 mod stream;
 pub mod tls;
+mod turns;
 mod unread;
 mod url;
 
@@ -37,6 +38,7 @@ pub use remote::Remote;
 #[cfg(test)]
 pub use remote::client_key;
 pub use stream::Stream;
+pub use turns::Turns;
 pub use unread::RequestBody;
 pub use url::Address;
 pub use url::Scheme;

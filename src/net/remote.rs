@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use prometheus::IntCounter;
 
+use super::Turns;
 use super::memory::Account;
 use super::memory::BUDGET;
 use crate::metrics;
@@ -27,6 +28,7 @@ pub struct Remote {
     /// The metric that counts the requests from this client's address.
     pub calls: IntCounter,
     pub memory: Arc<Account>,
+    pub turns: Arc<Turns>,
 }
 
 /// Key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
@@ -69,6 +71,7 @@ impl Remote {
             is_secure: false,
             common_name: None,
             memory: Arc::new(Account::of(client, &BUDGET)),
+            turns: Arc::default(),
         })
     }
 

@@ -43,11 +43,12 @@ use tokio::time::Instant;
 use tokio::time::Sleep;
 use tracing::warn;
 
+use super::Turns;
 use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
 use super::remote::Remote;
-use crate::runtime::task::Executor;
+use crate::runtime::task;
 
 /// What the HTTP/2 library needs for each buffered frame, in addition to its payload.
 pub const FRAME_OVERHEAD: usize = 256;
@@ -90,9 +91,9 @@ pub struct Unread {
     ended: AtomicUsize,
 }
 
-/// Runs the calls of one connection, and counts those that end.
+/// Runs the calls of one connection in its turns, and counts those that end.
 #[derive(Clone)]
-pub struct Calls(pub Arc<Unread>);
+pub struct Calls(pub Arc<Unread>, pub Arc<Turns>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     fn execute(&self, call: F) {
@@ -100,7 +101,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
         let counted = call.map(move |()| {
             unread.ended.fetch_add(1, Relaxed);
         });
-        hyper::rt::Executor::execute(&Executor, counted);
+        task::for_hyper(self.1.clone().run(task::boxed(counted)));
     }
 }
 
@@ -511,7 +512,7 @@ mod tests {
         let (remote, unread) = (Remote::new("@".into()), Arc::<Unread>::default());
         let mut reader = Reader::new(tokio::io::sink(), remote.clone(), unread.clone());
         for _ in 0..64 {
-            hyper::rt::Executor::execute(&Calls(unread.clone()), async {});
+            hyper::rt::Executor::execute(&Calls(unread.clone(), Arc::default()), async {});
         }
         while unread.ended.load(Relaxed) < 64 {
             tokio::task::yield_now().await;

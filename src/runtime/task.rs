@@ -163,14 +163,9 @@ pub fn for_openraft<T: Send + 'static>(thread: &Handle, task: Boxed<T>) -> JoinH
     thread.spawn(task)
 }
 
-/// The executor on which hyper spawns a task for each request.
-#[derive(Clone, Copy)]
-pub struct Executor;
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, task: F) {
-        tokio::spawn(boxed(task));
-    }
+/// Spawns the task of a request, which hyper owns and stops itself.
+pub fn for_hyper(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
 }
 
 #[cfg(test)]

@@ -74,9 +74,6 @@ const STREAM_FRACTION: usize = 16;
 /// log entry of 128 light transactions copies at most 16 MiB.
 const LIGHT_VALUE_BYTES: usize = 128 << 10;
 
-/// The read of a single key yields before it copies this many bytes. Copying 16,384 shorter values takes under 0.3 s.
-const LONG_VALUE_BYTES: usize = 128 << 10;
-
 /// A load of few values counts as slow if it takes this long. One small value from the page cache takes a tenth of it.
 const SLOW_LOAD: Duration = Duration::from_micros(200);
 
@@ -409,9 +406,8 @@ impl Node {
     ) -> Result<Found, Error> {
         memory.reserve(used + response_memory(0, scan.bytes()), 0)?;
         let needed = loop {
-            // Wait before the first step too: thousands of reads can start at once. The budget does not stop those that
-            // are cancelled, because their responses are dropped at once.
-            if scan.has_steps() || scan.bytes() >= LONG_VALUE_BYTES {
+            // Wait before the first step too: thousands of reads can start at once.
+            if scan.has_steps() {
                 memory.account().next_step().await;
             }
             let more = self.machine().step_range(&mut scan)?;

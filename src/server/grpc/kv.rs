@@ -325,25 +325,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn read_of_a_single_key_yields_only_for_a_long_value() {
-        with_member_on(RealDisk, 32 << 20, "long-value", async |node, _| {
-            let request = RangeRequest {
-                key: "k".into(),
-                serializable: true,
-                ..RangeRequest::default()
-            };
-            let [account] = accounts(100 << 20);
-            for (bytes, yields) in [(100, false), (500_000, true)] {
-                alone::put(node, b"k", bytes).await;
-                let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
-                let call = node.range(&who, &request, &mut memory, |_, _| {});
-                assert_eq!(call.now_or_never().is_none(), yields);
-            }
-        })
-        .await;
-    }
-
-    #[tokio::test]
     async fn slow_transaction_does_not_delay_compactions_without_limit() {
         alone::with_member("txn-deadline", async |node, clock| {
             alone::put(node, b"k", 1).await;

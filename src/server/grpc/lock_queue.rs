@@ -66,6 +66,7 @@ use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::mvccpb::KeyValue;
 use crate::raft::response_memory;
 use crate::rpc::message;
+use crate::runtime::task;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -175,7 +176,7 @@ pub async fn acquire(
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
     // Run in a separate task, so that writes and clean-up finish even if the call is cancelled or the member stops.
-    session.member.streams.spawn("lock", async move {
+    let lock = task::boxed(async move {
         let _charge = charge;
         let owns_lease = lease == 0;
         let lease = match client.lease(lease).await {
@@ -197,6 +198,8 @@ pub async fn acquire(
             let _ = client.session.clean_up(revoke).await;
         }
     });
+    let lock = session.remote.turns.clone().run(lock);
+    session.member.streams.spawn("lock", lock);
     acquired
         .await
         .unwrap_or_else(|_| Err(ApiError::Stopped.into()))

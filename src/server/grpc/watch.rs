@@ -42,6 +42,7 @@ use crate::raft::Node;
 use crate::rpc::Inbound;
 use crate::rpc::reduce_filters;
 use crate::rpc::request_bytes;
+use crate::runtime::task;
 
 /// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
@@ -67,13 +68,15 @@ pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messa
         .hub
         .open(Some(account.clone()), account.clone())
         .await?;
+    let turns = session.remote.turns.clone();
     let watching = Watching {
         session,
         requests,
         ticker: None,
     };
     let arrivals = Arrivals::new(inbound, &member.node, opened);
-    member.streams.spawn("watch", watching.follow(arrivals));
+    let follow = turns.run(task::boxed(watching.follow(arrivals)));
+    member.streams.spawn("watch", follow);
     Ok(Sent(responses, account).boxed_unsync())
 }
 

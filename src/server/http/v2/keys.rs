@@ -76,9 +76,6 @@ const QUEUED_EVENTS_ONCE: usize = 1;
 /// About this many events can be in the backlogs of all watchers together. Sending them takes about 0.3 s.
 const BACKLOG_EVENTS: usize = 100_000;
 
-/// A request with this many bytes in its URL and body yields before it is parsed. Parsing a KiB can take 0.05 ms.
-const LONG_REQUEST_BYTES: usize = 512;
-
 /// An event in the queue of a watcher, and the charge for its memory.
 type Queued = (Arc<V2Event>, Charge);
 
@@ -133,12 +130,6 @@ async fn run(
     method: &Method,
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
-    let url = request.uri().path_and_query();
-    let body_bytes = request.body().as_ref().map_or(0, Bytes::len);
-    if url.map_or(0, |url| url.as_str().len()) + body_bytes >= LONG_REQUEST_BYTES {
-        // A client can complete thousands of open requests at once, and HTTP/2 repeats a long URL in one byte.
-        account.next_step().await;
-    }
     let login = Login::of(&request);
     let credentials = Credentials::new(request.headers(), request.extensions().get());
     let path = request.uri().path();
@@ -325,6 +316,8 @@ async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, 
         if listing.is_done() {
             return Ok(None);
         }
+        // A fast client would otherwise keep this thread busy for the whole listing.
+        account.next_step().await;
         let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
         Ok::<_, Status>(Some((chunk, (listing, account))))
     });
@@ -336,10 +329,6 @@ async fn next_chunk(mut listing: Listing, mut charge: Charge) -> Result<(Data, L
     let bytes = listing.next_bytes();
     if reserve(&mut charge, bytes).is_err() {
         charge.retry().await?;
-    }
-    if charge.bytes() > 0 {
-        // The budget alone does not end a series of chunks: a fast client or a cancelled call frees each one at once.
-        charge.account().next_step().await;
     }
     let build = move || (listing.next().unwrap_or_default(), listing);
     let ((chunk, listing), charge) = serialize(bytes, charge, build).await;
@@ -598,15 +587,13 @@ mod tests {
     async fn long_reads_wait_for_the_other_reads_of_their_connection() {
         with_member("v2-steps", async |node, _| {
             let (server, [account]) = (server(node), accounts(1 << 30));
-            for (path, bytes) in [("/1/a", 40_000), ("/1/b", 1000)] {
-                let request = V2Request {
-                    action: V2Action::Set as i32,
-                    path: path.into(),
-                    value: "x".repeat(bytes),
-                    ..Default::default()
-                };
-                propose(&server.member, request).await.expect("a new key");
-            }
+            let request = V2Request {
+                action: V2Action::Set as i32,
+                path: "/1/a".into(),
+                value: "x".repeat(40_000),
+                ..Default::default()
+            };
+            propose(&server.member, request).await.expect("a new key");
             let mut others: Vec<_> = (0..50).map(|_| Box::pin(account.next_step())).collect();
             for other in &mut others {
                 assert!(other.as_mut().now_or_never().is_none());
@@ -619,30 +606,9 @@ mod tests {
             assert!(waits(call("/v2/keys/")));
             assert!(waits(call("/v2/keys/a?wait=true&waitIndex=1000")));
             assert!(!waits(call("/v2/keys/a?wait=true")));
-            assert!(waits(call("/v2/keys/a")), "a long value");
-            assert!(!waits(call("/v2/keys/b")), "a short value");
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn long_requests_wait_before_they_are_parsed() {
-        with_member("v2-long-requests", async |node, _| {
-            let (server, [account]) = (server(node), accounts(1 << 30));
-            let mut others: Vec<_> = (0..50).map(|_| Box::pin(account.next_step())).collect();
-            for other in &mut others {
-                assert!(other.as_mut().now_or_never().is_none());
-            }
-            let (method, long) = (Method::PUT, "&a".repeat(LONG_REQUEST_BYTES / 2));
-            for (query, body, is_long) in [("", "", false), (&*long, "", true), ("", &*long, true)]
-            {
-                // The invalid TTL ends the request as soon as it is parsed.
-                let request = http::Request::put(format!("/v2/keys/a?ttl=x{query}"));
-                let body = Some(Bytes::from(body.to_string()));
-                let request = request.body(body).expect("a valid URL");
-                let call = run(&server.member, request, &method, &account);
-                assert_eq!(waits(call), is_long);
-            }
+            let first = call("/v2/keys/a").now_or_never().expect("a single key");
+            let body = first.expect("the key exists").into_body();
+            assert!(waits(body.collect()), "the second chunk");
         })
         .await;
     }
