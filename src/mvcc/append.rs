@@ -163,6 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn value_of_a_whole_revision_is_found_without_comparing_keys() {
+        let mut store = Store::restore(&Memory::new(), 0).unwrap();
+        let rows = [("a", 2, 0, 2, 1), ("b", 2, 1, 2, 1), ("c", 3, 0, 3, 1)];
+        let (batch, changes) = (&mut Batch::default(), changes(&rows, 0));
+        store.append(batch, &changes, &Origin::default()).unwrap();
+        for (key, main, sub, ..) in rows {
+            let kv = store.value(None, b"another key", Revision { main, sub });
+            assert_eq!(kv.key, key.as_bytes());
+        }
+    }
+
+    #[test]
     fn only_records_that_continue_the_history_are_appended() {
         // The store is at revision 10. `a` was created at 3, and has version 4.
         let cases: &[(&[Row], i64, Option<i64>)] = &[

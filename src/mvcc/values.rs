@@ -241,6 +241,10 @@ impl Store {
             // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
             // if the revision was copied from a cluster that had compacted a part of it.
             let first = self.events.partition_point(|it| it.revision() < at.main);
+            // Compare no keys otherwise: a transaction can visit a key of a megabyte 65,000 times.
+            if at.main > self.compacted() {
+                return &self.events[first + at.sub as usize].kv;
+            }
             let end = self.events.len().min(first + at.sub as usize + 1);
             let mut candidates = self.events[first..end].iter().rev();
             let event = candidates.find(|it| it.revision() == at.main && it.kv.key == key);
