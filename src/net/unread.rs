@@ -8,8 +8,8 @@
 //! all calls wait for more data, or have read everything: nothing is buffered then.
 //!
 //! The library also decodes all requests that it can read before the first of their calls runs and is charged. So one
-//! poll of a connection reads only a few of them. And it keeps the last frames of ended calls while the socket is full.
-//! These are charged like unread request data.
+//! poll of a connection reads only a few of them, and none while that many wait to start. The library also keeps the
+//! last frames of ended calls while the socket is full. These are charged like unread request data.
 //!
 //! For a SETTINGS or GOAWAY frame of a few bytes, the library visits every stream of the connection. So a connection
 //! that sends many of these frames is closed.
@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::lazy;
 use futures_util::task::AtomicWaker;
 use http_body::Body;
 use http_body::Frame;
@@ -89,17 +90,27 @@ pub struct Unread {
     busy: AtomicUsize,
     /// The number of calls that have ended since the last poll of the connection.
     ended: AtomicUsize,
+    /// The number of calls that have not run yet, and so are not charged. They can wait for many [`Turns`].
+    unstarted: AtomicUsize,
 }
 
-/// Runs the calls of one connection in its turns, and counts those that end.
+/// Runs the calls of one connection in its turns, and counts those that have not started or have ended.
 #[derive(Clone)]
 pub struct Calls(pub Arc<Unread>, pub Arc<Turns>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     fn execute(&self, call: F) {
         let unread = self.0.clone();
-        let counted = call.map(move |()| {
-            unread.ended.fetch_add(1, Relaxed);
+        unread.unstarted.fetch_add(1, Relaxed);
+        let started = lazy(move |_| {
+            unread.unstarted.fetch_sub(1, Relaxed);
+            unread
+        });
+        // An `async` block would store the call twice.
+        let counted = started.then(move |unread| {
+            call.map(move |()| {
+                unread.ended.fetch_add(1, Relaxed);
+            })
         });
         task::for_hyper(self.1.clone().run(task::boxed(counted)));
     }
@@ -418,8 +429,8 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
             self.unread.bytes.store(0, Relaxed);
         }
         ready!(self.poll_charge(cx))?;
-        if self.scanner.calls >= CALLS_PER_POLL {
-            // The connection is polled again after the new calls have started.
+        if self.scanner.calls.max(self.unread.unstarted.load(Relaxed)) >= CALLS_PER_POLL {
+            // The connection is polled again after the other ready tasks, which include the new calls.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -485,6 +496,20 @@ mod tests {
             assert!(reader.read(&mut buffer).now_or_never().is_none());
             end_poll(&mut reader, false);
         }
+    }
+
+    #[tokio::test]
+    async fn socket_is_not_read_until_a_flood_of_calls_has_started() {
+        let (bytes, unread) = ([b'P'; PREFACE_BYTES], Arc::<Unread>::default());
+        let mut reader = Reader::new(&bytes[..], Remote::new("@".into()), unread.clone());
+        for _ in 0..CALLS_PER_POLL {
+            let call = std::future::pending::<()>();
+            hyper::rt::Executor::execute(&Calls(unread.clone(), Arc::default()), call);
+        }
+        let mut buffer = [0; PREFACE_BYTES];
+        assert!(reader.read(&mut buffer).now_or_never().is_none());
+        let read = reader.read(&mut buffer).await;
+        assert_eq!(read.expect("the calls have started"), PREFACE_BYTES);
     }
 
     #[tokio::test(start_paused = true)]
