@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::Node;
+use super::Stall;
 use super::reads;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -544,6 +545,12 @@ impl Connection {
             return Ok(Answer::Snapshot(entry::vote_record(&own)));
         }
         self.node.record_leader_contact(*vote.leader_id().node_id());
+        // Begin no transfer during a stall. Each attempt would hang in one more thread, and pause the leader's
+        // compaction until it times out. A member that only fails to apply entries may need the snapshot to continue.
+        let stall = self.node.stall().filter(|it| *it != Stall::Apply);
+        if let Some(stall) = stall.filter(|_| part.offset == 0) {
+            return Ok(refuse(stall));
+        }
         let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));
         let known = self.snapshot.load(Ordering::Relaxed);
         let (number, begun) = match part.offset {

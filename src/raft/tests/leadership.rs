@@ -217,7 +217,7 @@ async fn leader_whose_disk_hangs_transfers_leadership() {
 
 /// The member only has to write a vote, and openraft waits for that write.
 #[tokio::test]
-async fn member_whose_disk_hangs_rejects_entries() {
+async fn member_whose_disk_hangs_rejects_entries_and_snapshots() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (nodes, mut disks) = with_disks(&scratch, &net).await;
     let leads = leader(&nodes).await;
@@ -236,18 +236,21 @@ async fn member_whose_disk_hangs_rejects_entries() {
         entries: vec![kvpb::EntryRecord::default()],
         ..Default::default()
     };
-    let wire = next
-        .links()
-        .open(id(hung))
-        .await
-        .expect("the member is reachable");
-    let asked = tokio::time::timeout(Duration::from_secs(10), ask_once(wire, Ask::Append(append)));
-    let answer = asked.await.expect("in time").expect("an answer");
-    let expected = "disk writes of this member hang";
-    assert!(
-        matches!(&answer, Answer::Refusal(it) if it.reason == expected),
-        "{answer:?}"
-    );
+    let part = kvpb::SnapshotPart {
+        vote: append.vote,
+        ..Default::default()
+    };
+    for ask in [Ask::Append(append), Ask::Snapshot(part)] {
+        let wire = next.links().open(id(hung)).await;
+        let asked = ask_once(wire.expect("the member is reachable"), ask);
+        let answer = tokio::time::timeout(Duration::from_secs(10), asked).await;
+        let answer = answer.expect("in time").expect("an answer");
+        let expected = "disk writes of this member hang";
+        assert!(
+            matches!(&answer, Answer::Refusal(it) if it.reason == expected),
+            "{answer:?}"
+        );
+    }
 
     disk.recover(hung);
     put_at(&next, "k", "w").await;
