@@ -6,16 +6,19 @@
 
 use std::future::Future;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
+use std::task::Waker;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use crate::runtime::task::Boxed;
+use crate::runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
 const TURN: Duration = Duration::from_millis(10);
@@ -25,24 +28,20 @@ const TURN: Duration = Duration::from_millis(10);
 pub struct Turns {
     /// The nanoseconds since the start of the current turn.
     spent: AtomicU64,
-    /// The number of the current turn.
-    number: AtomicU64,
+    /// The tasks that wait for the next turn, in order.
+    waiting: Mutex<Vec<Waker>>,
 }
 
 impl Turns {
     /// Runs `task` in the turns of this connection.
     pub fn run<T>(self: Arc<Turns>, mut task: Boxed<T>) -> impl Future<Output = T> {
-        let mut missed = None;
         poll_fn(move |cx| {
-            // The first task that has waited starts the next turn.
-            if missed.take() == Some(self.number.load(Relaxed)) {
-                self.number.fetch_add(1, Relaxed);
-                self.spent.store(0, Relaxed);
-            }
             if self.spent.load(Relaxed) > TURN.as_nanos() as u64 {
-                missed = Some(self.number.load(Relaxed));
-                // Unlike the waker, `yield_now` wakes the task only after tokio has checked the sockets.
-                let _ = pin!(tokio::task::yield_now()).poll(cx);
+                let mut waiting = self.waiting.lock();
+                if waiting.is_empty() {
+                    detach("next turn", self.clone().start_next());
+                }
+                waiting.push(cx.waker().clone());
                 return Poll::Pending;
             }
             let start = Instant::now();
@@ -52,6 +51,20 @@ impl Turns {
             polled
         })
     }
+
+    async fn start_next(self: Arc<Turns>) {
+        let (start, metrics) = (Instant::now(), Handle::current().metrics());
+        // `yield_now` returns only after tokio has checked the sockets.
+        tokio::task::yield_now().await;
+        // Tasks that other threads have woken are in the global queue. tokio takes only every 31st task from it while
+        // the local queue has any. Limit the wait, because a busy thread may never empty the global queue.
+        while metrics.global_queue_depth() > 0 && start.elapsed() < TURN {
+            tokio::task::yield_now().await;
+        }
+        self.spent.store(0, Relaxed);
+        let waiting = std::mem::take(&mut *self.waiting.lock());
+        waiting.into_iter().for_each(Waker::wake);
+    }
 }
 
 #[cfg(test)]
@@ -59,24 +72,42 @@ mod tests {
     use super::*;
     use crate::runtime::task::boxed;
 
-    #[tokio::test]
-    async fn flood_of_calls_delays_other_tasks_by_one_turn_at_a_time() {
-        const CALLS: u64 = 100;
+    /// Spawns `calls` slow calls of one connection. Returns the counter of those that have finished.
+    fn flood(thread: &Handle, calls: u64) -> Arc<AtomicU64> {
         let (turns, finished) = (Arc::<Turns>::default(), Arc::<AtomicU64>::default());
-        for _ in 0..CALLS {
+        for _ in 0..calls {
             let finished = finished.clone();
-            tokio::spawn(turns.clone().run(boxed(async move {
+            thread.spawn(turns.clone().run(boxed(async move {
                 let start = Instant::now();
                 while start.elapsed() <= TURN / 4 {}
                 finished.fetch_add(1, Relaxed);
             })));
         }
+        finished
+    }
+
+    #[tokio::test]
+    async fn flood_that_another_thread_wakes_does_not_delay_the_tasks_behind_it() {
+        const CALLS: u64 = 400;
+        let thread = Handle::current();
+        let waking = std::thread::spawn(move || {
+            let finished = flood(&thread, CALLS);
+            thread.spawn(async move { finished.load(Relaxed) })
+        });
+        let other = waking.join().expect("spawning does not panic");
+        let ahead = other.await.expect("it ran");
+        assert!(ahead < CALLS / 2, "{ahead} calls ran first");
+    }
+
+    #[tokio::test]
+    async fn flood_of_calls_delays_other_tasks_by_one_turn_at_a_time() {
+        const CALLS: u64 = 100;
+        let finished = flood(&Handle::current(), CALLS);
         let other = tokio::spawn(async move {
             let mut seen = 0;
             while seen < CALLS {
                 let before = std::mem::replace(&mut seen, finished.load(Relaxed));
-                // tokio reverses the order of tasks that yield, so two turns can be adjacent.
-                assert!(seen - before <= 8, "from {before} to {seen}");
+                assert!(seen - before <= 4, "from {before} to {seen}");
                 tokio::task::yield_now().await;
             }
         });
