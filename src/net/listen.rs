@@ -34,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use tracing::warn;
 
+use super::Turns;
 use super::http::Connection;
 use super::http::PREFACE;
 use super::http::Service;
@@ -46,6 +47,7 @@ use super::stream::Stream;
 use super::url::Url;
 use crate::error::os_text;
 use crate::runtime::task::Tracker;
+use crate::runtime::task::boxed;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
@@ -262,11 +264,14 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 /// Serves a connection on the calling thread until it ends.
 pub(super) async fn run<S: Service>(connection: Connection<S>, accepted: Accepted) {
     let Accepted { socket, mut slot } = accepted;
+    // A connection that wakes itself would run 61 times before tokio checks the other sockets. It has separate turns, so
+    // that its responses do not wait behind its HTTP/2 calls.
+    let turns = Arc::<Turns>::default();
     let served = match socket.register() {
         Ok(stream) => tokio::select! {
             biased;
             () = slot.evicted() => Ok(()),
-            served = connection.run(stream) => served,
+            served = turns.run(boxed(connection.run(stream))) => served,
         },
         Err(error) => Err(error.into()),
     };

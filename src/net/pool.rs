@@ -194,6 +194,8 @@ fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> 
 mod tests {
     use std::convert::Infallible;
     use std::path::PathBuf;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::Relaxed;
     use std::sync::mpsc::channel;
     use std::thread;
 
@@ -208,6 +210,7 @@ mod tests {
     use super::*;
     use crate::net::Url;
     use crate::runtime::threads::Threads;
+    use crate::runtime::wait::inject_delay;
 
     /// Responds with the name of the thread that polls the body.
     struct ThreadName;
@@ -223,6 +226,20 @@ mod tests {
 
         fn is_probe(&self, request: &Request<RequestBody>) -> bool {
             request.uri().path() == "/health"
+        }
+    }
+
+    /// Blocks its thread for a millisecond in each call, and counts the calls.
+    #[derive(Default)]
+    struct Slow(AtomicUsize);
+
+    impl Service for Slow {
+        type Body = String;
+
+        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<String> {
+            inject_delay(Duration::from_millis(1));
+            self.0.fetch_add(1, Relaxed);
+            Response::default()
         }
     }
 
@@ -276,6 +293,29 @@ mod tests {
         blocked.shutdown_background();
         assert!(closed.is_ok(), "the connection must be closed");
 
+        stop.cancel();
+        served.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn pipelined_requests_do_not_keep_a_thread_from_its_other_sockets() {
+        const CALLS: usize = 64;
+        let ((path, bound, settings), stop) = (bind("pipelined"), CancellationToken::new());
+        let mut socket = UnixStream::connect(&path).await.unwrap();
+        let requests = "GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(CALLS);
+        socket.write_all(requests.as_bytes()).await.unwrap();
+        let (pool, slow) = (Pool::new(&[Handle::current()]), Arc::<Slow>::default());
+        let served = tokio::spawn(pool.serve(bound, slow.clone(), settings, stop.clone()));
+
+        let mut seen = 0;
+        while seen < CALLS {
+            // This returns when tokio has checked the sockets.
+            tokio::task::yield_now().await;
+            let before = std::mem::replace(&mut seen, slow.0.load(Relaxed));
+            assert!(seen - before <= CALLS / 2, "from {before} to {seen}");
+        }
+
+        drop(socket);
         stop.cancel();
         served.await.unwrap().unwrap();
     }
