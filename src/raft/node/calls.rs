@@ -49,6 +49,10 @@ const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 /// The memory in bytes that a deleted key of ordinary length needs until its event and its record are written.
 const DELETED_KEY_BYTES: usize = 512;
 
+/// A write with a higher [weight](command::weight) needs a permit, because fewer than 64 of them fit into a log entry.
+/// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
+const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
+
 impl Node {
     /// Proposes a command and returns its result once this member has applied it.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
@@ -201,6 +205,11 @@ impl Node {
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
+            let _permit = match client.filter(|_| command::weight(&proposal) > LIGHT_WEIGHT) {
+                // Box this future, so that the futures of small writes stay small.
+                Some(client) => Some(Box::pin(inner.limits.medium_writes.acquire(client)).await),
+                None => None,
+            };
             // The queue and this call share the proposal's memory charge, because a cancelled proposal stays in the
             // queue.
             let mut memory = None;

@@ -92,6 +92,9 @@ pub struct Limits {
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Permits,
+    /// Permits for writes of which only a few fit into a log entry, held until the write is applied. The half that one
+    /// address can hold fills at least two entries, and at most 64.
+    pub medium_writes: Permits,
     /// Each heavy read can hold [`values::MAX_BYTES`] that are not charged. There are as many permits as fit into a
     /// fifth of the memory limit, but at least one.
     pub heavy_reads: Permits,
@@ -116,6 +119,7 @@ impl Limits {
         Limits {
             memory: Arc::default(),
             heavy_writes: Permits::new(1),
+            medium_writes: Permits::new(256),
             heavy_reads: Permits::new((memory_limit / 5 / values::MAX_BYTES).clamp(1, 4)),
             proposal_waits: Permits::new(2),
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),

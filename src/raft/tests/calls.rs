@@ -388,6 +388,27 @@ async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
 }
 
 #[tokio::test]
+async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let before = put_at(&node, "k", "v").await;
+    let txn = Command::Txn(TxnRequest {
+        success: (0..20).map(|key| put_op(&key.to_string(), "v")).collect(),
+        ..TxnRequest::default()
+    });
+    let mut calls = Vec::new();
+    for _ in 0..300 {
+        let call = node.propose(txn.clone(), Caller::default());
+        let mut call = Box::pin(tokio::task::coop::unconstrained(call));
+        assert!((&mut call).now_or_never().is_none());
+        calls.push(call);
+    }
+    assert_eq!(put_at(&node, "k", "w").await, before + 128 + 1);
+    assert!(join_all(calls).await.iter().all(Result::is_ok));
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn other_tasks_run_while_many_ranges_are_read() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
