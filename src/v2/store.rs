@@ -57,6 +57,9 @@ const EXPIRE_BYTES: usize = 4 << 20;
 /// Bytes charged to the quota for each write, in addition to its path and value.
 const OVERHEAD_BYTES: u64 = 256;
 
+/// The bytes that each copy of a deleted path needs in addition to its length.
+const PATH_OVERHEAD_BYTES: usize = 64;
+
 /// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {
     match request.action() {
@@ -82,6 +85,8 @@ pub fn path_bytes(request: &V2Request) -> usize {
 /// The tree of nodes, with its history and watchers.
 pub struct Store {
     nodes: Nodes,
+    /// The lengths of all stored paths, and [`PATH_OVERHEAD_BYTES`] for each.
+    stored_path_bytes: usize,
     /// The nodes with a TTL, ordered by expiration time.
     deadlines: BTreeSet<(i64, NodePath)>,
     index: u64,
@@ -102,6 +107,7 @@ impl Default for Store {
         }
         Store {
             nodes,
+            stored_path_bytes: 0,
             deadlines: BTreeSet::new(),
             index: FIRST_INDEX,
             history: History::default(),
@@ -183,6 +189,13 @@ impl Store {
     /// its event or its error repeats.
     pub fn copied_bytes(&self, request: &V2Request) -> usize {
         path_bytes(request) + self.read(&request.path).map_or(0, str::len)
+    }
+
+    /// Returns true if the request can add a node, and the stored paths already take `max_bytes` or more.
+    pub fn lacks_space_for_path(&self, request: &V2Request, max_bytes: usize) -> bool {
+        self.stored_path_bytes >= max_bytes
+            && matches!(request.action(), V2Action::Set | V2Action::Create)
+            && (request.in_order || self.nodes.get(&NodePath::new(&request.path)).is_none())
     }
 
     /// The names in a directory, sorted. The iterator reads a copy of the tree, so it needs no lock.
@@ -471,8 +484,11 @@ impl Store {
     }
 
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
-        let before = self.nodes.get(&node_path).filter(|it| it.expires_ms != 0);
-        if let Some(before) = before {
+        let before = self.nodes.get(&node_path);
+        if before.is_none() {
+            self.stored_path_bytes += node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
+        }
+        if let Some(before) = before.filter(|it| it.expires_ms != 0) {
             let was_listed = self
                 .deadlines
                 .remove(&(before.expires_ms, node_path.clone()));
@@ -494,6 +510,7 @@ impl Store {
             debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
         self.nodes.remove(node_path);
+        self.stored_path_bytes -= node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
     }
 
     fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, Refusal> {

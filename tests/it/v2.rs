@@ -217,6 +217,21 @@ fn large_forms_use_bounded_memory() {
     drop(many);
 }
 
+/// Each write stores 1 MB of paths. A deletion of their directory copies all of them at once.
+#[test]
+fn new_keys_are_rejected_before_their_deletion_exceeds_the_memory_limit() {
+    let dir = TempDir::new("v2-paths");
+    let server = Server::start(dir.path(), &["--memory-limit=512MiB"]);
+    let path = "a".repeat(10_000) + &"/a".repeat(96);
+    let put = |number: usize| ask(&server, &format!("PUT /v2/keys/d/{number}{path}"), "");
+    let mut answers = (0..100).map(put);
+    let refused = answers.find(|answer| !answer.starts_with("HTTP/1.1 201"));
+    let refused = refused.expect("a rejected write");
+    assert!(refused.contains("total size limit"), "{refused}");
+    let deleted = ask(&server, "DELETE /v2/keys/d?recursive=true", "");
+    assert!(deleted.starts_with("HTTP/1.1 200"), "{deleted}");
+}
+
 #[test]
 fn form_may_have_a_large_value_but_a_limited_number_of_fields() {
     let dir = TempDir::new("v2-long");

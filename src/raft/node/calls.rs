@@ -250,6 +250,13 @@ impl Node {
         if deletion > BUDGET.headroom() && !matches!(command, Command::LeaseRevoke(_)) {
             return Err(Unlisted::DeletionTooLarge);
         }
+        // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
+        if let Command::V2(request) = command {
+            let most = BUDGET.limit() / 8;
+            if self.machine().v2.lacks_space_for_path(request, most) {
+                return Err(Unlisted::V2PathsTooLong);
+            }
+        }
         // Ordinary puts do not take the store's lock.
         let is_limited = |put: &PutRequest| put.lease != 0 || excess_bytes(&put.key) > 0;
         if command::sum_puts(command, |put| u64::from(is_limited(put))) == 0 {
