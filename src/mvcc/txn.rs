@@ -71,6 +71,10 @@ pub const ENTRY_WEIGHT: usize = 1024;
 /// costs 1. A value costs more because it can be as long as a request.
 const VALUE_WEIGHT: usize = 8;
 
+/// The cost of comparing the revisions or versions of a range. Even an empty range costs this much, because queued
+/// writes can fill it with `MAX_COMPARED_KEYS` keys before the transaction is applied.
+const RANGE_WEIGHT: usize = 32;
+
 /// A transaction counts as heavy if its [`weight`] is at least this, or if it compares more than `LIGHT_KEYS` keys,
 /// which takes 30 µs. The number of heavy transactions that run at the same time is limited.
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
@@ -240,7 +244,8 @@ pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) 
 pub fn weight(request: &TxnRequest) -> usize {
     let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
         (true, false) => ENTRY_WEIGHT,
-        (true, true) | (false, false) => VALUE_WEIGHT,
+        (true, true) => VALUE_WEIGHT,
+        (false, false) => RANGE_WEIGHT,
         (false, true) => 0,
     };
     let ops = branches(request).map(|op| match &op.request {

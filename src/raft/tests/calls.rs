@@ -409,6 +409,29 @@ async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
 }
 
 #[tokio::test]
+async fn a_write_that_compares_an_empty_range_needs_a_permit() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let compare = Compare {
+        key: "a".into(),
+        range_end: "b".into(),
+        ..Default::default()
+    };
+    let txn = Command::Txn(TxnRequest {
+        compare: vec![compare],
+        success: vec![put_op("k", "v")],
+        ..Default::default()
+    });
+    let permits = || node.limits().medium_writes.available_permits();
+    let all = permits();
+    let mut proposed = Box::pin(node.propose(txn, Caller::default()));
+    assert!((&mut proposed).now_or_never().is_none());
+    assert_eq!(permits(), all - 1);
+    proposed.await.expect("applied");
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn other_tasks_run_while_many_ranges_are_read() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
