@@ -142,9 +142,12 @@ pub fn cost(command: &Command) -> u64 {
 
 /// The number of stored values that a command may write again, through puts with `ignore_value` or through the v2 API.
 /// Each value may be as large as the request size limit, even if the command is short.
+///
+/// A single put with `ignore_lease` counts too, because the old value is loaded to apply it. Transactions that load
+/// large values run one at a time instead.
 pub fn kept(command: &Command) -> u64 {
     match command {
-        Command::Put(request) => u64::from(request.ignore_value),
+        Command::Put(request) => u64::from(request.ignore_value || request.ignore_lease),
         Command::Txn(request) => mvcc::txn::kept(request),
         Command::V2(request) => u64::from(v2::store::repeats_value(request)),
         _ => 0,
@@ -340,6 +343,17 @@ mod tests {
     fn quota_zero_is_the_default_and_negative_is_unlimited() {
         for (configured, in_force) in [(0, Some(2 << 30)), (-1, None), (5, Some(5))] {
             assert_eq!(Quota::from_flag(configured).limit(), in_force);
+        }
+    }
+
+    #[test]
+    fn put_that_keeps_its_lease_is_charged_for_a_stored_value() {
+        for (ignore_lease, values) in [(false, 0), (true, 1)] {
+            let command = Command::Put(PutRequest {
+                ignore_lease,
+                ..Default::default()
+            });
+            assert_eq!(kept(&command), values);
         }
     }
 
