@@ -126,7 +126,7 @@ impl Node {
         self.leading_term() == Some(term)
     }
 
-    /// Returns true if the member responds, makes progress, and has nearly all of this member's log.
+    /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log.
     pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
@@ -134,7 +134,7 @@ impl Node {
             return false;
         };
         let index = |last: Option<LogId>| last.map_or(0, |last| last.index);
-        !pong.slow && index(pong.last) + MAX_LAG_ENTRIES >= index(self.log_end())
+        !pong.slow && index(pong.applied) + MAX_LAG_ENTRIES >= index(self.log_end())
     }
 
     /// Begins a leadership transfer, without waiting for it.

@@ -14,6 +14,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
+use super::election::MAX_LAG_ENTRIES;
 use crate::metrics;
 use crate::runtime::clock::Uptime;
 use crate::runtime::supervisor::Group;
@@ -194,6 +195,10 @@ impl Node {
         }
         if self.state().is_blocked.load(Ordering::Relaxed) {
             return Some("this leader's data is damaged");
+        }
+        // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
+        if self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
+            return Some("this leader has many entries left to apply");
         }
         match self.stall()? {
             // A member that cannot write to disk cannot vote, so the other voters must form a quorum without it.

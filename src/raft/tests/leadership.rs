@@ -104,6 +104,23 @@ async fn leadership_is_not_transferred_to_a_member_whose_removal_is_queued() {
     }
 }
 
+/// The writes keep the leader applying entries, so it does not count as stalled.
+#[tokio::test]
+async fn leader_with_many_unapplied_entries_transfers_leadership() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    let behind = nodes.remove(leader(&nodes).await);
+    behind.log().raise_committed(1 << 30);
+    retry("another leader", async || {
+        put_at(&nodes[0], "k", "v").await;
+        nodes.iter().any(Node::is_leader).then_some(())
+    })
+    .await;
+    for node in nodes.into_iter().chain([behind]) {
+        net.stop(node).await;
+    }
+}
+
 /// The target of the leadership transfer responds to pings, but no longer accepts entries.
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_lagging_member() {
