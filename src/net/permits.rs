@@ -1,12 +1,14 @@
 //! Limits work that all clients share, so that a flood delays neither other addresses nor other connections.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
+use super::Turns;
 use super::memory::Account;
 
 /// A group of addresses, and optionally one of its connections, identified by the pointer to its account.
@@ -53,11 +55,10 @@ impl Permits {
 
     pub async fn acquire(&self, account: &Account) -> [OwnedSemaphorePermit; 3] {
         let [connection, address, all] = self.semaphores(account);
-        [
-            connection.acquire_owned().await.expect("never closed"),
-            address.acquire_owned().await.expect("never closed"),
-            all.acquire_owned().await.expect("never closed"),
-        ]
+        let connection = connection.acquire_owned().await;
+        let address = Turns::exempt(pin!(address.acquire_owned())).await;
+        let all = Turns::exempt(pin!(all.acquire_owned())).await;
+        [connection, address, all].map(|it| it.expect("never closed"))
     }
 
     pub fn try_acquire(&self, account: &Account) -> Option<[OwnedSemaphorePermit; 3]> {

@@ -4,8 +4,10 @@
 //! every other task by the sum of their times. Instead, the tasks of a connection run for about [`TURN`]. The rest wait
 //! until the other tasks have run, and the thread has checked its sockets.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -23,6 +25,11 @@ use crate::runtime::task::detach;
 /// About a thousand small calls fit into one turn.
 const TURN: Duration = Duration::from_millis(10);
 
+thread_local! {
+    /// Set if the task that is being polled waits in [`Turns::exempt`].
+    static IS_EXEMPT: Cell<bool> = const { Cell::new(false) };
+}
+
 /// The time that the tasks of one connection have run.
 #[derive(Default)]
 pub struct Turns {
@@ -35,8 +42,9 @@ pub struct Turns {
 impl Turns {
     /// Runs `task` in the turns of this connection.
     pub fn run<T>(self: Arc<Turns>, mut task: Boxed<T>) -> impl Future<Output = T> {
+        let mut is_exempt = false;
         poll_fn(move |cx| {
-            if self.spent.load(Relaxed) > TURN.as_nanos() as u64 {
+            if !is_exempt && self.spent.load(Relaxed) > TURN.as_nanos() as u64 {
                 let mut waiting = self.waiting.lock();
                 if waiting.is_empty() {
                     detach("next turn", self.clone().start_next());
@@ -45,9 +53,23 @@ impl Turns {
                 return Poll::Pending;
             }
             let start = Instant::now();
+            IS_EXEMPT.set(false);
             let polled = task.as_mut().poll(cx);
+            is_exempt = IS_EXEMPT.get();
             let spent = start.elapsed().as_nanos() as u64;
             self.spent.fetch_add(spent, Relaxed);
+            polled
+        })
+    }
+
+    /// Awaits `work` without waiting for a turn. Use it while other connections wait for this task, so that they do not
+    /// also wait for all other calls of its connection. A permit must limit the number of such tasks.
+    pub fn exempt<T>(mut work: Pin<&mut impl Future<Output = T>>) -> impl Future<Output = T> {
+        poll_fn(move |cx| {
+            let polled = work.as_mut().poll(cx);
+            if polled.is_pending() {
+                IS_EXEMPT.set(true);
+            }
             polled
         })
     }
@@ -70,11 +92,13 @@ impl Turns {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::Permits;
+    use crate::net::memory::Account;
     use crate::runtime::task::boxed;
 
     /// Spawns `calls` slow calls of one connection. Returns the counter of those that have finished.
-    fn flood(thread: &Handle, calls: u64) -> Arc<AtomicU64> {
-        let (turns, finished) = (Arc::<Turns>::default(), Arc::<AtomicU64>::default());
+    fn flood(thread: &Handle, turns: &Arc<Turns>, calls: u64) -> Arc<AtomicU64> {
+        let finished = Arc::<AtomicU64>::default();
         for _ in 0..calls {
             let finished = finished.clone();
             thread.spawn(turns.clone().run(boxed(async move {
@@ -91,7 +115,7 @@ mod tests {
         const CALLS: u64 = 400;
         let thread = Handle::current();
         let waking = std::thread::spawn(move || {
-            let finished = flood(&thread, CALLS);
+            let finished = flood(&thread, &Arc::default(), CALLS);
             thread.spawn(async move { finished.load(Relaxed) })
         });
         let other = waking.join().expect("spawning does not panic");
@@ -100,9 +124,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn flood_of_calls_does_not_keep_a_shared_permit_from_other_connections() {
+        const CALLS: u64 = 100;
+        let (permits, turns) = (Arc::new(Permits::new(1)), Arc::<Turns>::default());
+        let (shared, other) = (permits.clone(), Account::default());
+        let held = permits.acquire(&other).await;
+        tokio::spawn(turns.clone().run(boxed(async move {
+            let flooding = Account::default();
+            drop(shared.acquire(&flooding).await);
+        })));
+        tokio::task::yield_now().await;
+        let finished = flood(&Handle::current(), &turns, CALLS);
+
+        drop(held);
+        let _held = permits.acquire(&other).await;
+
+        let ahead = finished.load(Relaxed);
+        assert!(ahead < CALLS / 2, "{ahead} calls ran first");
+    }
+
+    #[tokio::test]
     async fn flood_of_calls_delays_other_tasks_by_one_turn_at_a_time() {
         const CALLS: u64 = 100;
-        let finished = flood(&Handle::current(), CALLS);
+        let finished = flood(&Handle::current(), &Arc::default(), CALLS);
         let other = tokio::spawn(async move {
             let mut seen = 0;
             while seen < CALLS {

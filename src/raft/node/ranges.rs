@@ -4,6 +4,7 @@
 //! its expected size after each step, and before it loads each value. If the memory budget is exhausted, the read frees
 //! its memory, waits, and restarts.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -29,6 +30,7 @@ use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
 use crate::mvcc::values;
 use crate::net::Permits;
+use crate::net::Turns;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -255,9 +257,12 @@ impl Node {
             let permits = &self.0.limits.heavy_reads;
             let heavy = self.acquire_heavy_permit(request, permits, memory.account());
             let heavy = heavy.await?;
-            let client = heavy.is_none().then_some(&**memory.account());
+            let client = Some(&**memory.account());
             let values = self.machine().compared_values(who, request)?;
-            let values = match heavy.is_some() || self.tables().is_slow_read(values.missing()) {
+            let values = match self.tables().is_slow_read(values.missing()) {
+                _ if heavy.is_some() => {
+                    Turns::exempt(pin!(self.load_values(None, values, &heavy))).await
+                }
                 true => self.load_values(client, values, &heavy).await,
                 // These values are small. Do not wait in a queue with them, because their copies are not charged.
                 false => values.load(&**self.tables()),
@@ -265,7 +270,7 @@ impl Node {
             let begun = self.machine().store.read_txn(request, values);
             if heavy.is_some() {
                 // Yield, so that the runtime checks its timers before the next heavy transaction starts.
-                tokio::task::yield_now().await;
+                Turns::exempt(pin!(tokio::task::yield_now())).await;
             }
             drop(heavy);
             let Some((mut response, scans)) = begun? else {
