@@ -15,14 +15,17 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::pin::pin;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::net::Permits;
+use crate::net::Turns;
+use crate::net::memory::Account;
 use crate::proto::kvpb;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
@@ -86,7 +89,7 @@ impl LeaderAnswer {
 pub(super) struct WatchStarts {
     /// One permit: one request to the leader is in flight at a time. The watch requests that wait meanwhile can often
     /// use its response.
-    request: Semaphore,
+    request: Permits,
     /// The leader's last responses, newest first. Only the holder of the permit reads or writes them.
     answers: Mutex<VecDeque<LeaderAnswer>>,
 }
@@ -94,7 +97,7 @@ pub(super) struct WatchStarts {
 impl WatchStarts {
     pub(super) fn new() -> WatchStarts {
         WatchStarts {
-            request: Semaphore::new(1),
+            request: Permits::new(1),
             answers: Mutex::default(),
         }
     }
@@ -127,7 +130,7 @@ impl Node {
 
     /// Returns the revision after which a watch without a start revision reports changes. This member has applied that
     /// revision.
-    pub async fn watch_start(&self, request: Arrival) -> i64 {
+    pub async fn watch_start(&self, request: Arrival, client: &Account) -> i64 {
         let (limit, missed) = (self.timing().request(), &self.0.missed);
         let newest = if self.is_leader() && self.has_recent_quorum() {
             // Wait for the entries that were committed when the request arrived. Followers may have applied them before
@@ -137,7 +140,7 @@ impl Node {
             let last = history.last(|change| change.index <= request.committed);
             last.map_or(0, |last| last.revision)
         } else {
-            let leader = self.leader_before(request.at).await;
+            let leader = self.leader_before(request.at, client).await;
             self.apply_within(limit, leader.index, missed).await;
             match self.0.state.index() >= leader.index {
                 true => leader.revision,
@@ -149,9 +152,9 @@ impl Node {
 
     /// Returns what the leader had applied shortly before `at`, or zeros if no leader responds. Watch requests that
     /// arrive together share one request to the leader.
-    async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
+    async fn leader_before(&self, at: Uptime, client: &Account) -> kvpb::Applied {
         let starts = &self.0.watch_starts;
-        let _one_at_a_time = starts.request.acquire().await.expect("never closed");
+        let _one_at_a_time = starts.request.acquire(client).await;
         if let Some(answer) = starts.find(at) {
             return answer.applied.unwrap_or_default();
         }
@@ -164,8 +167,8 @@ impl Node {
         }
         let (shortly, start) = (self.timing().heartbeat / 2, self.clock().uptime());
         let asked = self.ask_applied_before(at, shortly);
-        let asked = tokio::time::timeout(self.timing().election, asked).await;
-        let applied = asked.ok().and_then(Result::ok);
+        let asked = pin!(tokio::time::timeout(self.timing().election, asked));
+        let applied = Turns::exempt(asked).await.ok().and_then(Result::ok);
         let waited = start..self.clock().uptime();
         starts.keep(LeaderAnswer::new(at, shortly, waited, applied));
         applied.unwrap_or_default()

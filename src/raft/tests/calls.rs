@@ -109,7 +109,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         node.renew(LeaseId(7), None)
             .await
             .expect("the member leads");
-        let mut start = std::pin::pin!(node.watch_start(request));
+        let mut start = std::pin::pin!(node.watch_start(request, &node.limits().memory));
         let longer_than_a_lease = node.timing().election * 3 / 4;
         let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
         assert!(early.is_err(), "entries are not applied yet");

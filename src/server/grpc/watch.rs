@@ -168,9 +168,10 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.session.member.config.progress_interval));
                 }
+                let client = &self.session.remote.memory;
                 let now = match request.start_revision {
                     // Box the future that finds the start revision, so that the future of a watch stream stays small.
-                    0 => Box::pin(self.session.member.node.watch_start(arrival)).await,
+                    0 => Box::pin(self.session.member.node.watch_start(arrival, client)).await,
                     _ => arrival.revision(),
                 };
                 // The check can wait for a leader, or to verify a token. An ended stream must not keep waiting: its
