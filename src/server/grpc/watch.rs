@@ -169,17 +169,20 @@ impl Watching {
                     self.ticker = Some(jittered(self.session.member.config.progress_interval));
                 }
                 let client = &self.session.remote.memory;
-                let now = match request.start_revision {
-                    // Box the future that finds the start revision, so that the future of a watch stream stays small.
-                    0 => Box::pin(self.session.member.node.watch_start(arrival, client)).await,
-                    _ => arrival.revision(),
+                let prepared = async {
+                    let now = match request.start_revision {
+                        // Box the future that finds the start revision, so that the future of a stream stays small.
+                        0 => Box::pin(self.session.member.node.watch_start(arrival, client)).await,
+                        _ => arrival.revision(),
+                    };
+                    (now, self.identify(&request).await)
                 };
-                // The check can wait for a leader, or to verify a token. An ended stream must not keep waiting: its
-                // call is no longer charged, so a client could leave any number of such tasks behind.
-                let identified = tokio::select! {
+                // This can wait for a leader, or to verify a token. An ended stream must not keep waiting: its call is
+                // no longer charged, so a client could leave any number of such tasks behind.
+                let (now, identified) = tokio::select! {
                     biased;
                     () = self.requests.ended() => return Ok(()),
-                    who = self.identify(&request) => who,
+                    prepared = prepared => prepared,
                 };
                 let who = match identified {
                     Ok(who) => Ok(who),
