@@ -106,6 +106,12 @@ fn one_seed() {
         let logs = logs.without_time().with_ansi(false);
         logs.with_writer(std::io::stderr).init();
     }
+    // Exit at a panic, as a release build does. Unwinding could wait for the simulated thread that has panicked.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::exit(101);
+    }));
     thread::spawn(|| {
         thread::sleep(SEED_TIMEOUT);
         eprintln!("still running after {SEED_TIMEOUT:?}");
