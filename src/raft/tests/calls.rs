@@ -392,8 +392,14 @@ async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let before = put_at(&node, "k", "v").await;
+    let with_previous = |key: u8| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            prev_kv: true,
+            ..put_request(&key.to_string(), "v")
+        })),
+    };
     let txn = Command::Txn(TxnRequest {
-        success: (0..20).map(|key| put_op(&key.to_string(), "v")).collect(),
+        success: (0..20).map(with_previous).collect(),
         ..TxnRequest::default()
     });
     let mut calls = Vec::new();
