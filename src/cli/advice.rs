@@ -109,7 +109,8 @@ const TABLE: &[Row] = &[
     ),
     Row(
         ApiError::TooManyRequests.text(),
-        "The cluster is overloaded and rejects requests for a moment. To find the busiest keys:  kv top --keys",
+        "The cluster is overloaded and rejects requests for a moment. To find the busiest keys:  kv top --keys\n\
+         A read also gets this error if its response does not fit into the member's --memory-limit. Add --stream or --limit.",
     ),
     Row(
         ApiError::NoSpace.text(),
