@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::runtime::task::Boxed;
 use crate::runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
@@ -41,7 +40,10 @@ pub struct Turns {
 
 impl Turns {
     /// Runs `task` in the turns of this connection.
-    pub fn run<T>(self: Arc<Turns>, mut task: Boxed<T>) -> impl Future<Output = T> {
+    pub fn run<F: Future + Unpin>(
+        self: Arc<Turns>,
+        mut task: F,
+    ) -> impl Future<Output = F::Output> {
         let mut is_exempt = false;
         poll_fn(move |cx| {
             if !is_exempt && self.spent.load(Relaxed) > TURN.as_nanos() as u64 {
@@ -54,7 +56,7 @@ impl Turns {
             }
             let start = Instant::now();
             IS_EXEMPT.set(false);
-            let polled = task.as_mut().poll(cx);
+            let polled = Pin::new(&mut task).poll(cx);
             is_exempt = IS_EXEMPT.get();
             let spent = start.elapsed().as_nanos() as u64;
             self.spent.fetch_add(spent, Relaxed);

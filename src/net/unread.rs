@@ -15,6 +15,7 @@
 //! that sends many of these frames is closed.
 
 use std::future::Future;
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -29,8 +30,6 @@ use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::lazy;
 use futures_util::task::AtomicWaker;
 use http_body::Body;
 use http_body::Frame;
@@ -102,17 +101,17 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     fn execute(&self, call: F) {
         let unread = self.0.clone();
         unread.unstarted.fetch_add(1, Relaxed);
-        let started = lazy(move |_| {
-            unread.unstarted.fetch_sub(1, Relaxed);
-            unread
+        // Box the call first: it has kilobytes, and each combinator would copy it.
+        let (mut call, mut has_started) = (task::boxed(call), false);
+        let counted = poll_fn(move |cx| {
+            if !std::mem::replace(&mut has_started, true) {
+                unread.unstarted.fetch_sub(1, Relaxed);
+            }
+            ready!(call.as_mut().poll(cx));
+            unread.ended.fetch_add(1, Relaxed);
+            Poll::Ready(())
         });
-        // An `async` block would store the call twice.
-        let counted = started.then(move |unread| {
-            call.map(move |()| {
-                unread.ended.fetch_add(1, Relaxed);
-            })
-        });
-        task::for_hyper(self.1.clone().run(task::boxed(counted)));
+        task::for_hyper(self.1.clone().run(counted));
     }
 }
 
@@ -471,6 +470,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Reader<IO> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use tokio::io::AsyncWriteExt;
 
     use super::*;
