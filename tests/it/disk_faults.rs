@@ -427,8 +427,10 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         // wait instead of serving.
         block_on(defragment(&server)).expect("all is written");
         let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
+        let reserved = || fs::metadata(&reserve).expect("a reserve").len();
+        wait_until("the member has a reserve", || reserved() > 0);
         wait_until("the member frees its reserve", || {
-            let is_freed = fs::metadata(&reserve).expect("a reserve").len() == 0;
+            let is_freed = reserved() == 0;
             fill_disk(&filler);
             is_freed
         });
@@ -436,6 +438,8 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         put_until(&server, false);
         block_on(async {
             delete(&server, b"key-000000".into(), Vec::new()).await;
+            // Take the space that the member has freed meanwhile.
+            fill_disk(&filler);
             let refusal = defragment(&server).await.expect_err("no space");
             let is_right = refusal.message().ends_with("no space left on device");
             assert!(is_right, "{engine}: {refusal}");
