@@ -39,6 +39,8 @@ impl Node {
     pub(in crate::raft) async fn watch_peers(self) {
         let mut next = Instant::now();
         let mut campaigned = None;
+        // The term in which the last round of pings saw a leader.
+        let mut led_in = None;
         let mut asked = BTreeSet::new();
         let mut answers = FuturesUnordered::new();
         loop {
@@ -51,7 +53,13 @@ impl Node {
                 // Ping a member as soon as it connects, because requests may be waiting for it to count as healthy.
                 () = self.peers().changed.notified() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
-                    let led = self.has_leader();
+                    let (term, led) = (self.term(), self.has_leader());
+                    // If the leader has gone with its term, an election is in progress, usually for a transfer. A
+                    // campaign would disrupt it, so pause as after one of this member.
+                    let before = std::mem::replace(&mut led_in, led.then_some(term));
+                    if !led && before.is_some_and(|before| before < self.term()) {
+                        campaigned = Some(self.clock().uptime());
+                    }
                     let is_steady = led && !self.misses_heartbeats();
                     next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.is_slow() {

@@ -54,6 +54,38 @@ async fn three_members(
 }
 
 #[tokio::test]
+async fn no_member_campaigns_during_a_leadership_transfer() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    for _ in 0..6 {
+        let leads = leader(&nodes).await;
+        let (from, to) = (&nodes[leads], &nodes[(leads + 1) % 3]);
+        let (revision, term) = (put_at(from, "k", "v").await, from.term());
+        until("all have the entry", || {
+            let has_it = |node: &Node| node.applied().borrow().revision == revision;
+            nodes.iter().all(has_it)
+        })
+        .await;
+        // A member without a leader considers a campaign in each round of pings.
+        let rounds = async {
+            loop {
+                nodes.iter().for_each(|it| it.peers().changed.notify_one());
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::select! {
+            moved = from.transfer_leader(id(to)) => moved.expect("the target leads"),
+            () = rounds => {}
+        }
+        put_at(to, "k", "w").await;
+        assert_eq!(to.term(), term + 1);
+    }
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
 async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (leader, mut others) = three_members(&scratch, &net, long_election_timeout).await;
