@@ -453,7 +453,9 @@ impl Connection {
         }
         if !self.is_at_address().await {
             let now = self.node.clock().uptime();
-            if self.node.peers().refused_vote(self.from, now) {
+            // The founders of a cluster ask for votes before they respond to pings.
+            let is_founded = self.node.state().incarnation() != 0;
+            if is_founded && self.node.peers().refused_vote(self.from, now) {
                 warn!(
                     "peer-id" = format!("{:x}", self.from),
                     "refusing to vote: the candidate does not respond at the peer address of its member. It may be a copy. \
