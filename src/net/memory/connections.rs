@@ -365,7 +365,7 @@ impl Connections {
             return Vec::new();
         }
         overload.pause = overload.pause.saturating_sub(usize::from(are_all_closed));
-        let (mut round, is_paused) = (overload.rounds, overload.pause > 0);
+        let (round, is_paused) = (overload.rounds, overload.pause > 0);
         let is_due = match is_paused {
             true => size > overload.size + margin / 2,
             false => round < 2 * ROUNDS,
@@ -374,9 +374,6 @@ impl Connections {
         if is_due {
             if round < ROUNDS || is_paused {
                 heaviest = state.evict_by_weight(round + 1 < ROUNDS);
-            }
-            if heaviest.is_empty() {
-                round = round.max(ROUNDS);
             }
             if round >= ROUNDS || size > limit {
                 let half = if round + 1 < 2 * ROUNDS {
@@ -389,7 +386,10 @@ impl Connections {
         }
         let has_closed = state.admitted < admitted;
         let overload = &mut state.overload;
-        if has_closed {
+        if is_due && round < ROUNDS && heaviest.is_empty() {
+            // No connection is heavy. Pause before closing by number, because the size may be a short peak.
+            (overload.rounds, overload.size, overload.pause) = (ROUNDS, size, PAUSE_MEASUREMENTS);
+        } else if has_closed {
             (overload.rounds, overload.size, overload.pause) =
                 (round + 1, size, PAUSE_MEASUREMENTS);
         } else if !is_paused {
@@ -533,7 +533,10 @@ mod tests {
         let mut slots: Vec<_> = (0..40).map(|_| connect(FLOOD)).collect();
         let mut operator = connect(OPERATOR);
         // Each step has the size of the process in percent, and the connections of the flood that stay.
-        for (percent, left) in [(93, 40), (95, 19), (93, 19), (95, 9), (95, 4), (95, 1)] {
+        let peak = [(95, 40), (93, 40)];
+        let helps = [(95, 40), (95, 19), (93, 19)];
+        let lasts = [(95, 19), (95, 9), (95, 4), (95, 1)];
+        for (percent, left) in [&peak[..], &helps, &lasts].concat() {
             measure(&connections, percent);
             slots.retain_mut(|slot| !is_evicted(slot));
             assert_eq!(slots.len(), left);
