@@ -34,6 +34,8 @@ use super::router::settings;
 use super::tls::Tls;
 use super::traces::Traces;
 use super::version;
+use crate::error::ApiError;
+use crate::error::Error;
 use crate::error::Fault;
 use crate::net;
 use crate::net::Bound;
@@ -345,11 +347,22 @@ impl Running {
         }
         // Choose only a connected member as the next leader. A member that has just stopped may still count as active,
         // and a transfer to it would time out.
-        let Some(to) = node.successor().filter(|to| node.peers().is_connected(*to)) else {
+        let mut targets = node.successors();
+        targets.retain(|to| node.peers().is_connected(*to));
+        if targets.is_empty() {
             return;
+        }
+        let transfer = async {
+            for to in targets {
+                match node.transfer_leader(to).await {
+                    // The member with the longest log can be far behind in applying it.
+                    Err(Error::Api(ApiError::BadLeaderTransferee)) => {}
+                    moved => return moved.is_ok(),
+                }
+            }
+            false
         };
-        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, node.transfer_leader(to)).await;
-        if !matches!(moved, Ok(Ok(()))) {
+        if tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await != Ok(true) {
             warn!("local-member-id" = id, "leadership transfer failed");
         }
     }

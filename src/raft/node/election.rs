@@ -64,13 +64,8 @@ fn rank(id: u64, last: Option<LogId>) -> Rank {
 }
 
 impl Node {
-    /// Returns the best target for a leadership transfer. `None` unless this member leads.
-    pub fn successor(&self) -> Option<u64> {
-        self.successors().first().copied()
-    }
-
-    /// Returns all possible targets for a leadership transfer, the best one first.
-    pub(super) fn successors(&self) -> Vec<u64> {
+    /// Returns all possible targets for a leadership transfer, the best one first. Empty unless this member leads.
+    pub fn successors(&self) -> Vec<u64> {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);
         let progress: BTreeMap<u64, u64> = self.progress().into_iter().collect();
         let voters = self.0.raft.voter_ids();
@@ -174,7 +169,7 @@ impl Node {
             if over.await.is_ok() || self.is_replaced_since(start) {
                 return;
             }
-            let Some(to) = self.successor() else {
+            let Some(&to) = self.successors().first() else {
                 continue;
             };
             warn!(
