@@ -330,7 +330,7 @@ impl Store {
         }
         let target = job.revision.min(lowest);
         // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
-        // load.
+        // load. `REWRITE_BYTES` can end the slice earlier.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
         // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
