@@ -354,10 +354,8 @@ impl Connections {
         // starts after `enforce` has reduced the number of connections, and before writes are rejected.
         let margin = limit / 16;
         let mut state = self.state.lock();
-        let (admitted, are_all_closed) = (
-            state.admitted,
-            state.sockets == state.waiting + state.admitted,
-        );
+        let admitted = state.admitted;
+        let are_all_closed = state.sockets == state.waiting + admitted;
         let overload = &mut state.overload;
         overload.tolerated = overload.tolerated.min(size + margin).max(limit - margin);
         if size <= overload.tolerated {
@@ -386,12 +384,11 @@ impl Connections {
         }
         let has_closed = state.admitted < admitted;
         let overload = &mut state.overload;
-        if is_due && round < ROUNDS && heaviest.is_empty() {
-            // No connection is heavy. Pause before closing by number, because the size may be a short peak.
-            (overload.rounds, overload.size, overload.pause) = (ROUNDS, size, PAUSE_MEASUREMENTS);
-        } else if has_closed {
-            (overload.rounds, overload.size, overload.pause) =
-                (round + 1, size, PAUSE_MEASUREMENTS);
+        // If no connection is heavy, closing by number comes next. Pause first, because the size may be a short peak.
+        let are_all_light = is_due && round < ROUNDS && heaviest.is_empty();
+        if has_closed || are_all_light {
+            overload.rounds = if are_all_light { ROUNDS } else { round + 1 };
+            (overload.size, overload.pause) = (size, PAUSE_MEASUREMENTS);
         } else if !is_paused {
             // The memory is used by stored data. So the clients that have reconnected may stay.
             (overload.rounds, overload.tolerated) = (0, size + margin);
