@@ -97,6 +97,7 @@ mod tests {
     use crate::net::Permits;
     use crate::net::memory::Account;
     use crate::runtime::task::boxed;
+    use crate::runtime::wait::inject_delay;
 
     /// Spawns `calls` slow calls of one connection. Returns the counter of those that have finished.
     fn flood(thread: &Handle, turns: &Arc<Turns>, calls: u64) -> Arc<AtomicU64> {
@@ -104,8 +105,7 @@ mod tests {
         for _ in 0..calls {
             let finished = finished.clone();
             thread.spawn(turns.clone().run(boxed(async move {
-                let start = Instant::now();
-                while start.elapsed() <= TURN / 4 {}
+                inject_delay(TURN / 4);
                 finished.fetch_add(1, Relaxed);
             })));
         }
