@@ -53,9 +53,9 @@ const SLICE_RECORDS: usize = 1024;
 /// lock.
 const MAX_SLICE_FACTOR: usize = 128;
 
-/// Deleting a record makes the storage engine rewrite the other records in its page, and keep them in memory. After
-/// about this many bytes of them, a slice ends, and the engine has to flush. It is the size of a full write buffer.
-const REWRITE_BYTES: u64 = 16 << 20;
+/// To delete a record, the storage engine loads its page, and may move another page into the free space. It holds them
+/// in memory. After about this many bytes, a slice ends, and the engine has to flush.
+const FLUSH_BYTES: u64 = 16 << 20;
 
 /// How many hashes of finished compactions are kept, as in etcd.
 const REMEMBERED_HASHES: usize = 10;
@@ -96,8 +96,8 @@ pub(super) struct Compactor {
     pub(super) written: usize,
     /// The record that was deleted last.
     dropped: Revision,
-    /// See [`Store::take_rewritten`].
-    rewritten: u64,
+    /// The number of deleted records and the bytes of their pages, since the last [`Store::take_flush`].
+    unflushed: Block,
     jobs: VecDeque<Job>,
     /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
@@ -134,7 +134,7 @@ impl Compactor {
             pending_deletes: PendingDeletes::default(),
             written: 0,
             dropped: Revision::default(),
-            rewritten: 0,
+            unflushed: Block::default(),
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
             answers: VecDeque::new(),
@@ -330,7 +330,7 @@ impl Store {
         }
         let target = job.revision.min(lowest);
         // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
-        // load. `REWRITE_BYTES` can end the slice earlier.
+        // load. `FLUSH_BYTES` can end the slice earlier.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
         // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
@@ -342,13 +342,13 @@ impl Store {
         if !self.compactor.pending_deletes.is_sealed() {
             self.free(target, share * SLICE_LEAVES);
         }
-        let until = self.compactor.rewritten + REWRITE_BYTES;
+        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
         for _ in 0..records.min(share * SLICE_RECORDS) {
             let Some(at) = self.compactor.pending_deletes.pop() else {
                 break;
             };
             self.drop_record(&mut batch, at);
-            if self.compactor.rewritten >= until {
+            if self.compactor.unflushed.bytes >= until {
                 break;
             }
         }
@@ -429,9 +429,9 @@ impl Store {
         if self.compactor.is_pinned() {
             return batch;
         }
-        let until = self.compactor.rewritten + REWRITE_BYTES;
+        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
         while self.compactor.pending_deletes.is_empty()
-            && self.compactor.rewritten < until
+            && self.compactor.unflushed.bytes < until
             && batch.writes.len() < most
             && let Some(&at) = self.compactor.held.first()
             && self.compactor.is_released(at)
@@ -442,16 +442,21 @@ impl Store {
         batch
     }
 
-    /// Returns the estimated bytes of remaining records that deletions have made the engine rewrite, once they reach
-    /// `REWRITE_BYTES`. The caller must let the engine free them before it deletes more.
-    pub fn take_rewritten(&mut self) -> Option<u64> {
-        let rewritten = &mut self.compactor.rewritten;
-        (*rewritten >= REWRITE_BYTES).then(|| std::mem::take(rewritten))
+    /// Returns true if the engine has to flush before more records are deleted. The bytes of the deletions are only an
+    /// estimate, so their number is limited to `records` too.
+    pub fn take_flush(&mut self, records: usize) -> bool {
+        let unflushed = &mut self.compactor.unflushed;
+        let is_due = unflushed.bytes >= FLUSH_BYTES || unflushed.records >= records as u64;
+        if is_due {
+            *unflushed = Block::default();
+        }
+        is_due
     }
 
     fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
         let previous = std::mem::replace(&mut self.compactor.dropped, at);
-        self.compactor.rewritten += self.sizes.rewritten(previous, at);
+        self.compactor.unflushed.bytes += self.sizes.loaded(previous, at);
+        self.compactor.unflushed.records += 1;
         self.sizes.free(at);
         batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
     }
@@ -485,9 +490,9 @@ impl Sizes {
         self.total += bytes as u64;
     }
 
-    /// Estimates the bytes that the engine rewrites to delete the record `at` after the record `previous`: those
-    /// between the two, but at most one page.
-    fn rewritten(&self, previous: Revision, at: Revision) -> u64 {
+    /// Estimates the bytes that the engine loads to delete the record `at` after the record `previous`: the record
+    /// itself, and at most one page of those between the two.
+    fn loaded(&self, previous: Revision, at: Revision) -> u64 {
         let Some(block) = self.blocks.get(&Sizes::number(at.main)) else {
             return 0;
         };
@@ -499,7 +504,7 @@ impl Sizes {
         };
         let mean = block.bytes / block.records;
         let between = distance.saturating_sub(1).saturating_mul(mean);
-        between.min(storage::page_bytes(mean))
+        mean + between.min(storage::page_bytes(mean))
     }
 
     pub(super) fn free(&mut self, at: super::Revision) {
@@ -562,17 +567,18 @@ mod tests {
         let revision = store.revision();
         store.compact(&mut Batch::default(), revision).unwrap();
         while store.compact_slice().0.is_empty() {}
-        assert!(store.take_rewritten().is_some());
-        assert_eq!(store.take_rewritten(), None);
+        assert!(store.take_flush(usize::MAX));
+        assert!(!store.take_flush(1));
         assert!(store.is_reclaiming(), "one slice has deleted all records");
     }
 
     #[test]
-    fn consecutive_deletions_ask_for_no_flush() {
+    fn many_small_deletions_ask_for_a_flush_by_their_number() {
         let mut bench = Bench::new(0);
-        bench.put_all(4000, &[0; 8 << 10]);
+        bench.put_all(4000, b"old");
         bench.put_all(4000, b"new");
         assert_eq!(bench.compact(), Progress::Done);
-        assert_eq!(bench.store.take_rewritten(), None);
+        assert!(!bench.store.take_flush(4001));
+        assert!(bench.store.take_flush(4000));
     }
 }

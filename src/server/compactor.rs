@@ -321,9 +321,9 @@ async fn reclaim_all(
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
 /// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
-    if let Some(bytes) = node.take_rewritten() {
+    if node.take_flush() {
         let tables = node.tables().clone();
-        blocking(move || tables.flush_rewritten(bytes)).await;
+        blocking(move || tables.wait_idle()).await;
     }
     let flush = || {
         let tables = node.tables().clone();

@@ -45,6 +45,7 @@ use super::free_space::FreeSpace;
 use super::successor::Ready;
 use super::successor::Replaced;
 use crate::error::Fault;
+use crate::net::memory::BUDGET;
 use crate::runtime::worker::Worker;
 
 /// The engine thread answers each request once, so with one slot it never waits for the caller.
@@ -72,6 +73,12 @@ impl Default for Options {
 
 /// A read of this many records or more counts as slow: it takes several milliseconds.
 pub const SLOW_READ_RECORDS: usize = 64;
+
+/// Returns the number of compacted records after which the engine has to flush. Each can make it load a page, and pages of
+/// 16 KiB then take an eighth of the memory limit.
+pub fn deletions_per_flush() -> usize {
+    (BUDGET.limit() / (128 << 10)).max(1024)
+}
 
 /// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
 const BACKLOG_BYTES: usize = 16 << 20;
@@ -281,12 +288,6 @@ impl Tables {
         }
         // Ignore the error: it means that the engine thread has exited, so there is no work to wait for.
         let _ = wait.recv();
-    }
-
-    /// Flushes deletions that make the engine rewrite `bytes` of other records, and lets it free that memory. Blocks.
-    pub fn flush_rewritten(&self, bytes: u64) {
-        self.shared.engine.note_rewritten(bytes as usize);
-        self.wait_idle();
     }
 
     /// Returns true once the engine thread has failed or exited. The tables are then unusable.

@@ -10,6 +10,7 @@ use crate::mvcc::HashKv;
 use crate::mvcc::Progress;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::runtime::clock::Uptime;
+use crate::storage::buffer::deletions_per_flush;
 
 impl Node {
     /// Deletes one batch of at most `records` compacted records. Returns the progress, and the revision of the last
@@ -17,7 +18,9 @@ impl Node {
     pub fn reclaim_slice(&self, records: usize) -> (Progress, i64) {
         let mut machine = self.machine_mut();
         let held = Instant::now();
-        let (batch, progress) = machine.store.compact_at_most(records);
+        let (batch, progress) = machine
+            .store
+            .compact_at_most(records.min(deletions_per_flush()));
         metrics::DB_COMPACTION_KEYS.inc_by(batch.writes.len() as u64);
         let applied = machine.applied().map_or(0, |applied| applied.index);
         // Write the batch before the lock is released, so that it stays in order with the writes of applied entries.
@@ -28,9 +31,9 @@ impl Node {
         (progress, machine.store.compaction_finished())
     }
 
-    /// See [`crate::mvcc::Store::take_rewritten`].
-    pub fn take_rewritten(&self) -> Option<u64> {
-        self.machine_mut().store.take_rewritten()
+    /// See [`crate::mvcc::Store::take_flush`].
+    pub fn take_flush(&self) -> bool {
+        self.machine_mut().store.take_flush(deletions_per_flush())
     }
 
     /// Stores the hash of a pending compaction, which members compare to detect corruption.

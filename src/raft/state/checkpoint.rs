@@ -30,6 +30,7 @@ use crate::runtime::blocking::blocking;
 use crate::storage;
 use crate::storage::Table;
 use crate::storage::buffer::Tables;
+use crate::storage::buffer::deletions_per_flush;
 use crate::storage::checkpoint;
 use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Reader;
@@ -377,9 +378,9 @@ impl Checkpointer {
             }
             let applied = machine.applied().map_or(0, |applied| applied.index);
             self.state.tables.write(batch, applied);
-            if let Some(bytes) = machine.store.take_rewritten() {
+            if machine.store.take_flush(deletions_per_flush()) {
                 drop(machine);
-                self.state.tables.flush_rewritten(bytes);
+                self.state.tables.wait_idle();
                 if self.stop.is_cancelled() {
                     return;
                 }

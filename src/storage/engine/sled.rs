@@ -241,7 +241,7 @@ impl Sled {
         // writes are rejected, and without a write, nothing would free them.
         let is_short = || memory::resident() >= memory_limit / 5 * 4;
         let due = self.is_due(writer.written, REOPEN_BYTES)
-            || (writer.written >= REOPEN_BYTES && is_short())
+            || (writer.written >= REOPEN_BYTES.min(memory_limit / 16) && is_short())
             || self.condition() == Condition::NeedsRefresh;
         // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
         match due && !writer.dirty {
@@ -439,8 +439,11 @@ impl Engine for Sled {
 
     fn commit(&self, batch: &Batch) -> Result<Removed> {
         let mut writer = self.writer.lock();
+        // A deletion also writes the other pairs of its leaf. Their size is unknown, so the growth of the process counts.
+        let is_deletion = |write: &Write| matches!(write, Write::Delete { .. });
+        let before = batch.writes.iter().any(is_deletion).then(memory::resident);
         let plan = self.plan(batch)?;
-        writer.written += plan.bytes;
+        let planned = plan.bytes;
         writer.dirty = true;
         if plan.chunks {
             self.chunks.store(true, Ordering::Relaxed);
@@ -469,6 +472,8 @@ impl Engine for Sled {
                 }
             }
         };
+        let growth = before.map_or(0, |before| memory::resident().saturating_sub(before));
+        writer.written += planned.max(growth);
         match result {
             Ok(()) => Ok(removed),
             Err(error) => Err(self.broken(error)),
@@ -493,10 +498,6 @@ impl Engine for Sled {
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
         self.refresh_within(memory::BUDGET.limit())
-    }
-
-    fn note_rewritten(&self, bytes: usize) {
-        self.writer.lock().written += bytes;
     }
 
     fn condition(&self) -> Condition {
@@ -733,7 +734,7 @@ mod tests {
             sled.writer.lock().written
         };
         assert_eq!(left_after_refresh(REOPEN_BYTES, usize::MAX), REOPEN_BYTES);
-        assert_eq!(left_after_refresh(1, 0), 1);
+        assert_eq!(left_after_refresh(1, 32), 1);
         assert_eq!(left_after_refresh(REOPEN_BYTES, 0), 0);
         drop(sled);
         std::fs::remove_dir_all(dir).unwrap();

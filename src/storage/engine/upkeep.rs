@@ -10,9 +10,6 @@ pub trait Upkeep: Send + Sync {
     /// the committing thread may call this, between a flush and the next commit.
     fn refresh(&self) -> Result<()>;
 
-    /// Counts `bytes` as written, because deletions rewrite that much in their pages. Blocks during a flush.
-    fn note_rewritten(&self, _bytes: usize) {}
-
     /// Returns the engine's current condition. This never blocks.
     fn condition(&self) -> Condition;
 }
