@@ -100,8 +100,7 @@ pub struct Index<const N: usize = 64> {
     live: u64,
     /// The sum of [`key_bytes`] over all keys, including deleted ones that are not compacted.
     key_bytes: usize,
-    /// The sum of [`excess_bytes`] over the live keys.
-    excess_bytes: u64,
+    long_keys: LongKeys,
     compacted: i64,
 }
 
@@ -123,7 +122,7 @@ impl<const N: usize> Index<N> {
             root: Node::new(),
             live: 0,
             key_bytes: 0,
-            excess_bytes: 0,
+            long_keys: LongKeys::default(),
             compacted: 0,
         }
     }
@@ -172,7 +171,7 @@ impl<const N: usize> Index<N> {
             return 0;
         }
         let mut visit = |key: &[u8], before: Handle| {
-            self.excess_bytes -= excess_bytes(key);
+            self.long_keys.add(key, -1);
             visit(key, before);
         };
         let deleted = self
@@ -209,8 +208,7 @@ impl<const N: usize> Index<N> {
             "only a counted key can be deleted"
         );
         self.live = self.live.wrapping_add_signed(outcome.delta.into());
-        let excess = i64::from(outcome.delta) * excess_bytes(key) as i64;
-        self.excess_bytes = self.excess_bytes.wrapping_add_signed(excess);
+        self.long_keys.add(key, outcome.delta.into());
         if outcome.is_new_key {
             self.key_bytes += key_bytes(key.len());
         }
@@ -313,9 +311,8 @@ impl<const N: usize> Index<N> {
         self.live
     }
 
-    /// The sum of [`excess_bytes`] over the live keys.
-    pub fn excess_bytes(&self) -> u64 {
-        self.excess_bytes
+    pub fn long_keys(&self) -> LongKeys {
+        self.long_keys
     }
 
     /// Estimates the memory of the index, given the number of its versions. Shared prefixes make it smaller.
@@ -334,7 +331,36 @@ fn key_bytes(length: usize) -> usize {
 
 /// The bytes of a key beyond its first KiB. Their sum is limited, because the limits on requests count only keys.
 pub fn excess_bytes(key: &[u8]) -> u64 {
-    key.len().saturating_sub(1 << 10) as u64
+    key.len().saturating_sub(LONG_KEY_BYTES) as u64
+}
+
+/// The lengths in bytes up to which a key is short, and from which it is long.
+const SHORT_KEY_BYTES: usize = 64;
+const LONG_KEY_BYTES: usize = 1 << 10;
+
+/// Sums over the live keys that are not short.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LongKeys {
+    /// The bytes between [`SHORT_KEY_BYTES`] and [`LONG_KEY_BYTES`].
+    middle: u64,
+    /// The sum of [`excess_bytes`].
+    pub excess: u64,
+}
+
+impl LongKeys {
+    fn add(&mut self, key: &[u8], count: i64) {
+        let middle = key.len().clamp(SHORT_KEY_BYTES, LONG_KEY_BYTES) - SHORT_KEY_BYTES;
+        self.middle = self.middle.wrapping_add_signed(count * middle as i64);
+        let excess = count * excess_bytes(key) as i64;
+        self.excess = self.excess.wrapping_add_signed(excess);
+    }
+
+    /// An upper bound for the memory that the deletion of any `keys` keys takes, without their [`excess_bytes`]. A short
+    /// key takes 512 bytes until its event and its record are written. The rest of a key is copied three times.
+    pub fn deletion_bytes(self, keys: usize) -> usize {
+        let most = keys * (LONG_KEY_BYTES - SHORT_KEY_BYTES);
+        keys * 512 + 3 * most.min(self.middle as usize)
+    }
 }
 
 fn span(range: &KeyRange) -> Span<'_> {

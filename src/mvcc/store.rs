@@ -211,7 +211,12 @@ impl Store {
 
     /// The sum of [`excess_bytes`](super::index::excess_bytes) over the keys that exist now.
     pub fn excess_key_bytes(&self) -> u64 {
-        self.index.excess_bytes()
+        self.index.long_keys().excess
+    }
+
+    /// See [`LongKeys::deletion_bytes`](super::index::LongKeys::deletion_bytes).
+    pub fn deletion_bytes(&self, keys: usize) -> usize {
+        self.index.long_keys().deletion_bytes(keys)
     }
 
     /// The bytes that cached values take.

@@ -2,10 +2,10 @@
 
 use super::Handle;
 use super::Index;
+use super::LongKeys;
 use super::Version;
 use super::bytes;
 use super::entry::Entry;
-use super::excess_bytes;
 use super::key_bytes;
 use super::leaf::Keys;
 use super::leaf::Leaf;
@@ -21,7 +21,7 @@ pub struct Builder<const N: usize = 64> {
     row: Vec<(Vec<u8>, Node<N>)>,
     newest: i64,
     key_bytes: usize,
-    excess_bytes: u64,
+    long_keys: LongKeys,
 }
 
 impl Default for Builder {
@@ -39,7 +39,7 @@ impl<const N: usize> Builder<N> {
             row: Vec::new(),
             newest: 0,
             key_bytes: 0,
-            excess_bytes: 0,
+            long_keys: LongKeys::default(),
         }
     }
 
@@ -82,7 +82,7 @@ impl<const N: usize> Builder<N> {
         Index {
             live: root.live().into(),
             key_bytes: self.key_bytes,
-            excess_bytes: self.excess_bytes,
+            long_keys: self.long_keys,
             root,
             compacted: compacted.max(0),
         }
@@ -91,7 +91,7 @@ impl<const N: usize> Builder<N> {
     fn close_leaf(&mut self) {
         let entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
         for (index, _) in entries.iter().enumerate().filter(|(_, it)| it.is_live()) {
-            self.excess_bytes += excess_bytes(self.keys.get(index));
+            self.long_keys.add(self.keys.get(index), 1);
         }
         let separator = match self.row.is_empty() {
             true => Vec::new(),

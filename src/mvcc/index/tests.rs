@@ -40,7 +40,7 @@ impl<const N: usize> Index<N> {
             excess += excess_bytes(key);
             ControlFlow::Continue(())
         });
-        assert_eq!(self.excess_bytes, excess);
+        assert_eq!(self.long_keys.excess, excess);
     }
 }
 
@@ -835,4 +835,16 @@ fn a_range_deletion_equals_the_deletion_of_each_key() {
             pair.restart();
         }
     }
+}
+
+#[test]
+fn memory_of_a_deletion_grows_with_the_length_of_live_keys() {
+    let mut index = Index::new();
+    let at = |main| Revision { main, sub: 0 };
+    index.put(&[1; 64], at(2), Handle::BARE);
+    assert_eq!(index.long_keys().deletion_bytes(2), 1024);
+    index.put(&[2; 1000], at(3), Handle::BARE);
+    assert_eq!(index.long_keys().deletion_bytes(2), 1024 + 3 * 936);
+    index.delete(&[2; 1000], at(4));
+    assert_eq!(index.long_keys().deletion_bytes(2), 1024);
 }

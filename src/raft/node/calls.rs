@@ -46,9 +46,6 @@ const MAX_BACKLOG: u64 = 5000;
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
-/// The memory in bytes that a deleted key of ordinary length needs until its event and its record are written.
-const DELETED_KEY_BYTES: usize = 512;
-
 /// A write with a higher [weight](command::weight) needs a permit, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
@@ -197,7 +194,7 @@ impl Node {
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
-        let deletion = self.deleted_keys(&command) * DELETED_KEY_BYTES;
+        let deletion = self.deletion_bytes(&command);
         let (proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
         let written = written + deletion;
@@ -265,10 +262,10 @@ impl Node {
         let machine = self.machine();
         let (store, lessor) = (&machine.store, &machine.lessor);
         // The end of a lease cannot be rejected, so it has to fit into the last fifth of the memory limit.
-        let most = BUDGET.limit() / 5 / DELETED_KEY_BYTES;
         let overfills = |put: &PutRequest| {
             let id = LeaseId(put.lease);
-            u64::from(lessor.key_count(id) >= most && lessor.holder(&put.key) != Some(id))
+            let is_full = store.deletion_bytes(lessor.key_count(id)) >= BUDGET.limit() / 5;
+            u64::from(is_full && lessor.holder(&put.key) != Some(id))
         };
         if command::sum_puts(command, overfills) > 0 {
             return Err(Unlisted::LeaseTooLarge);
@@ -277,25 +274,26 @@ impl Node {
             bytes if bytes > 0 && !store.contains(&put.key) => bytes,
             _ => 0,
         });
-        // A deletion's copy of long keys has to fit into that fifth too.
-        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 8) as u64;
+        // A deletion's three copies of long keys have to fit into that fifth too.
+        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 16) as u64;
         if excess > 0 && store.excess_key_bytes() + excess > most {
             return Err(Unlisted::KeysTooLong);
         }
         Ok(())
     }
 
-    /// An upper bound for the number of keys that a command would delete now.
-    fn deleted_keys(&self, command: &Command) -> usize {
-        match command {
+    /// An upper bound for the memory that a command needs to delete keys now.
+    fn deletion_bytes(&self, command: &Command) -> usize {
+        let keys = match command {
             Command::DeleteRange(request) => self.machine().store.deleted_by(request) as usize,
             // Transactions without a deletion do not take the store's lock.
             Command::Txn(request) if mvcc::txn::has_deletion(request) => {
                 self.machine().store.deleted_by_txn(request) as usize
             }
             Command::LeaseRevoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
-            _ => 0,
-        }
+            _ => return 0,
+        };
+        self.machine().store.deletion_bytes(keys)
     }
 
     /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied
