@@ -15,6 +15,7 @@ use super::Pin;
 use super::Revision;
 use super::Store;
 use super::cache::Reader;
+use super::index::Handle;
 use super::index::Version;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -166,51 +167,57 @@ impl ValueSizes {
 }
 
 impl Store {
-    /// Begins to measure the current value of the first key of each of `ranges`.
+    /// Begins to measure the current values in `ranges`.
     pub fn value_sizes(&self, ranges: &[(&[u8], &[u8])]) -> ValueSizes {
         let mut sizes = ValueSizes {
             bytes: 0,
             missing: Vec::new(),
             reader: self.cache.reader(),
         };
-        let found = ranges.iter().filter_map(|(key, _)| self.index.get(key));
-        // A command that needs more than `MAX_VALUES` values is rejected, so no more are measured.
-        for (version, handle) in found.take(MAX_VALUES) {
-            match self.cache.get(handle) {
-                Some((_, value)) => sizes.bytes += value.len(),
-                None => sizes.missing.push(version.modified),
-            }
-        }
+        self.walk_values(ranges, |version, handle| match self.cache.get(handle) {
+            Some((_, value)) => sizes.bytes += value.len(),
+            None => sizes.missing.push(version.modified),
+        });
         sizes
     }
 
     /// Finds the current values in the key `ranges` that are not cached, so that the caller can load them into the
     /// cache.
     pub fn missing_values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
-        let (mut visited, mut missing) = (0, Vec::new());
-        for (key, range_end) in ranges {
-            let mut visit = |_: &[u8], version: Version, handle| {
-                visited += 1;
-                if !self.cache.has(version.modified, handle) {
-                    missing.push(version.modified);
-                }
-                match visited > MAX_VALUES {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
-                }
-            };
-            let range = KeyRange::new(key, range_end);
-            self.index.walk(&range, self.revision(), &mut visit);
-            if visited > MAX_VALUES {
-                break;
+        let mut missing = Vec::new();
+        let is_allowed = self.walk_values(ranges, |version, handle| {
+            if !self.cache.has(version.modified, handle) {
+                missing.push(version.modified);
             }
-        }
+        });
         let mut values = self.values(&[]);
-        // A command that needs more than `MAX_VALUES` values is rejected, so nothing is loaded for it.
-        if visited <= MAX_VALUES && !missing.is_empty() {
+        if is_allowed && !missing.is_empty() {
             values.incomplete.push((0, missing));
         }
         values
+    }
+
+    /// Visits the current versions in the key `ranges`. Stops and returns false after `MAX_VALUES`, because such a
+    /// command is rejected.
+    fn walk_values(
+        &self,
+        ranges: &[(&[u8], &[u8])],
+        mut visit: impl FnMut(Version, Handle),
+    ) -> bool {
+        let mut visited = 0;
+        ranges.iter().all(|(key, range_end)| {
+            let range = KeyRange::new(key, range_end);
+            self.index
+                .walk(&range, self.revision(), &mut |_, version, handle| {
+                    visit(version, handle);
+                    visited += 1;
+                    match visited > MAX_VALUES {
+                        true => ControlFlow::Break(()),
+                        false => ControlFlow::Continue(()),
+                    }
+                });
+            visited <= MAX_VALUES
+        })
     }
 
     /// Collects the newest values for a single command, see [`Values::add`].

@@ -188,9 +188,6 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
-        if let Command::Txn(request) = &command {
-            self.check_kept(request, client).await?;
-        }
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;

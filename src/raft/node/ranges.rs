@@ -83,9 +83,9 @@ const SLOW_LOAD: Duration = Duration::from_micros(200);
 /// charged, even if the response has only keys. With values of 1.5 MiB, they fit into a fifth of the limit.
 const LIMIT_PER_LOAD: usize = 16 << 20;
 
-/// A transaction that writes stored values again may depend on `1 / KEPT_FRACTION` of the memory limit. Every member
-/// holds about four copies of these values, which have to fit into the last fifth of the limit.
-const KEPT_FRACTION: usize = 20;
+/// The stored values of a transaction may take `1 / VALUES_FRACTION` of the memory limit. A member holds up to four
+/// copies of them, which have to fit into the last fifth of the limit.
+const VALUES_FRACTION: usize = 20;
 
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
@@ -97,8 +97,8 @@ pub struct Limits {
     /// Permits for writes of which only a few fit into a log entry, held until the write is applied. The half that one
     /// address can hold fills at least two entries, and at most 64.
     pub medium_writes: Permits,
-    /// Each heavy read can hold [`values::MAX_BYTES`] that are not charged. There are as many permits as fit into a
-    /// fifth of the memory limit, but at least one.
+    /// Each heavy read can hold up to [`values::MAX_BYTES`] that are not charged. There are more permits than one only
+    /// if these fit into a fifth of the memory limit.
     pub heavy_reads: Permits,
     /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
     /// thousands of them would delay the large writes of other addresses.
@@ -259,13 +259,13 @@ impl Node {
             let heavy = heavy.await?;
             let client = Some(&**memory.account());
             let values = self.machine().compared_values(who, request)?;
-            let values = match self.tables().is_slow_read(values.missing()) {
-                _ if heavy.is_some() => {
-                    Turns::exempt(pin!(self.load_values(None, values, &heavy))).await
-                }
-                true => self.load_values(client, values, &heavy).await,
+            let values = if heavy.is_some() {
+                Turns::exempt(pin!(self.load_values(None, values, &heavy))).await
+            } else if self.tables().is_slow_read(values.missing()) {
+                self.load_values(client, values, &heavy).await
+            } else {
                 // These values are small. Do not wait in a queue with them, because their copies are not charged.
-                false => values.load(&**self.tables()),
+                values.load(&**self.tables())
             };
             let begun = self.machine().store.read_txn(request, values);
             if heavy.is_some() {
@@ -343,7 +343,8 @@ impl Node {
         }
     }
 
-    /// Waits for one of `permits` if the transaction is heavy. Other transactions need no permit.
+    /// Waits for one of `permits` if the transaction is heavy. Other transactions need no permit. Fails if its stored
+    /// values do not fit into memory.
     pub async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
@@ -358,29 +359,18 @@ impl Node {
         let permit = permits.acquire_shared(client);
         // Box this future, so that the futures of calls that need no permit stay small.
         let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
-        Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
-    }
-
-    /// Fails if a transaction may write more stored values again than fit into memory. The request can be tiny.
-    pub(super) async fn check_kept(
-        &self,
-        request: &TxnRequest,
-        client: Option<&Account>,
-    ) -> Result<(), ApiError> {
-        let longest = self.0.max_request_bytes;
-        let most = (BUDGET.limit() / KEPT_FRACTION).max(longest);
-        // Beyond `MAX_BYTES`, the transaction is rejected when it is applied.
-        let kept = (txn::kept(request) as usize)
-            .saturating_mul(longest)
-            .min(values::MAX_BYTES);
-        match kept > most && self.values_exceed(request, most, client).await? {
-            true => Err(ApiError::TooManyOps),
-            false => Ok(()),
+        let permit = Arc::new(permit.map_err(|_| ApiError::Timeout)?);
+        // A value of any size can be compared and kept. Beyond `MAX_BYTES`, the store rejects the transaction.
+        let most = (BUDGET.limit() / VALUES_FRACTION).max(2 * self.0.max_request_bytes);
+        if most < values::MAX_BYTES
+            && Turns::exempt(pin!(self.values_exceed(request, most, None))).await?
+        {
+            return Err(ApiError::TooManyOps);
         }
+        Ok(Some(permit))
     }
 
-    /// Returns true if the stored values that a transaction depends on have more than `most` bytes. Checks only single
-    /// keys: a comparison of the values of a range is always heavy, and does not write them again.
+    /// Returns true if the stored values that a transaction depends on have more than `most` bytes.
     async fn values_exceed(
         &self,
         request: &TxnRequest,
