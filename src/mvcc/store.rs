@@ -542,6 +542,7 @@ impl Store {
             from,
             to: to.min(self.revision),
             pin: self.pin(from),
+            memory: usize::MAX,
         })
     }
 }
@@ -567,9 +568,18 @@ pub struct Past {
     from: i64,
     to: i64,
     pin: Pin,
+    memory: usize,
 }
 
+/// The memory in bytes that an event needs until it is sent, in addition to its record.
+const EVENT_BYTES: usize = 512;
+
 impl Past {
+    /// Ends the read before the revision with which the events would take more than `memory` bytes. That can be the first.
+    pub fn within(self, memory: usize) -> Past {
+        Past { memory, ..self }
+    }
+
     /// Reads the events, like [`Store::events`]. Returns `None` if a snapshot has replaced the store meanwhile. Reports
     /// damage only if the first revision cannot be read.
     pub fn read(
@@ -612,6 +622,10 @@ impl Past {
                     revisions += 1;
                 }
                 bytes += record.size();
+                if bytes + events.len() * EVENT_BYTES > self.memory {
+                    events.retain(|it: &Arc<Event>| it.revision() < last);
+                    return Ok((events, last));
+                }
                 events.push(Arc::new(record.into_event()));
             }
         }

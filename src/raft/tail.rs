@@ -12,7 +12,11 @@ use super::state::history::Change;
 use super::state::history::Cursor;
 use crate::error::Fault;
 use crate::mvcc::Event;
+use crate::net::memory;
 use crate::runtime::blocking::blocking;
+
+/// A read from the store may always use this much memory. It is enough for any put.
+const MIN_MEMORY_BYTES: usize = 8 << 20;
 
 pub struct Tail {
     state: Arc<State>,
@@ -26,6 +30,8 @@ pub enum Slice {
     Events(Vec<Arc<Event>>, i64),
     /// The requested revision is compacted. The value is the revision of the compaction.
     Compacted(i64),
+    /// The events of the requested revision do not fit into the free memory.
+    TooLarge,
     /// A snapshot replaced the data during the read.
     Replaced,
 }
@@ -75,14 +81,19 @@ impl Tail {
         {
             return Ok(Slice::Events(events, next));
         }
-        let Ok(mut past) = past else {
+        let Ok(past) = past else {
             return Ok(Slice::Compacted(compacted));
         };
         let tables = self.state.tables.clone();
-        let read = blocking(move || past.read(&*tables, revisions, bytes)).await?;
-        Ok(read.map_or(Slice::Replaced, |(events, next)| {
-            Slice::Events(events, next)
-        }))
+        let read = move || {
+            past.within(memory::spare().max(MIN_MEMORY_BYTES))
+                .read(&*tables, revisions, bytes)
+        };
+        Ok(match blocking(read).await? {
+            None => Slice::Replaced,
+            Some((_, next)) if next == from && from <= upto => Slice::TooLarge,
+            Some((events, next)) => Slice::Events(events, next),
+        })
     }
 
     /// Reads revisions `from..=upto` from the in-memory history, with the same limits as [`Tail::read_back`]. Watchers

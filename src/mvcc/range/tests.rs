@@ -441,3 +441,20 @@ fn loading_stops_when_the_response_is_too_large() {
         assert_eq!(found.expect("short enough").kvs.len(), 10, "{target:?}");
     }
 }
+
+#[test]
+fn history_ends_before_a_revision_that_does_not_fit_into_memory() {
+    let bench = Bench::new(10);
+    let read = |memory| {
+        let past = bench.store.past(2, i64::MAX).expect("not compacted");
+        let read = past
+            .within(memory)
+            .read(&bench.tables, usize::MAX, usize::MAX);
+        let (events, next) = read.expect("readable").expect("the same store");
+        assert_eq!(events.len() as i64, next - 2);
+        next
+    };
+    assert_eq!(read(0), 2);
+    assert!((3..12).contains(&read(2000)));
+    assert_eq!(read(usize::MAX), 12);
+}

@@ -72,6 +72,13 @@ pub fn resident() -> usize {
     field(&status, "VmRSS:").unwrap_or(0) as usize
 }
 
+/// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
+/// are closed, but at least a thirty-second of it.
+pub fn spare() -> usize {
+    let limit = BUDGET.limit();
+    (limit / 10 * 9).saturating_sub(resident()).max(limit / 32)
+}
+
 /// Returns the memory available to clients: four fifths of `limit`, minus `data`. The last fifth is for the allocator,
 /// and for growth between two measurements. The minimum is a sixteenth of `limit`, so that an operator can still read
 /// and delete data.

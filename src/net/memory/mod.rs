@@ -44,6 +44,7 @@ pub use self::limit::enforce;
 pub use self::limit::guard;
 pub use self::limit::resident;
 pub use self::limit::set_limit;
+pub use self::limit::spare;
 use super::ClientKey;
 use crate::error::ApiError;
 use crate::runtime::sync::AtomicUsize;

@@ -721,7 +721,7 @@ impl Core {
     }
 
     /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
-    /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
+    /// but not including `next`. Those revisions are compacted or unreadable. Clients can continue with `next`.
     pub async fn end_before(&mut self, next: i64) {
         while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
             self.end_compacted(id, next);

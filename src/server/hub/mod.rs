@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tracing::warn;
 
 use self::core::Core;
 use self::core::before;
@@ -40,6 +41,7 @@ use crate::error::ApiError;
 use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
+use crate::net::memory;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -51,6 +53,7 @@ use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::rpc::request_bytes;
+use crate::storage::buffer::SLOW_READ_RECORDS;
 
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
 /// reconnect. When the queue is full, streams wait.
@@ -64,11 +67,18 @@ const SLICE_BYTES: usize = 16 << 20;
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
+/// The bytes that the hub needs to send an event, in addition to its previous value.
+const RESPONSE_BYTES: usize = 256;
 
-/// Returns the maximum bytes of previous values in one revision: the part of the memory limit that is outside the
-/// budget, and at most the size of the largest response.
-fn revision_bytes() -> usize {
-    (BUDGET.limit() / 5).min(2 << 30)
+/// Returns the maximum bytes of previous values in one revision, if `events` need them. They may be copied once, and
+/// must fit into the largest response.
+fn revision_bytes(events: usize) -> usize {
+    // Few values need no limit, and measuring the process takes longer than loading one.
+    if events < SLOW_READ_RECORDS {
+        return usize::MAX;
+    }
+    let spare = memory::spare().saturating_sub(events * RESPONSE_BYTES);
+    (spare / 2).clamp(SMALL_RESPONSE_BYTES, 2 << 30)
 }
 
 enum Command {
@@ -423,7 +433,8 @@ impl HubTask {
                 false => Vec::new(),
             };
             let wanted = self.core.with_previous(events).await;
-            let loading = load_previous(&self.node, wanted, self.slice_bytes, revision_bytes());
+            let per_revision = revision_bytes(wanted.len());
+            let loading = load_previous(&self.node, wanted, self.slice_bytes, per_revision);
             let Some((loaded, to)) = loading.await? else {
                 self.jump().await;
                 return Ok(true);
@@ -453,10 +464,10 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
-        let (available, per_revision) = match self.core.lacks_memory() {
-            // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
-            true => (0, SMALL_RESPONSE_BYTES),
-            false => (BUDGET.available(Kind::Events), revision_bytes()),
+        let lacks_memory = self.core.lacks_memory();
+        let available = match lacks_memory {
+            true => 0,
+            false => BUDGET.available(Kind::Events),
         };
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
@@ -473,11 +484,24 @@ impl HubTask {
                 self.core.end_before(compacted).await;
                 return Ok(true);
             }
+            Slice::TooLarge => {
+                warn!(
+                    revision = from,
+                    "the events of a revision do not fit into memory: canceling the watches that need it as compacted; raise --memory-limit"
+                );
+                self.core.end_before(from + 1).await;
+                return Ok(true);
+            }
             Slice::Replaced => return Ok(true),
         };
         // Cancel watchers first: the previous values must be loaded for the same watchers that get the slice.
         self.recheck_if_auth_changed().await;
         let wanted = self.core.with_previous_behind(&events, next).await;
+        let per_revision = match lacks_memory {
+            // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
+            true => SMALL_RESPONSE_BYTES,
+            false => revision_bytes(wanted.len()),
+        };
         let loading = load_previous(&self.node, wanted, bytes, per_revision);
         let Some((loaded, to)) = loading.await? else {
             return Ok(true);
