@@ -26,6 +26,7 @@ use super::until_durable;
 use crate::error::Fault;
 use crate::metrics;
 use crate::raft::sole_voter;
+use crate::runtime::blocking::blocking_if;
 
 /// The maximum number of bytes of entries in one message to a peer, and in one read of old entries for the apply loop.
 const MESSAGE_BYTES: usize = 512 * 1024;
@@ -49,7 +50,17 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.log.entries(start..end, MESSAGE_BYTES)
+        let (log, (_, first_in_memory)) = (self.log.clone(), self.log.clip(start..end));
+        let read = move || log.entries(start..end, MESSAGE_BYTES);
+        // Heartbeats must not wait for the disk. If the log is truncated meanwhile, this member has lost its leadership,
+        // and openraft discards the entries.
+        let read = blocking_if(start < first_in_memory, read).await;
+        // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
+        let mut entries = read.or_else(|_| self.log.entries(start..end, MESSAGE_BYTES))?;
+        if entries.first().is_some_and(|it| it.log_id.index() != start) {
+            entries.clear();
+        }
+        Ok(entries)
     }
 
     /// Reads the entries in steps, so that a long range of unapplied entries is never in memory at once.
