@@ -14,6 +14,7 @@ use crate::lease::LeaseId;
 use crate::lease::Renewal;
 use crate::machine::Command;
 use crate::metrics;
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
@@ -56,12 +57,22 @@ impl LateRenewals {
 }
 
 impl Node {
+    /// Like [`Node::renew_for`], for this member itself.
+    pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
+        self.renew_for(id, epoch, &self.limits().memory).await
+    }
+
     /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
     /// roles that authorized the client. The leader rejects the renewal if it has a newer version.
-    pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
+    pub async fn renew_for(
+        &self,
+        id: LeaseId,
+        epoch: Option<u64>,
+        client: &Account,
+    ) -> Result<i64, Error> {
         let renewal = kvpb::Renewal { id: id.0, epoch };
         let here = || async { self.renew_here(renewal).await.map(Answer::Renewed) };
-        match self.ask_leader(Ask::Renew(renewal), here).await? {
+        match self.ask_leader(Ask::Renew(renewal), client, here).await? {
             Answer::Renewed(response) => Ok(response.ttl),
             _ => Err(ApiError::LeaderChanged.into()),
         }
@@ -77,7 +88,9 @@ impl Node {
             let answered = self.time_to_live_here(&request).await;
             answered.map(Answer::TimeToLive)
         };
-        let answer = self.ask_leader(Ask::TimeToLive(request), here).await?;
+        let answer = self
+            .ask_leader(Ask::TimeToLive(request), memory.account(), here)
+            .await?;
         let Answer::TimeToLive(mut response) = answer else {
             return Err(ApiError::LeaderChanged.into());
         };
@@ -94,6 +107,7 @@ impl Node {
     pub(super) async fn ask_leader<F>(
         &self,
         ask: Ask,
+        client: &Account,
         here: impl Fn() -> F,
     ) -> Result<Answer, Error>
     where
@@ -103,6 +117,11 @@ impl Node {
         let timeout = self.timing().election;
         let answered = async {
             loop {
+                let is_remote = matches!(*route.borrow(), Route::To { .. });
+                let permit = match is_remote {
+                    true => Some(self.limits().forwarded.acquire_shared(client).await),
+                    false => None,
+                };
                 let to = *route.borrow_and_update();
                 let answer = match to {
                     Route::Here { .. } => here().await,
@@ -113,6 +132,7 @@ impl Node {
                     }
                     Route::Nowhere => Err(ApiError::NoLeader.into()),
                 };
+                drop(permit);
                 match answer {
                     Ok(Answer::Refusal(refusal)) => {
                         if refusal.error() == Some(ApiError::AuthOldRevision) {

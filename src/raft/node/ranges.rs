@@ -66,8 +66,8 @@ const SCAN_BYTES: usize = 1 << 10;
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
 
-/// A range result with this many keys or more is decoded on a blocking thread, so that it does not delay other tasks.
-const BLOCKING_DECODE_KEYS: usize = 4096;
+/// A range result with a charge of this many bytes is decoded on a blocking thread, so that it does not delay other tasks.
+const BLOCKING_DECODE_BYTES: usize = 4 << 20;
 
 /// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
 const STREAM_FRACTION: usize = 16;
@@ -113,6 +113,9 @@ pub struct Limits {
     /// Limits the concurrent requests for origins (when and by which client a change was made). One small request can
     /// read a thousand large records from disk.
     pub origins: Permits,
+    /// Permits for requests about leases and watches that are sent to the leader. They share one connection, on which a
+    /// longer queue would make all of them time out.
+    pub forwarded: Permits,
 }
 
 impl Limits {
@@ -128,6 +131,7 @@ impl Limits {
             diverted_until: AtomicU64::new(0),
             diverted_loads: Permits::new(8),
             origins: Permits::new(2),
+            forwarded: Permits::with_share(2048, 16),
         }
     }
 }
@@ -468,7 +472,7 @@ impl Node {
             }
             used -= scan.bytes();
             let range = self.read_range(scan, used, memory).await?;
-            let is_long = range.count() >= BLOCKING_DECODE_KEYS as i64 && memory.is_large();
+            let is_long = memory.bytes() >= used + BLOCKING_DECODE_BYTES;
             let decode = move || {
                 let response = range.into_response();
                 (response.encoded_len(), response)

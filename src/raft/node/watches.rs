@@ -185,7 +185,9 @@ impl Node {
             let sent = self.clock().uptime();
             let ago = (sent.saturating_sub(at) + margin).as_micros() as u64;
             let here = || async move { self.applied_before(ago).await.map(Answer::Applied) };
-            let answer = self.ask_leader(Ask::AppliedBefore(ago), here).await?;
+            let answer = self
+                .ask_leader(Ask::AppliedBefore(ago), &self.limits().memory, here)
+                .await?;
             let Answer::Applied(applied) = answer else {
                 return Err(ApiError::LeaderChanged.into());
             };

@@ -185,7 +185,11 @@ impl Renewals {
                 machine.check_lease(&who, Access::Write, id)
             });
             allowed.await?;
-            match member.node.renew(id, Some(epoch)).await {
+            match member
+                .node
+                .renew_for(id, Some(epoch), &self.session.remote.memory)
+                .await
+            {
                 // The leader has newer users and roles. Catch up, and check the permission again.
                 Err(Error::Api(ApiError::AuthOldRevision)) => member.node.read_index().await?,
                 renewed => break renewed?,
