@@ -55,7 +55,7 @@ const BACKLOG: i32 = 4096;
 /// an incoming snapshot adds a second engine.
 const RESERVED_FILES: u64 = 300;
 /// The kernel takes no more bytes for a connection while it has this many that it cannot send yet. By default, it takes
-/// 4 MiB. They count against a container's memory, but are neither charged nor measured.
+/// 4 MiB. They count against a container's memory, but are not charged.
 /// Bytes in flight are not limited, so a distant client keeps its throughput.
 const KERNEL_UNSENT_BYTES: u32 = 128 << 10;
 
@@ -460,7 +460,7 @@ mod tests {
         let _client = std::net::TcpStream::connect(address).expect("a connection");
         let (socket, _) = listener.accept().expect("a connection");
         socket.set_nonblocking(true).expect("a socket");
-        let Ok(Stream::Tcp(stream)) = RawSocket::Tcp(socket).register() else {
+        let Ok(Stream::Tcp(stream)) = &RawSocket::Tcp(socket).register() else {
             panic!("the socket must be registered");
         };
         stream.writable().await.expect("an open socket");

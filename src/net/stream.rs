@@ -10,6 +10,9 @@ use std::task::Poll;
 use std::task::ready;
 use std::time::Duration;
 
+use rustix::event::PollFd;
+use rustix::event::PollFlags;
+use rustix::event::Timespec;
 use socket2::SockRef;
 use socket2::TcpKeepalive;
 use tokio::io::AsyncBufReadExt;
@@ -17,6 +20,7 @@ use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
 use tokio::io::DuplexStream;
+use tokio::io::Interest;
 use tokio::io::ReadBuf;
 use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
@@ -110,6 +114,25 @@ impl Stream {
     }
 }
 
+impl Drop for Stream {
+    /// Resets a connection with unsent bytes. The kernel would keep them for minutes, outside of all limits.
+    fn drop(&mut self) {
+        if let Stream::Tcp(stream) = self
+            && has_unsent(stream)
+        {
+            // Ignore an error: the socket is closed in any case.
+            let _ = SockRef::from(&*stream).set_linger(Some(Duration::ZERO));
+        }
+    }
+}
+
+/// Returns true if the kernel has bytes that it could not send yet. From then on, the socket is writable only without any.
+fn has_unsent(stream: &TcpStream) -> bool {
+    let mut sockets = [PollFd::new(stream, PollFlags::OUT)];
+    SockRef::from(stream).set_tcp_notsent_lowat(1).is_ok()
+        && rustix::event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
+}
+
 /// Tries the addresses of `host` that have the same IP version as `from`.
 async fn connect_from(from: IpAddr, host: &str) -> io::Result<TcpStream> {
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
@@ -168,6 +191,19 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Wait until the kernel has sent everything, so that the connection still counts against the limits meanwhile.
+        if let Stream::Tcp(stream) = &*self {
+            let check = || match has_unsent(stream) {
+                true => Err(io::ErrorKind::WouldBlock.into()),
+                false => Ok(()),
+            };
+            loop {
+                ready!(stream.poll_write_ready(cx))?;
+                if stream.try_io(Interest::WRITABLE, check).is_ok() {
+                    break;
+                }
+            }
+        }
         each!(self, io => Pin::new(io).poll_shutdown(cx))
     }
 
@@ -366,5 +402,35 @@ mod tests {
         let error = written.expect_err("the reader has stopped");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(start.elapsed() >= WRITE_TIMEOUT * 3 / 2);
+    }
+
+    /// Returns a stream with unsent bytes, its other end, and the number of written bytes.
+    async fn full_stream() -> (Stream, TcpStream, usize) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
+            .await
+            .expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let far = TcpStream::connect(address).await.expect("a connection");
+        let (near, _) = listener.accept().await.expect("a connection");
+        near.writable().await.expect("an open socket");
+        let written = std::iter::from_fn(|| near.try_write(&[0; 4096]).ok()).sum();
+        (Stream::Tcp(near), far, written)
+    }
+
+    #[tokio::test]
+    async fn dropped_stream_leaves_no_unsent_bytes_in_the_kernel() {
+        let (near, mut far, _) = full_stream().await;
+        drop(near);
+        let error = far.read_to_end(&mut Vec::new()).await.expect_err("a reset");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+    }
+
+    #[tokio::test]
+    async fn shutdown_delivers_all_bytes() {
+        let (mut near, mut far, written) = full_stream().await;
+        let close = async move { near.shutdown().await.expect("an open socket") };
+        let mut all = Vec::new();
+        let ((), read) = tokio::join!(close, far.read_to_end(&mut all));
+        assert_eq!(read.expect("no reset"), written);
     }
 }

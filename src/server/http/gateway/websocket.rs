@@ -26,6 +26,7 @@ use http_body_util::StreamBody;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::WebSocketStream;
@@ -216,11 +217,11 @@ async fn serve(
     gateway: &Gateway,
     path: &str,
     parts: Parts,
-    socket: TokioIo<Upgraded>,
+    mut socket: TokioIo<Upgraded>,
     remote: &Arc<Remote>,
 ) {
-    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config())).await;
-    let (mut output, input) = socket.split();
+    let websocket = WebSocketStream::from_raw_socket(&mut socket, Role::Server, Some(config()));
+    let (mut output, input) = websocket.await.split();
     let (sender, texts) = mpsc::channel(QUEUED_MESSAGES);
     let answer = async {
         let texts = ReceiverStream::new(texts).map(|text| Ok(Frame::data(text)));
@@ -241,6 +242,8 @@ async fn serve(
     // Ignore errors: the client may have closed the socket already.
     let _ = output.send(close).await;
     let _ = output.close().await;
+    drop(output);
+    let _ = socket.shutdown().await;
 }
 
 fn config() -> WebSocketConfig {
