@@ -59,8 +59,9 @@ const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
 const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 
 /// How long proposing pauses after the leader has rejected an entry, or while the log's disk is behind. A leader change
-/// ends the pause early.
+/// ends the pause early. The first pauses after it are shorter, because a new leader is ready within milliseconds.
 const PAUSE: Duration = Duration::from_millis(20);
+const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
 /// The result of submitting an entry.
 enum Submission {
@@ -107,7 +108,7 @@ impl Proposer {
         let mut route = self.role.route();
         let mut queue = Queue::default();
         let mut in_flight = InFlight::new();
-        let mut is_paused = false;
+        let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
         loop {
             let to = *route.borrow_and_update();
             let max_in_flight = match self.log.is_sole_voter() {
@@ -148,10 +149,10 @@ impl Proposer {
                     queue.put_back(lost.map(|(proposal, waiter)| Pending::new(proposal, waiter)).collect());
                 }
                 changed = route.changed() => match changed {
-                    Ok(()) => is_paused = false,
+                    Ok(()) => (is_paused, pause) = (false, FIRST_PAUSE),
                     Err(_) => return,
                 },
-                () = tokio::time::sleep(PAUSE), if is_paused => is_paused = false,
+                () = tokio::time::sleep(pause), if is_paused => (is_paused, pause) = (false, PAUSE.min(2 * pause)),
             }
         }
     }
