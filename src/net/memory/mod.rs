@@ -109,8 +109,8 @@ const LARGE_BYTES: usize = 4 << 20;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest wait for an amount of memory that exceeds the whole share of its kind. The share may still grow: if
-/// caches shrink, it does so within a second.
-const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
+/// caches shrink, it does so within a second. The wait is shorter than etcdctl's timeout, so that it shows the error.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection counts as stalled if its client reads fewer than `STALL_BYTES` within `STALL_TIME`.
 const STALL_BYTES: usize = 1 << 20;
