@@ -26,9 +26,11 @@ use super::record;
 use super::record::Live;
 use crate::error::Fault;
 use crate::metrics;
+use crate::net::memory;
 use crate::runtime::blocking::SimScheduler;
 use crate::storage::Engine;
 use crate::storage::Result;
+use crate::storage::Table;
 use crate::storage::engine::upkeep::Upkeep;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Replaced;
@@ -200,7 +202,16 @@ impl Shared {
         let mut live = self.live.lock().clone();
         let start = Instant::now();
         self.is_flushing.store(true, Ordering::Relaxed);
+        // A deletion rewrites the other records of its page. Their size is unknown, so measure the process instead.
+        let mut records = generation.changes(Table::Revisions);
+        let before = records
+            .any(|(_, value)| value.is_none())
+            .then(memory::resident);
         let written = live.advance(&generation, &self.engine);
+        if let Some(before) = before {
+            self.engine
+                .note_growth(memory::resident().saturating_sub(before));
+        }
         let flushed = written.and_then(|()| self.engine.flush());
         self.is_flushing.store(false, Ordering::Relaxed);
         flushed?;

@@ -439,11 +439,8 @@ impl Engine for Sled {
 
     fn commit(&self, batch: &Batch) -> Result<Removed> {
         let mut writer = self.writer.lock();
-        // A deletion also writes the other pairs of its leaf. Their size is unknown, so the growth of the process counts.
-        let is_deletion = |write: &Write| matches!(write, Write::Delete { .. });
-        let before = batch.writes.iter().any(is_deletion).then(memory::resident);
         let plan = self.plan(batch)?;
-        let planned = plan.bytes;
+        writer.written += plan.bytes;
         writer.dirty = true;
         if plan.chunks {
             self.chunks.store(true, Ordering::Relaxed);
@@ -472,8 +469,6 @@ impl Engine for Sled {
                 }
             }
         };
-        let growth = before.map_or(0, |before| memory::resident().saturating_sub(before));
-        writer.written += planned.max(growth);
         match result {
             Ok(()) => Ok(removed),
             Err(error) => Err(self.broken(error)),
@@ -498,6 +493,10 @@ impl Engine for Sled {
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
         self.refresh_within(memory::BUDGET.limit())
+    }
+
+    fn note_growth(&self, bytes: usize) {
+        self.writer.lock().written += bytes;
     }
 
     fn condition(&self) -> Condition {

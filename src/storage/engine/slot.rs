@@ -103,6 +103,13 @@ impl Upkeep for EngineSlot {
         self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |it| it.refresh()))
     }
 
+    fn note_growth(&self, bytes: usize) {
+        let current = self.current.read();
+        if let Some(upkeep) = current.as_ref().and_then(|engine| engine.upkeep.as_ref()) {
+            upkeep.note_growth(bytes);
+        }
+    }
+
     fn condition(&self) -> Condition {
         // The write lock is held while the engine is being replaced.
         let Some(current) = self.current.try_read() else {

@@ -10,6 +10,9 @@ pub trait Upkeep: Send + Sync {
     /// the committing thread may call this, between a flush and the next commit.
     fn refresh(&self) -> Result<()>;
 
+    /// Counts `bytes` as written, because the process has grown by that much during a commit.
+    fn note_growth(&self, _bytes: usize) {}
+
     /// Returns the engine's current condition. This never blocks.
     fn condition(&self) -> Condition;
 }
