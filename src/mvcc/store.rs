@@ -603,6 +603,19 @@ impl Past {
         }
     }
 
+    /// Returns the smallest range with all keys of the first revision. `None` if a snapshot has replaced the store.
+    pub fn first_keys(&self, view: &dyn View) -> storage::Result<Option<KeyRange>> {
+        let (mut pages, mut keys) = (Pages::new(self.from, self.from), None::<(Bytes, Bytes)>);
+        while let Some(page) = pages.read(view)? {
+            for key in page.into_iter().map(|record| record.kv.key) {
+                let (first, last) = keys.unwrap_or_else(|| (key.clone(), key.clone()));
+                keys = Some((first.min(key.clone()), last.max(key)));
+            }
+        }
+        let keys = keys.filter(|_| !self.pin.is_void());
+        Ok(keys.map(|(first, last)| KeyRange::new(&first, &[&last[..], b"\0"].concat())))
+    }
+
     fn events(
         &self,
         view: &dyn View,

@@ -13,9 +13,10 @@ use super::state::history::Cursor;
 use crate::error::Fault;
 use crate::mvcc::Event;
 use crate::net::memory;
+use crate::proto::KeyRange;
 use crate::runtime::blocking::blocking;
 
-/// A read from the store may always use this much memory. It is enough for any put.
+/// A read from the store may always use this much memory. It is enough for a put of the default size limit.
 const MIN_MEMORY_BYTES: usize = 8 << 20;
 
 pub struct Tail {
@@ -30,8 +31,8 @@ pub enum Slice {
     Events(Vec<Arc<Event>>, i64),
     /// The requested revision is compacted. The value is the revision of the compaction.
     Compacted(i64),
-    /// The events of the requested revision do not fit into the free memory.
-    TooLarge,
+    /// The events of the requested revision do not fit into the free memory. The range contains all their keys.
+    TooLarge(KeyRange),
     /// A snapshot replaced the data during the read.
     Replaced,
 }
@@ -63,37 +64,40 @@ impl Tail {
 
     /// Reads revisions `from..=upto`, but stops after about `revisions` revisions or `bytes` bytes. Reports damage only
     /// if revision `from` itself cannot be read.
-    pub async fn read_back(
+    pub fn read_back(
         &self,
         from: i64,
         upto: i64,
         revisions: usize,
         bytes: usize,
-    ) -> Result<Slice, Fault> {
+    ) -> impl Future<Output = Result<Slice, Fault>> + Send + use<> {
         let (past, compacted) = {
             let machine = self.state.machine.read();
             (machine.store.past(from, upto), machine.store.compacted())
         };
         // Try the in-memory history first, even for compacted revisions. The exception is the compaction revision
         // itself, which is read from the store. The store keeps all changes of that revision, including deletions.
-        if from != compacted
-            && let Some((events, next)) = self.recent(from, upto, revisions, bytes)
-        {
-            return Ok(Slice::Events(events, next));
-        }
-        let Ok(past) = past else {
-            return Ok(Slice::Compacted(compacted));
-        };
+        let recent = (from != compacted).then(|| self.recent(from, upto, revisions, bytes));
         let tables = self.state.tables.clone();
-        let read = move || {
-            past.within(memory::spare().max(MIN_MEMORY_BYTES))
-                .read(&*tables, revisions, bytes)
-        };
-        Ok(match blocking(read).await? {
-            None => Slice::Replaced,
-            Some((_, next)) if next == from && from <= upto => Slice::TooLarge,
-            Some((events, next)) => Slice::Events(events, next),
-        })
+        async move {
+            if let Some((events, next)) = recent.flatten() {
+                return Ok(Slice::Events(events, next));
+            }
+            let Ok(past) = past else {
+                return Ok(Slice::Compacted(compacted));
+            };
+            blocking(move || {
+                let mut past = past.within(memory::spare().max(MIN_MEMORY_BYTES));
+                Ok(match past.read(&*tables, revisions, bytes)? {
+                    None => Slice::Replaced,
+                    Some((_, next)) if next == from && from <= upto => past
+                        .first_keys(&*tables)?
+                        .map_or(Slice::Replaced, Slice::TooLarge),
+                    Some((events, next)) => Slice::Events(events, next),
+                })
+            })
+            .await
+        }
     }
 
     /// Reads revisions `from..=upto` from the in-memory history, with the same limits as [`Tail::read_back`]. Watchers

@@ -457,4 +457,11 @@ fn history_ends_before_a_revision_that_does_not_fit_into_memory() {
     assert_eq!(read(0), 2);
     assert!((3..12).contains(&read(2000)));
     assert_eq!(read(usize::MAX), 12);
+    let mut past = bench.store.past(2, 2).expect("not compacted");
+    let (events, _) = past
+        .read(&bench.tables, 1, 1)
+        .expect("readable")
+        .expect("the same store");
+    let keys = past.first_keys(&bench.tables).expect("readable");
+    assert_eq!(keys, Some(KeyRange::new(&events[0].kv.key, b"")));
 }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use slab::Slab;
+use tracing::warn;
 
 use super::backlog::Backlog;
 use super::encoded::Encoded;
@@ -145,6 +146,8 @@ pub struct Core {
     behind: [Backlog; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
+    /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
+    served: Option<Vec<Served>>,
     /// True if the client that gets the current slice of history is short of memory. The slice is then sent to only
     /// one watcher, and only if the response is small.
     lacks_memory: bool,
@@ -172,6 +175,7 @@ impl Core {
             matching: Synced::default(),
             behind: Default::default(),
             current_queue: LONG_HISTORY,
+            served: None,
             lacks_memory: false,
             large: 0,
             compacted: 0,
@@ -420,10 +424,14 @@ impl Core {
 
     /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
     /// remaining events are included without a check.
-    pub async fn with_previous(&mut self, events: Vec<&Arc<Event>>) -> Vec<Arc<Event>> {
+    pub async fn with_previous<'a>(
+        &mut self,
+        events: impl IntoIterator<Item = &'a Arc<Event>>,
+    ) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
+        let events = Vec::from_iter(events);
         let last = events.last().map_or(0, |event| event.revision());
         self.start_watchers(last).await;
         let (mut wanted, mut pairs) = (Vec::new(), 0);
@@ -445,8 +453,8 @@ impl Core {
         wanted
     }
 
-    /// Returns the events whose previous values must be loaded for the unsynced watchers that are served next. These
-    /// watchers will be sent the `events` before revision `to`.
+    /// Chooses the watchers that get the `events` before revision `to`, and returns the events whose previous values
+    /// they need. [`Core::catch_up`] must follow, with the same events.
     pub async fn with_previous_behind(
         &mut self,
         events: &[Arc<Event>],
@@ -456,8 +464,9 @@ impl Core {
             return Vec::new();
         }
         let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
-        for Served { id, next, .. } in self.take_behind(events, to).await {
-            let watcher = &self.watchers[id];
+        let served = self.take_behind(events, to).await;
+        for Served { id, .. } in &served {
+            let watcher = &self.watchers[*id];
             // Include a watcher even if its response queue is full, because the queue may drain while the previous
             // values are loaded.
             if watcher.prev_kv && watcher.accepts(EventType::Put) {
@@ -466,10 +475,10 @@ impl Core {
             if watcher.prev_kv && watcher.accepts(EventType::Delete) {
                 deletes.add(watcher.range.clone());
             }
-            self.behind[self.current_queue].insert(watcher.outbox.stream, next, id);
             self.pairs += listing_weight(&watcher.range);
             self.yield_if_due().await;
         }
+        self.served = Some(served);
         let wanted = events.iter().filter(|event| match event.kind {
             EventType::Put => puts.contains(&event.kv.key),
             EventType::Delete => deletes.contains(&event.kv.key),
@@ -650,6 +659,7 @@ impl Core {
             let Some((next, id)) = self.behind[self.current_queue].pop(to) else {
                 break;
             };
+            self.watchers[id].state = State::Served;
             let found = runs.find(&self.watchers[id].range);
             let matches: usize = found.iter().map(|it| it.end - it.start).sum();
             served.push(Served {
@@ -666,11 +676,13 @@ impl Core {
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
-    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent, but still count for the limit
-    /// on the number of watchers. This keeps the limit the same as in [`Core::with_previous_behind`], which selects the
-    /// previous values to load.
+    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent.
     pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
-        let (served, is_large) = (self.take_behind(events, to).await, is_large(events));
+        let served = match self.served.take() {
+            Some(served) => served,
+            None => self.take_behind(events, to).await,
+        };
+        let is_large = is_large(events);
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
@@ -682,10 +694,15 @@ impl Core {
         } in served
         {
             self.yield_if_due().await;
-            let Some(watcher) = self.watchers.get_mut(id) else {
+            // The watcher may have been cancelled meanwhile, and a new one may have its index.
+            let Some(watcher) = self
+                .watchers
+                .get_mut(id)
+                .filter(|it| it.state == State::Served)
+            else {
                 continue;
             };
-            debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
+            debug_assert_eq!(watcher.next, next, "watcher {id} has moved");
             let wanted: Vec<usize> = found
                 .into_iter()
                 .flatten()
@@ -721,11 +738,35 @@ impl Core {
     }
 
     /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
-    /// but not including `next`. Those revisions are compacted or unreadable. Clients can continue with `next`.
+    /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
     pub async fn end_before(&mut self, next: i64) {
         while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
             self.end_compacted(id, next);
             self.yield_if_due().await;
+        }
+    }
+
+    /// Skips the first revision of the current slice, which does not fit into memory. Its keys are within `keys`. The
+    /// watchers of these keys are cancelled, as after a compaction.
+    pub async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
+        let mut cancelled = 0;
+        while let Some((_, id)) = self.behind[self.current_queue].pop(revision + 1) {
+            let watcher = &mut self.watchers[id];
+            if keys.contains(&watcher.range.start) || watcher.range.contains(&keys.start) {
+                self.end_compacted(id, revision + 1);
+                cancelled += 1;
+            } else {
+                watcher.next = revision + 1;
+                self.place(id);
+            }
+            self.yield_if_due().await;
+        }
+        if cancelled > 0 {
+            warn!(
+                revision,
+                watches = cancelled,
+                "the events of a revision do not fit into memory: canceled its watches as compacted; raise --memory-limit"
+            );
         }
     }
 

@@ -14,6 +14,8 @@ mod previous;
 mod runs;
 mod watcher;
 
+use std::pin::Pin;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -25,23 +27,19 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tracing::warn;
 
 use self::core::Core;
 use self::core::before;
 use self::frame::Frame;
 use self::outbox::Drained;
 use self::outbox::Outbox;
-use self::outbox::SMALL_RESPONSE_BYTES;
 use self::previous::Previous;
-use self::previous::load_previous;
 pub use self::watcher::range;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
-use crate::net::memory;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -53,7 +51,6 @@ use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::rpc::request_bytes;
-use crate::storage::buffer::SLOW_READ_RECORDS;
 
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
 /// reconnect. When the queue is full, streams wait.
@@ -67,19 +64,6 @@ const SLICE_BYTES: usize = 16 << 20;
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
-/// The bytes that the hub needs to send an event, in addition to its previous value.
-const RESPONSE_BYTES: usize = 256;
-
-/// Returns the maximum bytes of previous values in one revision, if `events` need them. They may be copied once, and
-/// must fit into the largest response.
-fn revision_bytes(events: usize) -> usize {
-    // Few values need no limit, and measuring the process takes longer than loading one.
-    if events < SLOW_READ_RECORDS {
-        return usize::MAX;
-    }
-    let spare = memory::spare().saturating_sub(events * RESPONSE_BYTES);
-    (spare / 2).clamp(SMALL_RESPONSE_BYTES, 2 << 30)
-}
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
@@ -288,29 +272,48 @@ impl Drop for Responses {
 impl HubTask {
     /// Runs until `stop`, or until the store cannot be read.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let busy = self.step_and_read_back().await?;
-            self.core.measure();
-            if busy {
-                tokio::task::yield_now().await;
-                if stop.is_cancelled() {
-                    return Ok(());
-                }
-                continue;
-            }
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                () = self.tail.wait(), if !self.core.is_idle() => {}
-                () = self.drained.wait() => {}
-                Ok(()) = self.auth.changed() => self.recheck_permissions().await,
-                Some(stream) = self.closed.recv() => self.core.close(stream).await,
-                Some(command) = self.commands.recv() => {
-                    self.read_history().await?;
-                    self.handle(command);
-                    self.core.yield_if_due().await;
-                }
+            if self.wait(busy, stopped.as_mut()).await?.is_some() {
+                return Ok(());
             }
         }
+    }
+
+    /// Serves the synced watchers and handles requests until `read` is done.
+    async fn serve_during<T>(&mut self, read: impl Future<Output = T>) -> Result<T, Fault> {
+        let (mut read, mut busy) = (pin!(read), false);
+        loop {
+            if let Some(done) = self.wait(busy, read.as_mut()).await? {
+                return Ok(done);
+            }
+            busy = self.step().await?;
+        }
+    }
+
+    /// Waits until there is work for a step, or returns the result of `until`. A `busy` hub only yields.
+    async fn wait<T>(
+        &mut self,
+        busy: bool,
+        until: Pin<&mut impl Future<Output = T>>,
+    ) -> Result<Option<T>, Fault> {
+        self.core.measure();
+        tokio::select! {
+            biased;
+            done = until => return Ok(Some(done)),
+            () = tokio::task::yield_now(), if busy => {}
+            Ok(()) = self.auth.changed() => self.recheck_permissions().await,
+            () = self.tail.wait(), if !busy && !self.core.is_idle() => {}
+            () = self.drained.wait(), if !busy => {}
+            Some(stream) = self.closed.recv(), if !busy => self.core.close(stream).await,
+            Some(command) = self.commands.recv(), if !busy => {
+                self.read_history().await?;
+                self.handle(command);
+                self.core.yield_if_due().await;
+            }
+        }
+        Ok(None)
     }
 
     /// Returns true if more work is waiting. Slices of history get at most half of the time of a busy hub. Otherwise a
@@ -428,25 +431,24 @@ impl HubTask {
             let tip = self.core.tip();
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
-            let events = match self.node.tables().is_slow_read(events.clone().count()) {
-                true => events.collect(),
-                false => Vec::new(),
-            };
             let wanted = self.core.with_previous(events).await;
-            let per_revision = revision_bytes(wanted.len());
-            let loading = load_previous(&self.node, wanted, self.slice_bytes, per_revision);
-            let Some((loaded, to)) = loading.await? else {
+            let loading = Previous::load(
+                self.node.clone(),
+                wanted,
+                self.slice_bytes,
+                previous::free_bytes,
+            );
+            let Some(previous) = loading.await? else {
                 self.jump().await;
                 return Ok(true);
             };
             self.recheck_if_auth_changed().await;
-            let mut previous = Previous::new(&self.node, loaded);
+            let to = previous.to;
             for change in &changes {
                 let (events, last) = (before(&change.events, to), change.revision.min(to - 1));
                 let encode = &mut |event: &Event| previous.encode(event);
                 self.core.dispatch(events, last, encode).await;
             }
-            previous.done()?;
             if to == i64::MAX {
                 return Ok(changes.len() == ITEMS_PER_STEP);
             }
@@ -459,7 +461,8 @@ impl HubTask {
         self.core.fall_behind(tip).await;
     }
 
-    /// Sends one slice of history to unsynced watchers. Returns true if there were any.
+    /// Sends one slice of history to unsynced watchers. Returns true if there were any. The other watchers are served
+    /// while the slice is read.
     async fn read_back(&mut self) -> Result<bool, Fault> {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
@@ -471,7 +474,8 @@ impl HubTask {
         };
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
-        let slice = match self.tail.read_back(from, tip, revisions, bytes).await {
+        let read = self.tail.read_back(from, tip, revisions, bytes);
+        let slice = match self.serve_during(read).await? {
             Err(fault) if fault.is_damage() => {
                 self.core.end_before(from + 1).await;
                 return Ok(true);
@@ -484,32 +488,31 @@ impl HubTask {
                 self.core.end_before(compacted).await;
                 return Ok(true);
             }
-            Slice::TooLarge => {
-                warn!(
-                    revision = from,
-                    "the events of a revision do not fit into memory: canceling the watches that need it as compacted; raise --memory-limit"
-                );
-                self.core.end_before(from + 1).await;
+            Slice::TooLarge(keys) => {
+                self.core.skip_revision(from, &keys).await;
                 return Ok(true);
             }
             Slice::Replaced => return Ok(true),
         };
-        // Cancel watchers first: the previous values must be loaded for the same watchers that get the slice.
-        self.recheck_if_auth_changed().await;
         let wanted = self.core.with_previous_behind(&events, next).await;
         let per_revision = match lacks_memory {
             // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
-            true => SMALL_RESPONSE_BYTES,
-            false => revision_bytes(wanted.len()),
+            true => |_| 0,
+            false => previous::free_bytes,
         };
-        let loading = load_previous(&self.node, wanted, bytes, per_revision);
-        let Some((loaded, to)) = loading.await? else {
-            return Ok(true);
-        };
-        let mut previous = Previous::new(&self.node, loaded);
-        let encode = &mut |event: &Event| previous.encode(event);
-        self.core.catch_up(&events, next.min(to), encode).await;
-        previous.done()?;
+        let loading = Previous::load(self.node.clone(), wanted, bytes, per_revision);
+        let previous = self.serve_during(loading).await??;
+        self.recheck_if_auth_changed().await;
+        match previous {
+            Some(previous) => {
+                let encode = &mut |event: &Event| previous.encode(event);
+                self.core
+                    .catch_up(&events, next.min(previous.to), encode)
+                    .await;
+            }
+            // Queue the watchers again, without sending anything.
+            None => self.core.catch_up(&events, from, &mut Event::encoded).await,
+        }
         Ok(true)
     }
 }

@@ -6,139 +6,152 @@ use std::sync::Arc;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 
+use super::outbox::SMALL_RESPONSE_BYTES;
 use crate::error::Fault;
 use crate::mvcc::Event;
 use crate::mvcc::Lookup;
-use crate::proto::mvccpb::KeyValue;
+use crate::mvcc::Pin;
+use crate::net::memory;
 use crate::raft::Node;
-use crate::runtime::blocking::blocking_if;
+use crate::runtime::blocking::blocking;
 
-/// Events that are encoded together with the previous values of their keys. The map's key is the event's memory
-/// address.
-pub type Loaded = HashMap<usize, Bytes, FixedState>;
+/// The bytes that the hub needs to send an event, in addition to its previous value.
+const EVENT_BYTES: usize = 256;
+
+/// The previous values of more events, or of more bytes, are loaded on a blocking thread even if they are cached.
+const INLINE_EVENTS: usize = 1024;
+const INLINE_BYTES: usize = 1 << 20;
+
+/// Returns the maximum bytes of previous values in one revision, if `events` remain to be sent. They may be copied once, and
+/// must fit into the largest response.
+pub fn free_bytes(events: usize) -> usize {
+    (memory::spare().saturating_sub(events * EVENT_BYTES) / 2).min(2 << 30)
+}
+
+/// Events that are encoded together with the previous values of their keys.
+pub struct Previous {
+    /// The key is the memory address of the event.
+    encoded: HashMap<usize, Bytes, FixedState>,
+    /// The first revision that was left out, or `i64::MAX`.
+    pub to: i64,
+}
 
 fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
 }
 
-/// Loads the previous values of whole revisions, until they take `max_bytes`. Uses a blocking thread if there are many,
-/// or if the storage engine would block.
-///
-/// A revision cannot be split. Once its previous values take `revision_bytes`, its other events are sent without them.
-///
-/// Also returns the first revision that was left out, or `i64::MAX`. Returns `None` if a snapshot has replaced the store
-/// meanwhile.
-pub async fn load_previous(
-    node: &Node,
-    events: Vec<Arc<Event>>,
-    max_bytes: usize,
-    revision_bytes: usize,
-) -> Result<Option<(Loaded, i64)>, Fault> {
-    if events.is_empty() {
-        return Ok(Some((Loaded::default(), i64::MAX)));
-    }
-    let is_slow = node.tables().is_slow_read(events.len());
-    let (pin, compacted) = node.query_local(|machine| {
-        let compacted = machine.store.compacted().max(0);
-        (machine.store.pin(compacted), compacted)
-    });
-    let node = node.clone();
-    let load = move || {
-        let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
-        let (mut bytes, mut revision, mut to) = (0, 0, i64::MAX);
-        let mut earlier_bytes = 0;
-        for event in &events {
-            if bytes >= max_bytes && event.revision() > revision {
-                to = event.revision();
-                break;
-            }
-            if event.revision() > revision {
-                (revision, earlier_bytes) = (event.revision(), bytes);
-            }
-            if bytes - earlier_bytes >= revision_bytes {
-                loaded.insert(address(event), event.encoded());
-                continue;
-            }
-            if event.is_creation() || revision - 1 < compacted {
-                continue;
-            }
-            let Some(found) = node.query_local(|it| it.store.find_previous(event)) else {
-                continue;
-            };
-            let read = found.load(&**node.tables());
-            match read {
-                _ if pin.is_void() => return Ok(None),
-                Ok(kv) => {
-                    let encoded = event.encoded_with(&kv);
-                    bytes += encoded.len();
-                    loaded.insert(address(event), encoded);
-                }
-                Err(fault) if fault.is_damage() => {}
-                Err(fault) => return Err(fault),
-            }
+impl Previous {
+    /// Loads the previous values of whole revisions, until they take `max_bytes`. Never reads the disk on this thread.
+    /// Returns `None` if a snapshot has replaced the store meanwhile.
+    ///
+    /// A revision cannot be split. Once its previous values are no longer small, `revision_bytes` is called with the
+    /// number of remaining events. Beyond its result, the other events of the revision are sent without previous values.
+    pub async fn load(
+        node: Node,
+        events: Vec<Arc<Event>>,
+        max_bytes: usize,
+        revision_bytes: fn(usize) -> usize,
+    ) -> Result<Option<Previous>, Fault> {
+        let previous = Previous {
+            encoded: HashMap::with_capacity_and_hasher(events.len(), FixedState::default()),
+            to: i64::MAX,
+        };
+        if events.is_empty() {
+            return Ok(Some(previous));
         }
-        Ok((!pin.is_void()).then_some((loaded, to)))
-    };
-    blocking_if(is_slow, load).await
-}
-
-/// Encodes events with the previous values of their keys. The previous value is omitted if the key is new, or if the
-/// value is compacted or damaged.
-pub struct Previous<'a> {
-    node: &'a Node,
-    loaded: Loaded,
-    failed: Option<Fault>,
-}
-
-impl<'a> Previous<'a> {
-    pub fn new(node: &'a Node, loaded: Loaded) -> Previous<'a> {
-        Previous {
+        let (pin, compacted) = node.query_local(|machine| {
+            let compacted = machine.store.compacted().max(0);
+            (machine.store.pin(compacted), compacted)
+        });
+        let mut loader = Loader {
             node,
-            loaded,
-            failed: None,
+            events: events.into_iter(),
+            pin,
+            compacted,
+            max_bytes,
+            revision_bytes,
+            revision: 0,
+            limit: None,
+            earlier_bytes: 0,
+            bytes: 0,
+            previous,
+        };
+        if loader.events.len() <= INLINE_EVENTS && loader.run(false)? {
+            return Ok(loader.finish());
         }
+        blocking(move || loader.run(true).map(|_| loader.finish())).await
     }
 
-    pub fn encode(&mut self, event: &Event) -> Bytes {
-        if let Some(encoded) = self.loaded.get(&address(event)) {
-            return encoded.clone();
+    /// Encodes an event with the previous value of its key. That is omitted if the key is new, or if the value is
+    /// compacted, damaged or was not loaded.
+    pub fn encode(&self, event: &Event) -> Bytes {
+        let encoded = self.encoded.get(&address(event)).cloned();
+        encoded.unwrap_or_else(|| event.encoded())
+    }
+}
+
+struct Loader {
+    node: Node,
+    events: std::vec::IntoIter<Arc<Event>>,
+    pin: Pin,
+    compacted: i64,
+    max_bytes: usize,
+    revision_bytes: fn(usize) -> usize,
+    /// The current revision, and the result of `revision_bytes` for it.
+    revision: i64,
+    limit: Option<usize>,
+    /// The bytes that were loaded before the current revision, and in total.
+    earlier_bytes: usize,
+    bytes: usize,
+    previous: Previous,
+}
+
+impl Loader {
+    /// Returns true if it is done, or false if it has to continue on a thread that `may_block`.
+    fn run(&mut self, may_block: bool) -> Result<bool, Fault> {
+        while let Some(event) = self.events.as_slice().first().cloned() {
+            if event.revision() > self.revision {
+                if self.bytes >= self.max_bytes {
+                    self.previous.to = event.revision();
+                    break;
+                }
+                (self.revision, self.limit) = (event.revision(), None);
+                self.earlier_bytes = self.bytes;
+            }
+            if let Some(found) = self.find(&event) {
+                if !may_block && (self.bytes > INLINE_BYTES || matches!(found, Lookup::Stored(_))) {
+                    return Ok(false);
+                }
+                match found.load(&**self.node.tables()) {
+                    _ if self.pin.is_void() => break,
+                    Ok(kv) => {
+                        let encoded = event.encoded_with(&kv);
+                        self.bytes += encoded.len();
+                        self.previous.encoded.insert(address(&event), encoded);
+                    }
+                    Err(fault) if fault.is_damage() => {}
+                    Err(fault) => return Err(fault),
+                }
+            }
+            self.events.next();
         }
-        let previous = self.fetch(event);
-        previous.map_or_else(|| event.encoded(), |kv| event.encoded_with(&kv))
+        Ok(true)
     }
 
-    pub fn fetch(&mut self, event: &Event) -> Option<KeyValue> {
-        if event.is_creation() {
+    /// Finds the previous value for an event of the current revision, if it has one that is to be sent.
+    fn find(&mut self, event: &Event) -> Option<Lookup> {
+        if event.is_creation() || self.revision - 1 < self.compacted {
             return None;
         }
-        loop {
-            let (found, pin) = self.node.query_local(|machine| {
-                let store = &machine.store;
-                let before = event.revision() - 1;
-                if before < store.compacted() {
-                    return None;
-                }
-                let found = store.find_previous(event)?;
-                let is_cached = matches!(found, Lookup::Cached(_));
-                Some((found, (!is_cached).then(|| store.pin(before))))
-            })?;
-            if let Lookup::Cached(kv) = found {
-                return Some(kv);
-            }
-            match found.load(&**self.node.tables()) {
-                // Discard the result if a snapshot has replaced the store during the read.
-                _ if pin.as_ref().is_some_and(|pin| pin.is_void()) => {}
-                Ok(kv) => return Some(kv),
-                Err(fault) if fault.is_damage() => return None,
-                Err(fault) => {
-                    self.failed = Some(fault);
-                    return None;
-                }
-            }
+        let bytes = self.bytes - self.earlier_bytes;
+        let limit = || (self.revision_bytes)(self.events.len());
+        if bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit) {
+            return None;
         }
+        self.node.query_local(|it| it.store.find_previous(event))
     }
 
-    pub fn done(self) -> Result<(), Fault> {
-        self.failed.map_or(Ok(()), Err)
+    fn finish(self) -> Option<Previous> {
+        (!self.pin.is_void()).then_some(self.previous)
     }
 }

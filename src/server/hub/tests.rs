@@ -10,7 +10,7 @@ use super::super::alone;
 use super::super::alone::with_member;
 use super::super::alone::with_member_on;
 use super::super::data::Joined;
-use super::previous::Loaded;
+use super::outbox::SMALL_RESPONSE_BYTES;
 use super::*;
 use crate::auth::Caller;
 use crate::lease::LeaseId;
@@ -23,10 +23,8 @@ use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::kvpb::LeaseExpireRequest;
-use crate::proto::mvccpb::KeyValue;
 use crate::raft::Held;
 use crate::runtime::blocking::blocking;
-use crate::runtime::wait::block_until;
 use crate::runtime::wait::until;
 use crate::storage::Batch;
 use crate::storage::Table;
@@ -211,7 +209,7 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
     .await;
 }
 
-/// The values are loaded on a blocking thread, first for a synced watcher and then for an unsynced one.
+/// The values are loaded first for a synced watcher and then for an unsynced one.
 #[tokio::test]
 async fn a_large_deletion_has_all_previous_values() {
     const KEYS: usize = 4 * SLOW_READ_RECORDS;
@@ -236,7 +234,6 @@ async fn a_large_deletion_has_all_previous_values() {
     .await;
 }
 
-/// Tests both paths: a few values are loaded during dispatch, and many on a blocking thread.
 #[tokio::test]
 async fn cached_previous_values_need_no_disk_read() {
     let held = Held::default();
@@ -255,24 +252,34 @@ async fn cached_previous_values_need_no_disk_read() {
 }
 
 #[tokio::test]
-async fn the_store_is_not_locked_while_a_previous_value_is_read() {
+async fn synced_watchers_are_served_while_history_is_read() {
     let held = Held::default();
-    with_member_on(held.clone(), 0, "unlocked-values", async |node, _| {
+    with_member_on(held.clone(), 0, "held-history", async |node, _| {
         put_names(node, 1).await;
-        let deletion = Event::delete(KeyValue {
-            key: "k0".into(),
-            mod_revision: node.query_local(|it| it.store.revision()) + 1,
-            ..KeyValue::default()
-        });
-        held.reads.store(true, Ordering::SeqCst);
-        std::thread::scope(|scope| {
-            let reader = scope.spawn(|| Previous::new(node, Loaded::default()).fetch(&deletion));
-            block_until("a read waits", || held.has_reader.load(Ordering::SeqCst));
+        delete_names(node).await;
+        let (hub, task) = Hub::new(node, 1 << 20, false);
+        let stop = CancellationToken::new();
+        let clients = async {
+            held.reads.store(true, Ordering::SeqCst);
+            let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
+            late.create(in_full(3), Ok(Who::Anonymous), 3)
+                .await
+                .expect("a hub");
+            until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
+            // The store is not locked meanwhile.
             node.change_local(|_| {});
+            let (new, synced) = hub.open(None, Arc::default()).await.expect("a hub");
+            new.create(in_full(0), Ok(Who::Anonymous), 3)
+                .await
+                .expect("a hub");
+            std::future::poll_fn(|cx| synced.poll(cx, usize::MAX)).await;
+            assert_eq!(deletions_received(&behind), 0);
             held.reads.store(false, Ordering::SeqCst);
-            let previous = reader.join().expect("no panic");
-            assert_eq!(previous.expect("read before the timeout").value, "k0");
-        });
+            std::future::poll_fn(|cx| behind.poll(cx, usize::MAX)).await;
+            stop.cancel();
+        };
+        let (ended, ()) = tokio::join!(task.run(stop.clone()), clients);
+        ended.expect("the store is readable");
     })
     .await;
 }
@@ -435,13 +442,14 @@ async fn new_changes_have_priority_after_a_slow_slice() {
 #[tokio::test]
 async fn previous_values_of_one_revision_are_bounded() {
     with_member("previous-bounded", async |node, _| {
-        put_names(node, 3).await;
+        for key in [b"k1", b"k2", b"k3"] {
+            alone::put(node, key, SMALL_RESPONSE_BYTES).await;
+        }
         let (mut tail, _) = node.tail();
         delete_names(node).await;
         let events = tail.read(1).expect("a short history")[0].events.clone();
-        let loading = load_previous(node, events.clone(), SLICE_BYTES, 1).await;
-        let (loaded, _) = loading.expect("readable").expect("no snapshot");
-        let mut previous = Previous::new(node, loaded);
+        let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, |_| 0).await;
+        let previous = loading.expect("readable").expect("no snapshot");
         let has_value: Vec<bool> = events
             .iter()
             .map(|it| previous.encode(it) != it.encoded())

@@ -25,6 +25,8 @@ pub enum State {
     Synced,
     /// The watcher has missed a revision that was already dispatched. It waits in `Core::behind` for history.
     Unsynced,
+    /// The watcher is unsynced, and has left `Core::behind` to get the current slice of history.
+    Served,
     /// The watcher was cancelled because its next revision was compacted. It is not in `Core::matching` or
     /// `Core::behind`.
     Dead,
@@ -44,8 +46,8 @@ pub struct Watcher {
     pub state: State,
     /// For an unsynced watcher, the index of the queue in `Core::behind` in which it waits for history.
     pub queue: usize,
-    puts: bool,
-    deletes: bool,
+    pub puts: bool,
+    pub deletes: bool,
     pub prev_kv: bool,
     fragment: bool,
     pub progress: bool,
@@ -105,11 +107,6 @@ impl Watcher {
             EventType::Put => self.puts,
             EventType::Delete => self.deletes,
         }
-    }
-
-    /// Returns true if the watcher is unsynced and needs revision `next` first.
-    pub fn is_behind_at(&self, next: i64) -> bool {
-        self.state == State::Unsynced && self.next == next
     }
 
     /// Returns true if the watcher has received all events up to `tip`, and does not start in the future.

@@ -297,12 +297,11 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.write("a b c");
     let wanted = |bench: &mut Bench| -> String {
         bench.core.wanted();
-        let synced = bench
-            .core
-            .with_previous(bench.history[3..].iter().collect());
+        let synced = bench.core.with_previous(&bench.history[3..]);
         let synced = synced.now_or_never().expect("too little work to yield");
         let behind = bench.core.with_previous_behind(&bench.history, 4);
         let behind = behind.now_or_never().expect("too little work to yield");
+        run(bench.core.catch_up(&bench.history, 2, &mut Event::encoded));
         let events = synced.iter().chain(&behind);
         let keys = events.map(|event| String::from_utf8_lossy(&event.kv.key));
         keys.collect()
@@ -780,4 +779,45 @@ fn every_pass_over_many_watchers_yields() {
     assert!(run(denied) >= 2 && bench.core.is_idle());
     // The outbox is full, so a single put makes all watchers fall behind.
     assert!(many().write("a") >= 2);
+}
+
+#[test]
+fn a_revision_that_is_too_large_cancels_only_the_watchers_of_its_keys() {
+    let mut bench = Bench::new();
+    bench.write("x");
+    bench.write("a");
+    for key in ["x", "a"] {
+        let request = WatchCreateRequest {
+            range_end: Vec::new(),
+            ..Bench::request(key, 2)
+        };
+        bench.core.create(1, &request, None, 3);
+    }
+    assert_eq!(bench.core.wanted(), Some(2));
+    run(bench.core.skip_revision(2, &KeyRange::new(b"w", b"y")));
+    bench.catch_up(10);
+    let states: Vec<State> = bench.core.watchers.iter().map(|(_, it)| it.state).collect();
+    assert_eq!(states, [State::Dead, State::Synced]);
+    assert_eq!(heard(&bench.read())[&1], [3]);
+}
+
+#[test]
+fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
+    let mut bench = Bench::new();
+    bench.write("a");
+    let request = WatchCreateRequest {
+        prev_kv: true,
+        ..Bench::request("a", 2)
+    };
+    bench.core.create(1, &request, None, 2);
+    assert_eq!(bench.core.wanted(), Some(2));
+    let wanted = bench
+        .core
+        .with_previous_behind(&bench.history, 3)
+        .now_or_never();
+    assert_eq!(wanted.map(|events| events.len()), Some(1));
+    bench.core.cancel(1, 0);
+    bench.core.create(1, &request, None, 2);
+    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    assert_eq!(bench.core.watchers[0].state, State::Unsynced);
 }
