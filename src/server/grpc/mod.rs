@@ -84,6 +84,7 @@ use expect_reply;
 pub struct Services {
     lease_ids: Ids,
     lease_lists: Permits,
+    snapshot_steps: Permits,
     /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
     hashes: Permits,
     /// Permits for [`maintenance::wait_for_engine`].
@@ -97,6 +98,7 @@ impl Services {
         Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lease_lists: Permits::new(lease::MAX_LISTS),
+            snapshot_steps: Permits::new(snapshot::MAX_STEPS),
             hashes: Permits::new(MAX_CONCURRENT_HASHES),
             engine_waits: Permits::new(maintenance::MAX_ENGINE_WAITS),
             lock_keys: Mutex::default(),

@@ -39,6 +39,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many times per `IDLE_TIMEOUT` the server checks that the client still reads the snapshot.
 const IDLE_CHECKS: u32 = 10;
 
+/// Maximum number of snapshots that are read at once, even for cancelled calls. Each takes a thread, and its first step
+/// copies all leases.
+pub const MAX_STEPS: usize = 2;
+
 /// Waits until the memory for sending a snapshot is reserved.
 pub async fn reserve(session: &mut Session) -> Result<()> {
     let leases = session.member.node.query_local(|it| it.lessor.len());
@@ -92,8 +96,21 @@ async fn read<T: Send + 'static>(
     export: &Arc<Mutex<Export>>,
     step: fn(&mut Export, &dyn View) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (export, tables) = (export.clone(), session.member.node.tables().clone());
-    blocking(move || step(&mut export.lock(), &*tables)).await
+    let (export, member, remote) = (
+        export.clone(),
+        session.member.clone(),
+        session.remote.clone(),
+    );
+    // Wait in a separate task, because the stream is not polled while its client does not read.
+    let read = spawn("snapshot step", async move {
+        let permit = member.services.snapshot_steps.acquire(&remote.memory).await;
+        blocking(move || {
+            let _permit = permit;
+            step(&mut export.lock(), &**member.node.tables())
+        })
+        .await
+    });
+    read.await.map_err(|_| ApiError::Stopped)?
 }
 
 /// Ends `export` if the client stops reading. An open export prevents compaction from deleting records.
