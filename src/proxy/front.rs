@@ -26,6 +26,7 @@ use crate::cli::headers;
 use crate::client::Client;
 use crate::error::Detailed;
 use crate::error::Unlisted;
+use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Service;
@@ -49,6 +50,8 @@ pub struct Front {
     pub renewals: Arc<Renewals>,
     pub registry: Arc<Registry>,
     pub pages: Pages,
+    /// Permits to forward a login. A member sees one client, so its own queue would be unfair to the others.
+    pub logins: Permits,
     /// True if the proxy turns serializable reads into linearizable reads, so that a client never sees older data than
     /// before.
     pub is_ordered: bool,
@@ -153,6 +156,11 @@ impl Front {
         }
         match method {
             Method::Range => self.range(head.headers, frame, remote).await,
+            Method::Authenticate => {
+                let _permit = self.logins.acquire(&remote.memory).await;
+                let answer = self.client.relay(method, head.headers, frame);
+                body::relay(method, answer.await?, self.max_receive, remote).await
+            }
             Method::RangeStream | Method::Snapshot => {
                 let answer = self.bulk_client.relay(method, head.headers, frame);
                 body::relay(method, answer.await?, self.max_receive, remote).await
