@@ -1,7 +1,7 @@
 //! The log: openraft's entries on the write-ahead log.
 //!
 //! The newest entries stay decoded in memory at least until they are durable. Older entries are read from disk. Applied
-//! entries take at most `tail_bytes` of memory, and unapplied entries eight times as much. An entry that a local client
+//! entries take at most `tail_bytes` of memory, and unapplied entries up to eight times as much. An entry that a local client
 //! waits for stays in memory until it is applied. A cluster of one keeps only a few applied entries.
 //!
 //! Entries are readable before `append` returns, and its callback runs once they are durable. Saving a vote waits until
@@ -40,6 +40,7 @@ use self::entry::Vote;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::net::memory::BUDGET;
 use crate::proto::kvpb;
 use crate::raft::sole_voter;
 use crate::raft::sole_voter::SoleVoter;
@@ -55,7 +56,7 @@ const SCAN_BYTES: usize = 4 << 20;
 /// At startup, openraft reads 64 entries at once, and the transaction in each can take 14 MB.
 const DECODED_BYTES: usize = 16 << 20;
 
-/// Unapplied entries may take this many times `tail_bytes` of memory.
+/// Unapplied entries may take this many times `tail_bytes` of memory, but at most a sixteenth of the memory limit.
 const UNAPPLIED_TIMES: usize = 8;
 
 /// The number of applied entries that a cluster of one keeps in memory. No follower needs them, but openraft may still
@@ -335,7 +336,8 @@ impl Log {
             state.last = Some(entry.log_id);
             let encoded = record.data.len();
             self.appended.fetch_add(encoded as u64, Ordering::Relaxed);
-            let size = encoded + decoded_bytes(&entry);
+            // The decoded entry has its own copies of keys and values.
+            let size = 2 * encoded + decoded_bytes(&entry);
             state.bytes += size;
             state.tail.push_back((entry, size));
             records.push(record);
@@ -406,7 +408,10 @@ impl Log {
         let batch = oldest.payload.batch.as_ref();
         match batch.is_some_and(|batch| batch.is_awaited()) {
             true => usize::MAX,
-            false => self.tail_bytes.saturating_mul(UNAPPLIED_TIMES),
+            false => self
+                .tail_bytes
+                .saturating_mul(UNAPPLIED_TIMES)
+                .min(BUDGET.limit() / 16),
         }
     }
 
@@ -444,7 +449,7 @@ impl Log {
             for record in &records {
                 bytes += record.data.len();
                 let mut entry = entry::decode(record)?;
-                decoded += decoded_bytes(&entry);
+                decoded += record.data.len() + decoded_bytes(&entry);
                 if decoded > DECODED_BYTES && entry.payload.plain().is_some() {
                     entry.payload.batch = Some(Batch::deferred(record.data.clone()));
                 }
@@ -461,7 +466,8 @@ impl Log {
                 if bytes >= max_bytes {
                     break;
                 }
-                bytes += size;
+                // The size counts keys and values twice.
+                bytes += size / 2;
                 found.push(entry.clone());
             }
         }
@@ -536,7 +542,7 @@ impl Log {
     }
 }
 
-/// Estimates the memory that an entry takes in addition to its encoded size.
+/// Estimates the memory that an entry takes in addition to its encoded size, without keys and values.
 pub fn decoded_bytes(entry: &Entry) -> usize {
     let proposals = entry.payload.batch.iter().flat_map(|it| it.proposals());
     let sizes = proposals.map(|proposal| match command::of(proposal) {
