@@ -66,9 +66,6 @@ const SCAN_BYTES: usize = 1 << 10;
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
 
-/// A range result with a charge of this many bytes is decoded on a blocking thread, so that it does not delay other tasks.
-const BLOCKING_DECODE_BYTES: usize = 4 << 20;
-
 /// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
 const STREAM_FRACTION: usize = 16;
 
@@ -472,7 +469,7 @@ impl Node {
             }
             used -= scan.bytes();
             let range = self.read_range(scan, used, memory).await?;
-            let is_long = memory.bytes() >= used + BLOCKING_DECODE_BYTES;
+            let is_long = range.count() > 1 && memory.is_large();
             let decode = move || {
                 let response = range.into_response();
                 (response.encoded_len(), response)
