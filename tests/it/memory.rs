@@ -532,8 +532,8 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
     let limit = metric(&server, "kv_memory_limit_bytes").await;
     assert_eq!(limit, f64::from(160 << 20));
     let delete = DeleteRangeRequest {
-        key: "k1".into(),
-        range_end: "k11".into(),
+        key: "k100".into(),
+        range_end: "k101".into(),
         ..DeleteRangeRequest::default()
     };
     kv.delete_range(delete).await.expect("deletions still work");
@@ -546,11 +546,11 @@ async fn long_keys_are_limited_so_that_their_deletion_fits() {
     let server = Server::start(dir.path(), &flags);
     let mut kv = KvClient::new(server.channel());
     let long = |number: usize| put(&format!("k{number}{}", "x".repeat(1 << 20)), 0);
-    // An eighth of the memory limit holds 32 of these keys.
-    for number in 0..32 {
+    // A sixteenth of the memory limit holds 16 of these keys.
+    for number in 0..16 {
         kv.put(long(number)).await.expect("it fits");
     }
-    let refusal = kv.put(long(32)).await.expect_err("over the limit");
+    let refusal = kv.put(long(16)).await.expect_err("over the limit");
     assert!(refusal.message().contains("use shorter keys"), "{refusal}");
     kv.put(put("k", 10)).await.expect("short keys still fit");
     kv.put(long(0)).await.expect("an update adds no key");
@@ -560,7 +560,7 @@ async fn long_keys_are_limited_so_that_their_deletion_fits() {
         ..DeleteRangeRequest::default()
     };
     kv.delete_range(delete).await.expect("deleted");
-    kv.put(long(32)).await.expect("it fits again");
+    kv.put(long(16)).await.expect("it fits again");
 }
 
 /// A transaction that puts 128 keys on `lease`. They are different for each `number`.
