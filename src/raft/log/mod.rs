@@ -476,6 +476,10 @@ impl Log {
         Ok(found)
     }
 
+    pub fn has_all(&self, range: Range<u64>) -> bool {
+        self.clip(range.clone()).0 == range
+    }
+
     /// Returns the part of `range` that the log has, and the index of the first entry in memory.
     fn clip(&self, range: Range<u64>) -> (Range<u64>, u64) {
         let state = self.state.lock();

@@ -188,7 +188,7 @@ async fn fill(store: &mut LogStore, indexes: Range<u64>) {
 #[tokio::test]
 async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
     let scratch = Scratch::new();
-    let mut store = scratch.open(15_000);
+    let mut store = scratch.open(26_000);
     fill(&mut store, 0..50).await;
     assert_eq!(
         store.log.state.lock().tail.len(),

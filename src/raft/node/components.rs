@@ -1,11 +1,18 @@
 //! Creates the components that connect openraft to the storage of a member.
 
+use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
+use futures_util::TryStreamExt;
 use openraft::Config;
+use openraft::LogIdOptionExt;
 use openraft::Raft;
+use openraft::RaftLogReader;
+use openraft::storage::RaftLogStorage;
+use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -86,7 +93,7 @@ impl Components {
 
     /// Builds openraft on top of the log and the state. It stays idle until `Raft::run` is called.
     ///
-    /// openraft first applies all committed entries. If one depends on a damaged record, this member starts as if that
+    /// All committed entries are applied first. If one depends on a damaged record, this member starts as if that
     /// entry were not committed yet. It blocks on the entry again later, but votes by then.
     pub async fn build(
         &self,
@@ -122,17 +129,34 @@ impl Components {
             network.isolate();
         }
         let applier = self.applier.clone();
-        let store = LogStore {
+        let mut store = LogStore {
             log: log.clone(),
             apply_now: Arc::new(move |entry| applier.apply_now(entry)),
         };
-        let adapter = Adapter::new(self.applier.clone(), self.installer.clone());
+        let mut adapter = Adapter::new(self.applier.clone(), self.installer.clone());
+        let replayed = replay(&mut store, &mut adapter).await;
+        replayed.map_err(|error| cannot_start(&error))?;
         let has_started = adapter.has_started();
         let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
         let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;
         has_started.store(true, Ordering::Release);
         Ok(raft)
     }
+}
+
+/// Applies the committed entries, a few at a time. openraft would hold 64 in memory, whatever their size. If the log
+/// lacks any of them, none is applied, and openraft reports that.
+async fn replay(store: &mut LogStore, adapter: &mut Adapter) -> io::Result<()> {
+    let (applied, _) = adapter.applied_state().await?;
+    let committed = store.read_committed().await?;
+    let range = applied.next_index()..committed.next_index();
+    if committed <= applied || !store.log.has_all(range.clone()) {
+        return Ok(());
+    }
+    let entries = store.entries_stream(range).await;
+    adapter
+        .apply(pin!(entries.map_ok(|entry| (entry, None))))
+        .await
 }
 
 pub fn cannot_start(error: &dyn std::fmt::Display) -> Fault {

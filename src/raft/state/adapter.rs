@@ -56,7 +56,8 @@ const RESTART_DELAY: Duration = Duration::from_millis(500);
 fn weight((entry, _): &Item) -> usize {
     let batch = entry.payload.batch.as_ref();
     let proposals = batch.map_or(1, |batch| batch.proposals().len());
-    proposals.max(decoded_bytes(entry) / BYTES_PER_PROPOSAL)
+    let encoded = batch.map_or(0, |batch| batch.encoded_len());
+    proposals.max((encoded + decoded_bytes(entry)) / BYTES_PER_PROPOSAL)
 }
 
 pub struct Adapter {
