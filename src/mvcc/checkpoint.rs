@@ -7,6 +7,7 @@
 //! ```text
 //! head     H, revision, records and bytes of the last size block
 //! sizes    S, { number, records, bytes } of the blocks before that one
+//! large    L, { main, sub, bytes } of large records, if there are any
 //! held     T, { main, sub } of records that are in the tables, but not in the index
 //! keys     K, { bytes shared with the key before, length of the rest, rest, lease, versions,
 //!          { main beyond the one before, sub, version, and if that is not 0 main - created } }
@@ -50,6 +51,7 @@ const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
 const SIZES: u8 = b'S';
+const LARGE: u8 = b'L';
 const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
 const END: u8 = b'E';
@@ -78,6 +80,7 @@ pub struct Checkpoint {
     /// The count and size of the records in the newest range of revisions that [`Sizes`] tracks, copied when the
     /// checkpoint began. Earlier ranges need no copy: they do not change, because compaction waits for the checkpoint.
     last_block: Block,
+    large: Vec<(Revision, u64)>,
     unindexed: Vec<Revision>,
     stage: Stage,
     keys: u64,
@@ -97,6 +100,7 @@ impl Checkpoint {
             last_block: last
                 .next()
                 .map_or_else(Default::default, |(_, block)| block),
+            large: Vec::from_iter(store.sizes.large.iter().map(|(at, bytes)| (*at, *bytes))),
             unindexed: store.compactor.unindexed(),
             stage: Stage::Head,
             keys: 0,
@@ -125,6 +129,7 @@ impl Checkpoint {
                 let from = *from;
                 Some(self.sizes(store, from))
             }
+            Stage::Held if !self.large.is_empty() => Some(self.large()),
             Stage::Held => Some(self.held()),
             Stage::Keys(cursor) => {
                 let cursor = std::mem::take(cursor);
@@ -153,6 +158,14 @@ impl Checkpoint {
                 break;
             }
             put_numbers(&mut out, &[number as u64, block.records, block.bytes]);
+        }
+        out
+    }
+
+    fn large(&mut self) -> Vec<u8> {
+        let (mut out, rest) = (vec![LARGE], self.large.len().saturating_sub(ITEMS_PER_LIST));
+        for (at, bytes) in self.large.drain(rest..) {
+            put_numbers(&mut out, &[at.main as u64, at.sub.into(), bytes]);
         }
         out
     }
@@ -364,6 +377,11 @@ impl Reading {
                 while rest.has_remaining() {
                     match kind {
                         SIZES => self.size(&mut rest)?,
+                        LARGE => drop(
+                            self.sizes
+                                .large
+                                .insert(revision(&mut rest)?, number(&mut rest)?),
+                        ),
                         HELD => drop(self.held.insert(revision(&mut rest)?)),
                         KEYS => self.key(&mut rest, &mut last)?,
                         _ => return None,

@@ -469,6 +469,8 @@ impl Store {
 #[derive(Default)]
 pub(super) struct Sizes {
     blocks: BTreeMap<i64, Block>,
+    /// The exact sizes of the records over [`LARGE_RECORD_BYTES`]. A mean would hide them among small ones.
+    pub(super) large: BTreeMap<Revision, u64>,
     records: u64,
     total: u64,
 }
@@ -480,6 +482,7 @@ pub(super) struct Block {
 }
 
 const BLOCK_BITS: u32 = 10;
+const LARGE_RECORD_BYTES: usize = 32 << 10;
 
 impl Sizes {
     pub(super) fn add(&mut self, at: super::Revision, bytes: usize) {
@@ -488,6 +491,9 @@ impl Sizes {
         block.bytes += bytes as u64;
         self.records += 1;
         self.total += bytes as u64;
+        if bytes > LARGE_RECORD_BYTES {
+            self.large.insert(at, bytes as u64);
+        }
     }
 
     /// Estimates the bytes that the engine loads to delete the record `at` after the record `previous`: the record
@@ -504,10 +510,11 @@ impl Sizes {
         };
         let mean = block.bytes / block.records;
         let between = distance.saturating_sub(1).saturating_mul(mean);
-        mean + between.min(storage::page_bytes(mean))
+        self.large.get(&at).unwrap_or(&mean) + between.min(storage::page_bytes(mean))
     }
 
     pub(super) fn free(&mut self, at: super::Revision) {
+        self.large.remove(&at);
         let number = at.main >> BLOCK_BITS;
         if let Some(block) = self.blocks.get_mut(&number) {
             let mean = block.bytes / block.records;
@@ -580,5 +587,16 @@ mod tests {
         assert_eq!(bench.compact(), Progress::Done);
         assert!(!bench.store.take_flush(4001));
         assert!(bench.store.take_flush(4000));
+    }
+
+    #[test]
+    fn a_large_record_counts_in_full_among_small_ones() {
+        let (mut sizes, at) = (Sizes::default(), |sub| Revision { main: 2, sub });
+        (0..127).for_each(|sub| sizes.add(at(sub), 10));
+        sizes.add(at(127), 1 << 20);
+        (0..127).for_each(|sub| sizes.free(at(sub)));
+        assert_eq!(sizes.loaded(at(126), at(127)), 1 << 20);
+        sizes.free(at(127));
+        assert!(sizes.large.is_empty());
     }
 }
