@@ -15,7 +15,6 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,13 +22,13 @@ use slab::Slab;
 use tracing::warn;
 
 use super::backlog::Backlog;
+use super::by_key::ByKey;
 use super::encoded::Encoded;
 use super::encoded::Previous;
 use super::frame;
 use super::frame::Frame;
 use super::matching::Synced;
 use super::outbox::Outbox;
-use super::runs::Runs;
 use super::watcher::State;
 use super::watcher::Watcher;
 use crate::auth::Who;
@@ -51,8 +50,12 @@ use crate::rpc::charge_watch;
 
 const COMPACTED: &str = ApiError::Compacted.text();
 
-/// Maximum number of watchers served from one slice of history, as in etcd. More would block the hub for too long.
+/// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;
+
+/// Maximum number of watchers that pass one slice of history, with or without events. After a failover, all watchers
+/// resume at once, and each has to pass the revisions faster than they are written.
+const PASSING_WATCHERS: usize = 32_768;
 
 /// A slice with very many events may serve more watchers: one for this many events. Serving them takes less time than
 /// reading the slice again.
@@ -97,9 +100,7 @@ struct Served {
     id: usize,
     next: i64,
     /// The positions in the slice of the events in the watcher's key range.
-    found: Vec<Range<usize>>,
-    /// The number of these events.
-    matches: usize,
+    found: Vec<usize>,
 }
 
 /// Returns the events before `revision`.
@@ -648,28 +649,28 @@ impl Core {
     /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
     /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
     async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
-        let most = match self.lacks_memory {
+        let most = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
+        let passing = match self.lacks_memory {
             true => 1,
-            false => WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER),
+            false => PASSING_WATCHERS.max(most),
         };
-        let runs = Runs::new(events);
-        let search_weight = runs.search_weight(weight);
-        let (mut served, mut pairs) = (Vec::new(), 0);
-        while served.len() < most && pairs < MAX_PAIRS {
+        let sorted = ByKey::new(events);
+        let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);
+        let comparisons = 1 + events.len().max(1).ilog2() as usize;
+        let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
+        while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
             let Some((next, id)) = self.behind[self.current_queue].pop(to) else {
                 break;
             };
             self.watchers[id].state = State::Served;
-            let found = runs.find(&self.watchers[id].range);
-            let matches: usize = found.iter().map(|it| it.end - it.start).sum();
-            served.push(Served {
-                id,
-                next,
-                found,
-                matches,
-            });
-            pairs += search_weight + matches;
-            self.pairs += search_weight;
+            let range = &self.watchers[id].range;
+            // A comparison ends with the shorter key.
+            let search_weight = comparisons * heaviest.min(listing_weight(range));
+            let found = sorted.find(range);
+            receivers += usize::from(!found.is_empty());
+            pairs += search_weight + found.len();
+            self.pairs += search_weight + found.len();
+            served.push(Served { id, next, found });
             self.yield_if_due().await;
         }
         served
@@ -686,13 +687,7 @@ impl Core {
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
-        for Served {
-            id,
-            next,
-            found,
-            matches,
-        } in served
-        {
+        for Served { id, next, found } in served {
             self.yield_if_due().await;
             // The watcher may have been cancelled meanwhile, and a new one may have its index.
             let Some(watcher) = self
@@ -703,12 +698,11 @@ impl Core {
                 continue;
             };
             debug_assert_eq!(watcher.next, next, "watcher {id} has moved");
+            self.pairs += found.len();
             let wanted: Vec<usize> = found
                 .into_iter()
-                .flatten()
                 .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
-            self.pairs += matches;
             if !wanted.is_empty() {
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
                 let encode = || encoded.take(&wanted, watcher.prev_kv);

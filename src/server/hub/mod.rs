@@ -5,13 +5,13 @@
 //! the handles for streams.
 
 mod backlog;
+mod by_key;
 mod core;
 mod encoded;
 pub mod frame;
 mod matching;
 mod outbox;
 mod previous;
-mod runs;
 mod watcher;
 
 use std::pin::Pin;

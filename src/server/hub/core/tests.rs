@@ -95,6 +95,15 @@ impl Bench {
         }
     }
 
+    /// Makes the idle watchers, which must be unsynced, find all events in the history but accept none.
+    fn filter_idle(&mut self, watchers: usize) {
+        for id in 0..watchers {
+            let watcher = &mut self.core.watchers[id];
+            watcher.range = KeyRange::new(b"\0", b"\0");
+            (watcher.puts, watcher.deletes) = (false, false);
+        }
+    }
+
     fn request(key: &str, start: i64) -> WatchCreateRequest {
         WatchCreateRequest {
             key: key.into(),
@@ -380,6 +389,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
         1,
         "a watcher of other keys stays synced"
     );
+    bench.filter_idle(2 * AT_ONCE);
     let encode = &mut |event: &Event| event.encoded();
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.catch_up(&bench.history, 3, encode));
@@ -458,6 +468,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     bench.read();
     let keys: Vec<String> = descending_deletions(KEYS);
     bench.write(&keys.join(" "));
+    bench.filter_idle(3 * MAX_PAIRS / KEYS);
     bench.write("a");
     bench.create("a", 2);
     bench.create("a", LAST + 2);
@@ -820,4 +831,18 @@ fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
     bench.core.create(1, &request, None, 2);
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     assert_eq!(bench.core.watchers[0].state, State::Unsynced);
+}
+
+#[test]
+fn thousands_of_watchers_without_events_pass_one_slice() {
+    let mut bench = Bench::new();
+    bench.create_idle(20 * WATCHERS_PER_SLICE);
+    bench.read();
+    run(bench.core.fall_behind(1001));
+    let events = Vec::from_iter(
+        (2..1002).map(|revision| Bench::event(&format!("k{}", revision % 7), revision)),
+    );
+    assert_eq!(bench.core.wanted(), Some(2));
+    run(bench.core.catch_up(&events, 1002, &mut Event::encoded));
+    assert_eq!(bench.core.wanted(), None);
 }
