@@ -33,10 +33,12 @@ use crate::client::Client;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 use crate::rpc::Encoding;
 use crate::rpc::message;
+use crate::rpc::renewals;
 use crate::runtime::task;
 
 /// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
@@ -128,12 +130,18 @@ impl Renewals {
             let frame = message::encode(&wait(answer).await?, Encoding::Identity)?;
             let _ = answers.send(Ok(body::piece(frame))).await;
         }
+        let charge = requests.remote.memory.charge(Kind::Requests);
         let ids = stream::try_unfold(requests, |mut requests| async move {
             let request = requests.message::<LeaseKeepAliveRequest>().await;
             request.map(|request| Some((request?.id, requests)))
         });
-        let renewed = ids.map(|id| async { self.renew(caller, id?).await });
-        let mut renewed = pin!(renewed.buffered(MAX_IN_FLIGHT_PER_CLIENT));
+        let renew = |id| self.renew(caller, id);
+        let mut renewed = pin!(renewals::in_order(
+            ids,
+            charge,
+            MAX_IN_FLIGHT_PER_CLIENT,
+            renew
+        ));
         while let Some(answer) = renewed.next().await {
             let frame = message::encode(&answer?, Encoding::Identity)?;
             if answers.send(Ok(body::piece(frame))).await.is_err() {

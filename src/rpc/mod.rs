@@ -6,6 +6,7 @@ pub mod head;
 pub mod message;
 mod method;
 pub mod paths;
+pub mod renewals;
 mod watch_ids;
 
 pub use message::Encoding;

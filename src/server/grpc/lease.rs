@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 
 use futures_util::FutureExt;
-use futures_util::StreamExt;
 use futures_util::stream;
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
@@ -27,6 +26,7 @@ use crate::machine::command;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::*;
 use crate::rpc::Inbound;
+use crate::rpc::renewals;
 use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::boxed;
 use crate::runtime::task::spawn;
@@ -118,28 +118,22 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
-    let account = session.remote.memory.clone();
+    let (account, turns) = (session.remote.memory.clone(), session.remote.turns.clone());
     let renewals = Arc::new(Renewals {
         session,
         who: OnceLock::new(),
         identifying: Semaphore::new(1),
     });
-    let requests = stream::try_unfold(requests, |mut requests| async move {
-        let Some(request) = requests.message::<LeaseKeepAliveRequest>().await? else {
-            return Ok(None);
-        };
-        // Charge each renewal like a call: without a leader, it waits just as long and uses as much memory.
-        let charge = requests.remote.memory.open_call(0)?;
-        Ok::<_, Status>(Some(((request, charge), requests)))
+    let ids = stream::try_unfold(requests, |mut requests| async move {
+        let request = requests.message::<LeaseKeepAliveRequest>().await;
+        request.map(|request| Some((request?.id, requests)))
     });
-    let responses = requests.map(move |request| {
-        let renewals = renewals.clone();
+    let renew = move |id| {
+        let (renewals, turns) = (renewals.clone(), turns.clone());
         let mut renewal = boxed(async move {
-            let (request, _charge) = request?;
-            renewals
-                .renew(LeaseId(request.id))
-                .await
-                .map_err(Status::from)
+            // Charge each renewal like a call: without a leader, it waits just as long and uses as much memory.
+            let _charge = renewals.session.remote.memory.open_call(0)?;
+            renewals.renew(LeaseId(id)).await.map_err(Status::from)
         });
         async move {
             if let Some(response) = renewal.as_mut().now_or_never() {
@@ -147,12 +141,12 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
             }
             // Wait in a separate task, because this stream is not polled while its client does not read. The renewal
             // would then keep its slot in a queue that all clients share, such as that of linearizable reads.
-            let response = spawn("lease renewal", renewal).await;
+            let response = spawn("lease renewal", turns.run(renewal)).await;
             response.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
         }
-    });
+    };
     // An error ends the stream, and cancels the renewals after it.
-    let responses = responses.buffered(MAX_RENEWALS);
+    let responses = renewals::in_order(ids, account.charge(Kind::Requests), MAX_RENEWALS, renew);
     let encoder = ProstEncoder::<LeaseKeepAliveResponse>::default();
     let plain = SingleMessageCompressionOverride::default();
     let body = EncodeBody::new_server(encoder, responses, None, plain, None);

@@ -1,0 +1,97 @@
+//! Reads the requests of a keep-alive stream ahead.
+//!
+//! A client sends the renewals of all its leases at once, each in its own frame. The HTTP/2 library needs 256 bytes for
+//! an unread frame, and closes a connection with about 35,000 of them. A lease ID takes 8 bytes.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::Poll;
+
+use futures_util::Stream;
+use futures_util::StreamExt;
+use futures_util::stream;
+use futures_util::stream::FuturesOrdered;
+use tonic::Status;
+
+use crate::net::memory::Charge;
+
+/// The memory charge grows in steps of this many bytes. The first step is part of the charge for the call.
+const STEP_BYTES: usize = 4 << 10;
+
+/// The maximum number of IDs that one stream reads ahead. They take as much memory as a large request.
+const MAX_WAITING: usize = 1 << 18;
+
+/// Runs `renew` for up to `most` of `ids` at a time, and returns the results in order. Reads further IDs meanwhile, as
+/// long as `charge` can grow. An error in `ids` ends the stream, after the earlier results.
+pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
+    ids: impl Stream<Item = Result<i64, Status>>,
+    mut charge: Charge,
+    most: usize,
+    mut renew: impl FnMut(i64) -> F,
+) -> impl Stream<Item = Result<T, Status>> {
+    let (mut ids, mut failure): (Option<Pin<Box<_>>>, _) = (Some(Box::pin(ids)), None);
+    let (mut waiting, mut running) = (VecDeque::new(), FuturesOrdered::new());
+    stream::poll_fn(move |cx| {
+        loop {
+            while running.len() < most
+                && let Some(id) = waiting.pop_front()
+            {
+                running.push_back(renew(id));
+            }
+            if waiting.is_empty() {
+                waiting = VecDeque::new();
+            }
+            let bytes = waiting.capacity() * size_of::<i64>();
+            let has_memory =
+                waiting.len() < MAX_WAITING && charge.resize(bytes - bytes % STEP_BYTES).is_ok();
+            match ids
+                .as_mut()
+                .filter(|_| has_memory)
+                .map(|it| it.poll_next_unpin(cx))
+            {
+                Some(Poll::Ready(Some(Ok(id)))) => waiting.push_back(id),
+                Some(Poll::Ready(end)) => (ids, failure) = (None, end.and_then(Result::err)),
+                Some(Poll::Pending) | None => break,
+            }
+        }
+        match running.poll_next_unpin(cx) {
+            Poll::Ready(None) if ids.is_some() => Poll::Pending,
+            Poll::Ready(None) => Poll::Ready(failure.take().map(Err)),
+            polled => polled,
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::net::memory::Kind;
+    use crate::net::memory::tests::accounts;
+
+    #[test]
+    fn ids_are_read_ahead_until_memory_is_short() {
+        let ([account], mut read) = (accounts(10 << 20), 0);
+        let ids = stream::repeat(Ok(7)).inspect(|_| read += 1);
+        let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_| {
+            pending::<Result<(), _>>()
+        });
+        assert!(results.next().now_or_never().is_none());
+        drop(results);
+        assert!((50_000..=MAX_WAITING + 2).contains(&read), "{read}");
+    }
+
+    #[tokio::test]
+    async fn error_follows_the_earlier_results() {
+        let [account] = accounts(10 << 20);
+        let ids = stream::iter([Ok(1), Ok(2), Ok(3), Err(Status::cancelled("")), Ok(4)]);
+        let results = in_order(ids, account.charge(Kind::Requests), 2, |id| async move {
+            Ok(id)
+        });
+        let results: Vec<_> = results.map(Result::ok).collect().await;
+        assert_eq!(results, [Some(1), Some(2), Some(3), None]);
+    }
+}
