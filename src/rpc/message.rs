@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::LazyLock;
 use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Buf;
 use bytes::Bytes;
@@ -316,7 +317,14 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
     frame.advance(PREFIX);
     match (format, encoding) {
         (0, _) => Ok(frame),
-        (1, Encoding::Gzip) => inflate(&frame, limit),
+        (1, Encoding::Gzip) => {
+            let mut inflater = Inflater::new(frame, limit);
+            loop {
+                if let Some(message) = inflater.step()? {
+                    return Ok(message);
+                }
+            }
+        }
         (1, Encoding::Identity) => Err(Unlisted::WronglyCompressed.into()),
         _ => Err(Detailed::UnknownPayloadFormat { format }.into()),
     }
@@ -344,16 +352,27 @@ pub fn unpack_compressed(
             }
         }
         charge.resize(frame.len())?;
-        let turn = UNPACKING.acquire(charge.account()).await;
-        let message = blocking(move || {
-            // Move the decompression permit to the blocking thread, because that thread keeps working if the call is
-            // cancelled.
-            let _turn = turn;
-            unpack(frame, Encoding::Gzip, limit)
-        });
-        let message = message.await?;
-        charge.resize(message.len())?;
-        Ok::<_, Status>((message, charge))
+        let mut inflater = None;
+        loop {
+            let (turn, data) = (
+                UNPACKING.acquire(charge.account()).await,
+                frame.slice(PREFIX..),
+            );
+            let step = blocking(move || {
+                // Move the decompression permit to the blocking thread, because that thread keeps working if the call
+                // is cancelled.
+                let _turn = turn;
+                let mut inflater = inflater.unwrap_or_else(|| Inflater::new(data, limit));
+                (inflater.run(), inflater)
+            });
+            let (message, rest) = step.await;
+            if let Some(message) = message? {
+                charge.resize(message.len())?;
+                return Ok::<_, Status>((message, charge));
+            }
+            charge.resize(frame.len() + INFLATER_BYTES + rest.message.len())?;
+            inflater = Some(rest);
+        }
     });
     boxed(async move {
         let unpacked = unpacked.await;
@@ -371,20 +390,77 @@ async fn run_inline<T>(account: &Account, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
-    let mut message = Vec::new();
-    let mut decoder = GzDecoder::new(data).take((limit as u64).saturating_add(1));
-    decoder.read_to_end(&mut message).map_err(|error| {
-        let reason = match error.kind() {
-            io::ErrorKind::UnexpectedEof => "unexpected EOF",
-            _ => "gzip: invalid header",
-        };
-        Detailed::BadCompression { reason }
-    })?;
-    if message.len() > limit {
-        return Err(Detailed::DecompressedTooLarge { limit }.into());
+/// The compressed bytes of one step. They can take 25 ms, because each empty block of 10 bits rebuilds the tables.
+const STEP_BYTES: usize = 8 << 10;
+/// After this time, a decompression passes its permit on.
+const STEPS_TIME: Duration = Duration::from_millis(10);
+/// The memory in bytes that the state of a decompression takes.
+const INFLATER_BYTES: usize = 80 << 10;
+
+/// Decompresses a message in steps.
+struct Inflater {
+    decoder: GzDecoder<Input>,
+    message: Vec<u8>,
+    limit: usize,
+}
+
+/// Compressed bytes, of which the current step may read `allowed`.
+struct Input {
+    data: Bytes,
+    allowed: usize,
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.allowed == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let length = buffer.len().min(self.allowed).min(self.data.len());
+        self.data.copy_to_slice(&mut buffer[..length]);
+        self.allowed -= length;
+        Ok(length)
     }
-    Ok(message.into())
+}
+
+impl Inflater {
+    fn new(data: Bytes, limit: usize) -> Inflater {
+        Inflater {
+            decoder: GzDecoder::new(Input { data, allowed: 0 }),
+            message: Vec::new(),
+            limit,
+        }
+    }
+
+    /// Runs steps for about [`STEPS_TIME`].
+    fn run(&mut self) -> Result<Option<Bytes>, Status> {
+        let start = Instant::now();
+        loop {
+            match self.step()? {
+                None if start.elapsed() < STEPS_TIME => {}
+                message => return Ok(message),
+            }
+        }
+    }
+
+    /// Returns the message once it is complete.
+    fn step(&mut self) -> Result<Option<Bytes>, Status> {
+        let limit = self.limit;
+        self.decoder.get_mut().allowed = STEP_BYTES;
+        let left = ((limit - self.message.len()) as u64).saturating_add(1);
+        let read = (&mut self.decoder)
+            .take(left)
+            .read_to_end(&mut self.message);
+        let reason = match read.map_err(|error| error.kind()) {
+            _ if self.message.len() > limit => {
+                return Err(Detailed::DecompressedTooLarge { limit }.into());
+            }
+            Ok(_) => return Ok(Some(std::mem::take(&mut self.message).into())),
+            Err(io::ErrorKind::WouldBlock) => return Ok(None),
+            Err(io::ErrorKind::UnexpectedEof) => "unexpected EOF",
+            Err(_) => "gzip: invalid header",
+        };
+        Err(Detailed::BadCompression { reason }.into())
+    }
 }
 
 /// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
@@ -846,6 +922,31 @@ mod tests {
             let text =
                 format!("grpc: trying to send message larger than max ({length} vs. 2147483647)");
             assert_eq!(status.message(), text);
+        }
+    }
+
+    #[test]
+    fn empty_blocks_are_decompressed_in_steps() {
+        let header = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+        let blocks = [2, 8, 0x20, 0x80, 0].repeat(STEP_BYTES / 4);
+        let data = [&header[..], &blocks, &[3, 0], &[0; 8]].concat();
+        let mut inflater = Inflater::new(data.into(), 100);
+        assert_eq!(inflater.step().expect("valid"), None);
+        assert_eq!(inflater.step().expect("valid"), Some(Bytes::new()));
+    }
+
+    #[test]
+    fn message_survives_a_step_that_ends_anywhere_in_its_last_bytes() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for length in STEP_BYTES - 40..STEP_BYTES {
+            let message = Vec::from_iter(std::iter::repeat_with(|| random.u8(..)).take(length));
+            let mut encoder = GzEncoder::new(vec![1, 0, 0, 0, 0], Compression::fast());
+            encoder.write_all(&message).expect("in memory");
+            let frame = encoder.finish().expect("in memory");
+            assert_eq!(
+                unpack(frame.into(), Encoding::Gzip, length).expect("valid"),
+                message
+            );
         }
     }
 }
