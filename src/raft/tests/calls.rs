@@ -445,6 +445,8 @@ async fn other_tasks_run_while_many_ranges_are_read() {
     let read = async |ranges: usize, most_bytes| {
         let range = RangeRequest {
             key: "k".into(),
+            // A slow load of a value would move the next ones to another thread.
+            count_only: true,
             ..RangeRequest::default()
         };
         let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
