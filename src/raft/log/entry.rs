@@ -132,6 +132,12 @@ impl Batch {
         self.0.encoded.get_or_init(encode)
     }
 
+    /// The size of the encoding in bytes. A sole voter's batch may have no cached one.
+    pub fn encoded_len(&self) -> usize {
+        let sum = || self.proposals().iter().map(Message::encoded_len).sum();
+        self.0.encoded.get().map_or_else(sum, Bytes::len)
+    }
+
     /// Caches `data` as the encoding of this batch.
     pub fn keep_encoded(&self, data: Bytes) {
         self.0.encoded.get_or_init(|| data);

@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use http::HeaderMap;
 use http::HeaderName;
+use http::Method;
 use http::header;
 use http::request::Parts;
 
@@ -85,6 +86,12 @@ impl KeyRequest {
         let query = parts.uri.query().unwrap_or_default();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            // A deletion must not ignore what was meant to restrict it.
+            if parts.method == Method::DELETE
+                && matches!(name, "lease" | "limit" | "after" | "revision")
+            {
+                return Err(Detailed::NotForDeletion { name: name.into() });
+            }
             asked.parameter(name, value)?;
         }
         asked.condition(
@@ -261,5 +268,18 @@ mod tests {
         for value in ["\"7\", \"8\"", "W/\"7\"", "0", ""] {
             assert!(asked("a", &[("if-match", value)]).is_err(), "{value}");
         }
+    }
+
+    #[test]
+    fn deletion_rejects_the_parameters_of_a_page() {
+        let request = |uri| {
+            http::Request::delete(uri)
+                .body(())
+                .expect("a request")
+                .into_parts()
+                .0
+        };
+        assert!(KeyRequest::of("a", &request("/?prefix")).is_ok());
+        assert!(KeyRequest::of("a", &request("/?prefix&limit=1")).is_err());
     }
 }
