@@ -33,6 +33,11 @@ const STALLED_AFTER_ELECTIONS: u32 = 3;
 /// is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
 
+/// A member lags if entries that were committed this many checks ago are not applied yet, and there are more of them
+/// than a leader has in flight. A single long entry is no lag: it delays all members.
+const LAG_CHECKS: usize = 4;
+const LAG_ENTRIES: u64 = 16;
+
 /// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
@@ -53,6 +58,8 @@ pub struct Progress {
     /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
     /// entry causes this on all members at once.
     pub is_slow: bool,
+    /// True if the member applies entries two seconds or more after their commit.
+    pub lags: bool,
 }
 
 /// Counts for how long one kind of work has waited without progress.
@@ -73,8 +80,22 @@ impl Wait {
     }
 }
 
+/// The commit indexes at the last checks, oldest first.
+#[derive(Default)]
+struct Commits([u64; LAG_CHECKS]);
+
+impl Commits {
+    /// Returns true if the member lags.
+    fn check(&mut self, committed: u64, applied: u64) -> bool {
+        let oldest = std::mem::replace(&mut self.0[0], committed);
+        self.0.rotate_left(1);
+        oldest > applied + LAG_ENTRIES
+    }
+}
+
 #[derive(Default)]
 struct Watchdog {
+    commits: Commits,
     log: Wait,
     threads: Wait,
     apply: Wait,
@@ -111,7 +132,9 @@ impl Watchdog {
             ),
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
+        let lags = self.commits.check(log.committed(), node.state().index());
         Progress {
+            lags,
             stall: waits.iter().find(|it| it.1 >= limit).map(|it| it.0),
             is_slow: waits.iter().any(|it| it.1 >= limit / 2),
         }
@@ -167,6 +190,11 @@ impl Node {
         self.0.progress.borrow().is_slow
     }
 
+    /// See [`Progress::lags`].
+    pub(super) fn lags(&self) -> bool {
+        self.0.progress.borrow().lags
+    }
+
     /// Returns once this member is stalled.
     pub async fn stalled(&self) -> Stall {
         let mut progress = self.0.progress.subscribe();
@@ -197,7 +225,7 @@ impl Node {
             return Some("this leader's data is damaged");
         }
         // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
-        if self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
+        if self.lags() || self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
             return Some("this leader has many entries left to apply");
         }
         match self.stall()? {
@@ -236,5 +264,25 @@ impl Node {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_many_old_unapplied_entries_are_a_lag() {
+        let mut commits = Commits::default();
+        let checks = [
+            (500, 0),
+            (600, 0),
+            (700, 0),
+            (700, 0),
+            (700, 300),
+            (700, 590),
+        ];
+        let lags = checks.map(|(committed, applied)| commits.check(committed, applied));
+        assert_eq!(lags, [false, false, false, false, true, false]);
     }
 }
