@@ -63,6 +63,9 @@ use crate::runtime::threads::run_on;
 /// exceeds the 128 appends that a leader pipelines, so that appends never wait.
 const MAX_PENDING_REQUESTS: usize = 256;
 
+/// With this many unapplied entries, a follower learns of no further commits. It is half of openraft's queue for them.
+const MAX_UNAPPLIED: u64 = 1 << 17;
+
 /// One connection from another member.
 struct Connection {
     node: Node,
@@ -182,7 +185,7 @@ impl Node {
             last: self.log_end(),
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
-            slow: self.is_slow(),
+            slow: self.is_slow() || self.lags(),
         }
     }
 
@@ -422,7 +425,9 @@ impl Connection {
         let mut request = message::read_append(append).map_err(damaged)?;
         // While this member cannot apply entries, hide the leader's commit index from openraft. openraft queues a
         // command for each new commit index, and stops all work once that queue is full.
-        if self.node.state().is_blocked.load(Ordering::Relaxed) {
+        if self.node.state().is_blocked.load(Ordering::Relaxed)
+            || self.node.log().committed() > self.node.state().index() + MAX_UNAPPLIED
+        {
             request.leader_commit = None;
         }
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
