@@ -31,21 +31,30 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
         let text = format!("x509: certificate is valid for {valid}, not {remote}");
         return Err(io::Error::other(text));
     }
-    let found = dns::reverse_lookup(remote).await;
-    if found.iter().flatten().any(|name| names.match_host(name)) {
-        return Ok(());
-    }
-    for host in names.hosts.iter().filter(|host| !host.starts_with("*.")) {
-        let addresses = tokio::net::lookup_host((host.as_str(), 0)).await;
-        let mut addresses = addresses
-            .into_iter()
-            .flatten()
-            .map(|it: SocketAddr| it.ip());
-        if addresses.any(|address| address.to_canonical() == remote) {
-            return Ok(());
+    let mut failure = None;
+    let is_named = async {
+        let found = dns::reverse_lookup(remote).await;
+        let found = found.map_err(|error| failure = Some(error));
+        found.iter().flatten().any(|name| names.match_host(name))
+    };
+    let is_resolved = async {
+        for host in names.hosts.iter().filter(|host| !host.starts_with("*.")) {
+            let addresses = tokio::net::lookup_host((host.as_str(), 0)).await;
+            let mut addresses = addresses.into_iter().flatten();
+            if addresses.any(|it: SocketAddr| it.ip().to_canonical() == remote) {
+                return true;
+            }
         }
+        false
+    };
+    // Look up both directions at once, because many name servers do not answer reverse lookups.
+    tokio::select! {
+        biased;
+        true = is_named => return Ok(()),
+        true = is_resolved => return Ok(()),
+        else => {}
     }
-    let why = found.err().map(|error| format!(" ({})", os_text(&error)));
+    let why = failure.map(|error| format!(" ({})", os_text(&error)));
     let hosts: Vec<String> = names.hosts.iter().map(|host| format!("{host:?}")).collect();
     let text = format!(
         "tls: \"{remote}\" does not match any of DNSNames [{}]{}",
