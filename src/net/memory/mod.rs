@@ -189,16 +189,6 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// The bytes by which the process can grow while clients hold no memory: their share, and a tenth of the limit.
-    /// If the share is at its minimum, the data or an earlier deletion may already use that tenth.
-    pub fn headroom(&self) -> usize {
-        let (capacity, limit) = (self.capacity.load(SeqCst), self.limit());
-        match capacity > limit::capacity(limit, limit) {
-            true => capacity.saturating_add(limit / 10),
-            false => capacity,
-        }
-    }
-
     /// Returns `--memory-limit` in bytes.
     pub fn limit(&self) -> usize {
         self.limit.load(SeqCst)

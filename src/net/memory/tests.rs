@@ -290,12 +290,3 @@ fn waiting_charges_get_released_memory_and_never_exceed_the_share_in_random_sche
         assert_eq!(budget.available(Responses), budget.share(Responses));
     });
 }
-
-#[test]
-fn a_full_process_has_only_the_minimum_headroom() {
-    let budget = Budget::new(1600);
-    for (data, headroom) in [(600, 840), (1600, 100)] {
-        budget.capacity.store(limit::capacity(1600, data), SeqCst);
-        assert_eq!(budget.headroom(), headroom);
-    }
-}

@@ -27,6 +27,7 @@ use crate::machine::follow;
 use crate::metrics;
 use crate::mvcc;
 use crate::mvcc::index::excess_bytes;
+use crate::net::memory;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -241,7 +242,8 @@ impl Node {
     /// command adds keys whose later deletion would not fit. Such a deletion kills every member, also after a restart.
     fn check_memory(&self, command: &Command, deletion: usize) -> Result<(), Unlisted> {
         // Rejecting a revocation would not help, because the lease expires in any case.
-        if deletion > BUDGET.headroom() && !matches!(command, Command::LeaseRevoke(_)) {
+        let is_large = deletion > BUDGET.limit() / 16;
+        if is_large && deletion > memory::spare() && !matches!(command, Command::LeaseRevoke(_)) {
             return Err(Unlisted::DeletionTooLarge);
         }
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
