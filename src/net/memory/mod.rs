@@ -367,6 +367,12 @@ impl Account {
         tokio::task::yield_now().await;
     }
 
+    /// Returns true if all connections of this account's address use little of the share for `kind`.
+    pub fn is_light_address(&self, kind: Kind) -> bool {
+        let used = |group: usize| self.budget.pools[kind as usize].used_by[group].load(SeqCst);
+        self.group.map_or(0, used) <= self.budget.share(kind) / LIGHT_ADDRESS_SHARE
+    }
+
     pub fn note_sent(&self, bytes: usize) {
         self.sent.fetch_add(bytes, SeqCst);
     }

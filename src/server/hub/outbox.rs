@@ -204,7 +204,12 @@ impl Outbox {
     /// more history until there is memory, so that the hub does not load them again and again.
     pub fn admit_small(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
         let events = self.has_capacity().then(encode)?;
-        let is_small = events.bytes() < SMALL_RESPONSE_BYTES;
+        // One large event must not block a client that reads, as long as its address holds little memory.
+        let last = events
+            .as_slice()
+            .last()
+            .filter(|_| self.events.is_light_address(Kind::Events));
+        let is_small = events.bytes() - last.map_or(0, |it| it.len()) < SMALL_RESPONSE_BYTES;
         self.queue.lock().needs_memory = !is_small;
         is_small.then_some(events)
     }
@@ -451,5 +456,18 @@ mod tests {
                 [0, 1, 2, 3]
             );
         });
+    }
+
+    #[test]
+    fn history_with_one_large_event_passes_an_exhausted_budget() {
+        let [client] = crate::net::memory::tests::accounts(100 << 20);
+        let outbox = Outbox::new(1, Arc::default(), Some(client));
+        let large = bytes::Bytes::from(vec![0; SMALL_RESPONSE_BYTES]);
+        let admits = |count| {
+            outbox
+                .admit_small(|| Events::new(vec![large.clone(); count]))
+                .is_some()
+        };
+        assert_eq!([1, 2].map(admits), [true, false]);
     }
 }
