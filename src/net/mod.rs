@@ -6,6 +6,7 @@
 
 mod dial;
 pub mod dns;
+mod hosts;
 mod http;
 mod listen;
 pub mod memory;

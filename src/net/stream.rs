@@ -28,6 +28,7 @@ use tokio::net::UnixStream;
 use tokio::time::Sleep;
 use tokio_rustls::TlsStream;
 
+use super::hosts;
 use super::outgoing::WRITE_TIMEOUT;
 use super::tls;
 use super::tls::Summary;
@@ -66,10 +67,13 @@ impl Stream {
     /// Connects to `address`, from the local address `from` if it is given.
     pub async fn connect(address: &Address, from: Option<IpAddr>) -> io::Result<Stream> {
         match address {
-            Address::Tcp(host) => Stream::tcp(match from {
-                Some(from) => connect_from(from, host).await?,
-                None => TcpStream::connect(host).await?,
-            }),
+            Address::Tcp(host) => {
+                let addresses = hosts::resolve(host).await?;
+                Stream::tcp(match from {
+                    Some(from) => connect_from(from, addresses).await?,
+                    None => TcpStream::connect(&addresses[..]).await?,
+                })
+            }
             Address::Unix(path) => Ok(Stream::unix(UnixStream::connect(path).await?)),
         }
     }
@@ -133,11 +137,13 @@ fn has_unsent(stream: &TcpStream) -> bool {
         && rustix::event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
 }
 
-/// Tries the addresses of `host` that have the same IP version as `from`.
-async fn connect_from(from: IpAddr, host: &str) -> io::Result<TcpStream> {
+/// Tries the `addresses` that have the same IP version as `from`.
+async fn connect_from(from: IpAddr, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    let addresses = tokio::net::lookup_host(host).await?;
-    for address in addresses.filter(|address| address.is_ipv4() == from.is_ipv4()) {
+    for address in addresses
+        .into_iter()
+        .filter(|address| address.is_ipv4() == from.is_ipv4())
+    {
         let socket = match from {
             IpAddr::V4(_) => TcpSocket::new_v4()?,
             IpAddr::V6(_) => TcpSocket::new_v6()?,

@@ -2,14 +2,16 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::net::SocketAddr;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use super::files;
 use crate::error::os_text;
 use crate::net::dns;
+use crate::net::hosts;
 
 /// The hosts that a certificate is for.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,14 +40,10 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
         found.iter().flatten().any(|name| names.match_host(name))
     };
     let is_resolved = async {
-        for host in names.hosts.iter().filter(|host| !host.starts_with("*.")) {
-            let addresses = tokio::net::lookup_host((host.as_str(), 0)).await;
-            let mut addresses = addresses.into_iter().flatten();
-            if addresses.any(|it: SocketAddr| it.ip().to_canonical() == remote) {
-                return true;
-            }
-        }
-        false
+        let exact = names.hosts.iter().filter(|host| !host.starts_with("*."));
+        let lookups = exact.map(|host| format!("{host}:0"));
+        let lookups: FuturesUnordered<_> = lookups.map(|host| resolves_to(host, remote)).collect();
+        lookups.any(std::future::ready).await
     };
     // Look up both directions at once, because many name servers do not answer reverse lookups.
     tokio::select! {
@@ -62,6 +60,11 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
         why.unwrap_or_default()
     );
     Err(io::Error::other(text))
+}
+
+async fn resolves_to(host: String, remote: IpAddr) -> bool {
+    let addresses = hosts::resolve(&host).await.unwrap_or_default();
+    addresses.iter().any(|it| it.ip().to_canonical() == remote)
 }
 
 impl Names {

@@ -12,7 +12,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use futures_util::future::OptionFuture;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::ReadHalf;
@@ -46,9 +45,6 @@ const WRITE_BYTES: usize = 256 << 10;
 /// The lowest supported bandwidth, in bytes per second. Timeouts are extended by the transmission time at this rate.
 /// Otherwise a large entry could time out on every attempt, and no later entry would be committed.
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
-
-/// The longest time for an attempt to connect. A lookup waits 5 s for each name server that does not respond.
-const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request to another member has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -271,23 +267,10 @@ impl PendingRequests {
 
 impl LinkTask {
     async fn run(mut self) {
-        // An attempt that has timed out continues beside the next ones. With slow DNS, none would succeed otherwise.
-        let (connect, mut slow) = (self.connect.clone(), None);
         while let Some(first) = self.requests.recv().await {
-            let opening = connect.open(self.own, self.to, self.lane);
-            let mut opening = Box::pin(tokio::time::timeout(SLOW_CONNECT_TIMEOUT, opening));
-            let opened = tokio::select! {
-                biased;
-                opened = &mut opening => opened.ok(),
-                Some(opened) = OptionFuture::from(slow.as_mut()) => Result::ok(opened),
-                () = tokio::time::sleep(self.connect_timeout) => {
-                    slow.get_or_insert(opening);
-                    self.refuse(first, &io::ErrorKind::TimedOut.into());
-                    continue;
-                }
-            };
-            slow = None;
-            match opened.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into())) {
+            let opening = self.connect.open(self.own, self.to, self.lane);
+            let opened = tokio::time::timeout(self.connect_timeout, opening).await;
+            match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(wire) => self.use_connection(wire, first).await,
                 Err(error) => self.refuse(first, &error),
             }
@@ -435,8 +418,7 @@ mod tests {
     use crate::runtime::threads::Threads;
 
     /// A `Connect` that returns one in-memory connection, whose other end the test holds.
-    /// Connecting takes the given time.
-    struct Once(Mutex<Option<DuplexStream>>, Duration);
+    struct Once(Mutex<Option<DuplexStream>>);
 
     impl Connect for Once {
         fn learn(&self, _: u64, _: &[String]) {}
@@ -447,9 +429,8 @@ mod tests {
             _: u64,
             _: Lane,
         ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-            let (near, delay) = (self.0.lock().take(), self.1);
-            Box::pin(async move {
-                tokio::time::sleep(delay).await;
+            let near = self.0.lock().take();
+            Box::pin(async {
                 let near = near.ok_or(io::ErrorKind::NotConnected)?;
                 Ok(Box::new(near) as Box<dyn Wire>)
             })
@@ -465,10 +446,6 @@ mod tests {
     }
 
     fn links() -> (Links, DuplexStream) {
-        links_after(Duration::ZERO)
-    }
-
-    fn links_after(delay: Duration) -> (Links, DuplexStream) {
         let (near, far) = tokio::io::duplex(64 << 10);
         let links = Links::new(
             Identity {
@@ -476,7 +453,7 @@ mod tests {
                 member_id: 1,
             },
             Arc::new(|_, _, _| {}),
-            Arc::new(Once(Mutex::new(Some(near)), delay)),
+            Arc::new(Once(Mutex::new(Some(near)))),
             TIMEOUT,
             Supervisor::new(Threads::current()).group(Group::Node),
         );
@@ -593,20 +570,5 @@ mod tests {
             .await
             .expect_err("the peer does not respond");
         assert!(start.elapsed() <= 3 * TIMEOUT);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_attempt_to_connect_serves_a_later_request() {
-        let (links, mut far) = links_after(TIMEOUT * 5 / 2);
-        let link = links.to(2, Lane::Append);
-        for _ in 0..2 {
-            link.ask(append(1)).await.expect_err("not connected yet");
-        }
-        let answering = async {
-            far.read_u8().await.expect("a request");
-            answer(&mut far, 1).await;
-        };
-        let (answer, ()) = tokio::join!(link.ask(append(1)), answering);
-        assert!(answer.is_ok(), "{answer:?}");
     }
 }

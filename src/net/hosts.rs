@@ -1,0 +1,122 @@
+//! Resolves host names for connections, and remembers the results.
+//!
+//! A lookup waits 5 s for each name server that does not respond, which is longer than members wait for a connection. So
+//! a lookup continues if its caller gives up, and later callers use its result while their own lookup is slow.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::net::ToSocketAddrs;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::runtime::blocking::blocking;
+use crate::runtime::task::detach;
+
+/// After this time, a caller uses the addresses from an earlier lookup.
+const SLOW_LOOKUP: Duration = Duration::from_millis(200);
+
+/// If there are more names than this, all are forgotten.
+const MAX_HOSTS: usize = 1024;
+
+type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
+
+#[derive(Default)]
+struct Host {
+    /// The addresses from the last successful lookup.
+    known: Option<Vec<SocketAddr>>,
+    /// The result of the newest lookup. The channel is closed once that has ended.
+    lookup: Option<watch::Receiver<Option<Found>>>,
+}
+
+static HOSTS: Mutex<BTreeMap<String, Host>> = Mutex::new(BTreeMap::new());
+
+/// Returns the addresses of `host:port`.
+pub async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+    match host.parse() {
+        Ok(address) => Ok(vec![address]),
+        Err(_) => resolve_with(host, |host| Ok(host.to_socket_addrs()?.collect())).await,
+    }
+}
+
+async fn resolve_with(
+    host: &str,
+    look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> io::Result<Vec<SocketAddr>> {
+    let (known, mut lookup) = {
+        let mut hosts = HOSTS.lock();
+        if hosts.len() > MAX_HOSTS {
+            hosts.clear();
+        }
+        let entry = hosts.entry(host.to_string()).or_default();
+        entry.lookup.take_if(|it| it.has_changed().is_err());
+        let lookup = entry
+            .lookup
+            .get_or_insert_with(|| start(host.to_string(), look_up));
+        (entry.known.clone(), lookup.clone())
+    };
+    let found = tokio::select! {
+        biased;
+        found = lookup.wait_for(Option::is_some) => found.ok().and_then(|it| it.clone()),
+        () = tokio::time::sleep(SLOW_LOOKUP), if known.is_some() => known.map(Ok),
+    };
+    let found = found.ok_or(io::ErrorKind::Interrupted)?;
+    found.map_err(|error| io::Error::new(error.kind(), error.to_string()))
+}
+
+fn start(
+    host: String,
+    look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> watch::Receiver<Option<Found>> {
+    let (result, lookup) = watch::channel(None);
+    detach(
+        "host lookup",
+        blocking(move || {
+            let start = Instant::now();
+            let found = look_up(&host).map_err(Arc::new);
+            if let Some(entry) = HOSTS.lock().get_mut(&host) {
+                // Keep the addresses after a slow failure: most likely, no name server responds.
+                let known = entry.known.take().filter(|_| start.elapsed() > SLOW_LOOKUP);
+                (entry.known, entry.lookup) = (found.clone().ok().or(known), None);
+            }
+            result.send_replace(Some(found));
+        }),
+    );
+    lookup
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::runtime::wait::until;
+
+    #[tokio::test]
+    async fn result_of_an_abandoned_lookup_replaces_a_slow_one() {
+        const HOST: &str = "slow.test:1";
+        let [old, new] = [1, 2].map(|it| vec![SocketAddr::from(([10, 0, 0, it], 1))]);
+        let held = || {
+            let (answer, answered) = mpsc::channel();
+            (
+                answer,
+                resolve_with(HOST, move |_| answered.recv().map_err(io::Error::other)),
+            )
+        };
+        let knows = |addresses| HOSTS.lock()[HOST].known.as_ref() == Some(addresses);
+        let (answer, abandoned) = held();
+        assert!(abandoned.now_or_never().is_none());
+        answer.send(old.clone()).expect("the lookup continues");
+        until("the lookup ends", || knows(&old)).await;
+        let (answer, slow) = held();
+        assert_eq!(slow.await.expect("the earlier result"), old);
+        answer.send(new.clone()).expect("the lookup continues");
+        until("the lookup ends", || knows(&new)).await;
+    }
+}
