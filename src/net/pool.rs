@@ -27,6 +27,7 @@ use super::Bound;
 use super::Remote;
 use super::Service;
 use super::Settings;
+use super::Turns;
 use super::http::Connection;
 use super::http::Failure;
 use super::listen;
@@ -121,6 +122,8 @@ struct Fallback<S> {
     service: Arc<S>,
     thread: Handle,
     close: CancellationToken,
+    /// The turns of the calls on `thread`. The client can keep sending them until the connection is abandoned.
+    turns: Arc<Turns>,
 }
 
 impl<S> Fallback<S> {
@@ -131,6 +134,7 @@ impl<S> Fallback<S> {
                 service: connection.service,
                 thread: thread.clone(),
                 close: close.clone(),
+                turns: Arc::default(),
             }),
             stop: close,
             settings: connection.settings,
@@ -153,15 +157,15 @@ impl<S: Service> Service for Fallback<S> {
             return self.service.call(request, remote).await.map(Either::Left);
         }
         self.close.cancel();
-        let service = self.service.clone();
+        let (service, turns) = (self.service.clone(), self.turns.clone());
         let call = async move {
             let response = service.call(request, remote).await;
             response.map(|body| match body.is_end_stream() {
                 true => Either::Left(body),
-                false => Either::Right(pipe(body)),
+                false => Either::Right(pipe(body, turns)),
             })
         };
-        run_on(&self.thread, call).await
+        run_on(&self.thread, self.turns.clone().run(Box::pin(call))).await
     }
 }
 
@@ -172,9 +176,12 @@ type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failu
 
 /// Polls a response `body` in a task on the calling thread, and returns a body that receives its frames. A streaming
 /// response does its work when it is polled, so that work then stays on this thread.
-fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> Piped<B> {
+fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(
+    body: B,
+    turns: Arc<Turns>,
+) -> Piped<B> {
     let (frames, received) = mpsc::channel(QUEUED_FRAMES);
-    task::detach("response body", async move {
+    let forward = Box::pin(async move {
         let mut body = pin!(body.map_err(Into::into));
         while let Ok(capacity) = frames.reserve().await {
             let frame = tokio::select! {
@@ -187,6 +194,7 @@ fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> 
             capacity.send(frame);
         }
     });
+    task::detach("response body", turns.run(forward));
     StreamBody::new(ReceiverStream::new(received))
 }
 
