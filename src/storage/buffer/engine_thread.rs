@@ -208,11 +208,11 @@ impl Shared {
             .any(|(_, value)| value.is_none())
             .then(memory::resident);
         let written = live.advance(&generation, &self.engine);
+        let flushed = written.and_then(|()| self.engine.flush());
         if let Some(before) = before {
             self.engine
                 .note_growth(memory::resident().saturating_sub(before));
         }
-        let flushed = written.and_then(|()| self.engine.flush());
         self.is_flushing.store(false, Ordering::Relaxed);
         flushed?;
         metrics::BACKEND_COMMIT.observe(start.elapsed().as_secs_f64());

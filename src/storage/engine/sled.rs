@@ -144,6 +144,8 @@ struct Writer {
     sequence: u64,
     dirty: bool,
     written: usize,
+    /// The lowest measured size of the process since sled was opened.
+    lowest_size: usize,
 }
 
 /// When sled was last opened, and how long that took. Both decide how soon it may be reopened.
@@ -202,6 +204,7 @@ impl Sled {
                 sequence,
                 dirty: false,
                 written: 0,
+                lowest_size: usize::MAX,
             }),
             chunks: AtomicBool::new(chunks),
             opened: Mutex::new(opened),
@@ -239,9 +242,14 @@ impl Sled {
         }
         // Skip the pause between reopens while memory is short. Written leaves could otherwise fill the memory until
         // writes are rejected, and without a write, nothing would free them.
-        let is_short = || memory::resident() >= memory_limit / 5 * 4;
+        // The growth of the process counts too, because `written` lacks the other pairs of the written leaves.
+        let size = memory::resident();
+        writer.lowest_size = writer.lowest_size.min(size);
+        let kept = writer.written.max(size - writer.lowest_size);
+        let is_short = size >= memory_limit / 5 * 4;
         let due = self.is_due(writer.written, REOPEN_BYTES)
-            || (writer.written >= REOPEN_BYTES.min(memory_limit / 16) && is_short())
+            || (is_short && writer.written > 0 && kept >= memory_limit / 16)
+            || (is_short && writer.written >= REOPEN_BYTES)
             || self.condition() == Condition::NeedsRefresh;
         // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
         match due && !writer.dirty {
@@ -318,7 +326,7 @@ impl Sled {
         *handles = Some(Handles::of(db));
         self.reopens.store(false, Ordering::Release);
         timer.observe_duration();
-        writer.written = 0;
+        (writer.written, writer.lowest_size) = (0, usize::MAX);
         let opened = Opened::since(start);
         *self.opened.lock() = opened;
         self.read_bytes.store(0, Ordering::Relaxed);
@@ -733,7 +741,9 @@ mod tests {
             sled.writer.lock().written
         };
         assert_eq!(left_after_refresh(REOPEN_BYTES, usize::MAX), REOPEN_BYTES);
-        assert_eq!(left_after_refresh(1, 32), 1);
+        assert_eq!(left_after_refresh(0, 0), 0);
+        sled.writer.lock().lowest_size = 0;
+        assert_eq!(left_after_refresh(1, memory::resident() / 2), 0);
         assert_eq!(left_after_refresh(REOPEN_BYTES, 0), 0);
         drop(sled);
         std::fs::remove_dir_all(dir).unwrap();
