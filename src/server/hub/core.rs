@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use slab::Slab;
@@ -64,6 +65,9 @@ const EVENTS_PER_WATCHER: usize = 10;
 /// Maximum number of watcher-event pairs matched in one step. Matching a large deletion against all its watchers at
 /// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
+
+/// The previous values of a revision with more events are loaded as history, because that may take seconds.
+const MAX_SYNCED_PREVIOUS: usize = 8192;
 
 /// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
@@ -143,8 +147,10 @@ pub struct Core {
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
     matching: Synced,
-    /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
+    /// The unsynced watchers, in three queues by how much history they have missed. The queues share the time equally.
     behind: [Backlog; 3],
+    /// The time that the slices of each queue have taken.
+    spent: [Duration; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
     /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
@@ -175,6 +181,7 @@ impl Core {
             streams: HashMap::new(),
             matching: Synced::default(),
             behind: Default::default(),
+            spent: Default::default(),
             current_queue: LONG_HISTORY,
             served: None,
             lacks_memory: false,
@@ -436,7 +443,12 @@ impl Core {
         let last = events.last().map_or(0, |event| event.revision());
         self.start_watchers(last).await;
         let (mut wanted, mut pairs) = (Vec::new(), 0);
-        for event in events {
+        let revisions = events.chunk_by(|a, b| a.revision() == b.revision());
+        let small: Vec<_> = revisions
+            .filter(|it| it.len() <= MAX_SYNCED_PREVIOUS)
+            .flatten()
+            .collect();
+        for &event in small {
             let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
             if !is_wanted {
                 self.matching.matching(event, |id| {
@@ -559,7 +571,8 @@ impl Core {
                 continue;
             }
             let encode = || encoded.take(&wanted, watcher.prev_kv);
-            if let Some(events) = watcher.outbox.admit(encode) {
+            let is_loaded = !watcher.prev_kv || events.len() <= MAX_SYNCED_PREVIOUS;
+            if is_loaded && let Some(events) = watcher.outbox.admit(encode) {
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
                 self.pairs += wanted.len();
@@ -626,8 +639,13 @@ impl Core {
     /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
     /// if no watcher can receive history now.
     pub fn wanted(&mut self) -> Option<i64> {
-        for _ in 0..self.behind.len() {
-            self.current_queue = (self.current_queue + 1) % self.behind.len();
+        let mut queues = [1, 2, 3].map(|step| (self.current_queue + step) % self.behind.len());
+        queues.sort_by_key(|queue| self.spent[*queue]);
+        for queue in queues {
+            self.current_queue = queue;
+            // An idle queue saves up no time.
+            let least = self.spent[queue];
+            self.spent = self.spent.map(|it| it.max(least));
             let behind = &mut self.behind[self.current_queue];
             while let Some((next, stream)) = behind.select() {
                 let of = self.streams.get(&stream);
@@ -639,6 +657,11 @@ impl Core {
             }
         }
         None
+    }
+
+    /// Records the time that the last slice has taken.
+    pub fn note_slice(&mut self, took: Duration) {
+        self.spent[self.current_queue] += took;
     }
 
     /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
@@ -719,13 +742,15 @@ impl Core {
             watcher.next = to.max(next);
             self.place(id);
         }
-        if self.current_queue == SHORT_HISTORY && is_large {
+        if self.current_queue != LARGE_REVISIONS && is_large {
             // This slice of history may have too many events to send to all its watchers at once. Move the remaining
-            // watchers to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they would delay all watchers of later
-            // revisions.
+            // watchers to the `LARGE_REVISIONS` queue. They would delay all other watchers of their queue.
             self.large = self.large.max(to - 1);
-            while let Some((_, id)) = self.behind[SHORT_HISTORY].pop(to) {
-                self.place(id);
+            while let Some((next, id)) = self.behind[self.current_queue].pop(to) {
+                let watcher = &mut self.watchers[id];
+                watcher.queue = LARGE_REVISIONS;
+                self.behind[LARGE_REVISIONS].insert(watcher.outbox.stream, next, id);
+                self.pairs += listing_weight(&watcher.range);
                 self.yield_if_due().await;
             }
         }

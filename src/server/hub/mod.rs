@@ -326,6 +326,7 @@ impl HubTask {
         }
         let has_read = self.read_back().await?;
         if has_read {
+            self.core.note_slice(start.elapsed());
             self.next_slice = start + 2 * start.elapsed();
         }
         Ok(busy || has_read)

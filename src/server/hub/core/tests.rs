@@ -846,3 +846,34 @@ fn thousands_of_watchers_without_events_pass_one_slice() {
     run(bench.core.catch_up(&events, 1002, &mut Event::encoded));
     assert_eq!(bench.core.wanted(), None);
 }
+
+#[test]
+fn a_queue_with_slow_slices_gets_fewer_of_them() {
+    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
+    let mut bench = Bench::new();
+    run(bench.core.fall_behind(LAST));
+    bench.create("a", 2);
+    bench.create("a", LAST);
+    let slices = [(); 22].map(|()| {
+        let is_old = bench.core.wanted() == Some(2);
+        bench
+            .core
+            .note_slice(Duration::from_millis(if is_old { 1000 } else { 100 }));
+        is_old
+    });
+    assert_eq!(slices.iter().filter(|is_old| **is_old).count(), 2);
+}
+
+#[test]
+fn previous_values_of_a_large_deletion_are_loaded_as_history() {
+    let mut bench = Bench::new();
+    let request = WatchCreateRequest {
+        prev_kv: true,
+        ..Bench::request("", 0)
+    };
+    bench.core.create(1, &request, None, 1);
+    bench.create("", 0);
+    bench.write(&descending_deletions(MAX_SYNCED_PREVIOUS + 1).join(" "));
+    let states: Vec<State> = bench.core.watchers.iter().map(|(_, it)| it.state).collect();
+    assert_eq!(states, [State::Unsynced, State::Synced]);
+}
