@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::stream;
 use http::Response;
@@ -135,7 +136,7 @@ impl Renewals {
             let request = requests.message::<LeaseKeepAliveRequest>().await;
             request.map(|request| Some((request?.id, requests)))
         });
-        let renew = |id| self.renew(caller, id);
+        let renew = |id, charge| self.renew(caller, id).inspect(move |_| drop(charge));
         let mut renewed = pin!(renewals::in_order(
             ids,
             charge,

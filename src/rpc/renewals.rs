@@ -14,6 +14,7 @@ use futures_util::stream::FuturesOrdered;
 use tonic::Status;
 
 use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 
 /// The memory charge grows in steps of this many bytes. The first step is part of the charge for the call.
 const STEP_BYTES: usize = 4 << 10;
@@ -22,21 +23,30 @@ const STEP_BYTES: usize = 4 << 10;
 const MAX_WAITING: usize = 1 << 18;
 
 /// Runs `renew` for up to `most` of `ids` at a time, and returns the results in order. Reads further IDs meanwhile, as
-/// long as `charge` can grow. An error in `ids` ends the stream, after the earlier results.
+/// long as `charge` can grow. Each renewal is charged like a call: without a leader, it waits just as long.
+/// An error in `ids` ends the stream, after the earlier results.
 pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
     ids: impl Stream<Item = Result<i64, Status>>,
     mut charge: Charge,
     most: usize,
-    mut renew: impl FnMut(i64) -> F,
+    mut renew: impl FnMut(i64, Charge) -> F,
 ) -> impl Stream<Item = Result<T, Status>> {
     let (mut ids, mut failure): (Option<Pin<Box<_>>>, _) = (Some(Box::pin(ids)), None);
     let (mut waiting, mut running) = (VecDeque::new(), FuturesOrdered::new());
     stream::poll_fn(move |cx| {
         loop {
             while running.len() < most
-                && let Some(id) = waiting.pop_front()
+                && let Some(&id) = waiting.front()
             {
-                running.push_back(renew(id));
+                match charge.account().open_call(0) {
+                    Ok(call) => running.push_back(renew(id, call)),
+                    // The queue itself may hold the memory, so one renewal always runs.
+                    Err(_) if running.is_empty() => {
+                        running.push_back(renew(id, charge.account().charge(Kind::Requests)))
+                    }
+                    Err(_) => break,
+                }
+                waiting.pop_front();
             }
             if waiting.is_empty() {
                 waiting = VecDeque::new();
@@ -69,14 +79,13 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::net::memory::Kind;
     use crate::net::memory::tests::accounts;
 
     #[test]
     fn ids_are_read_ahead_until_memory_is_short() {
         let ([account], mut read) = (accounts(10 << 20), 0);
         let ids = stream::repeat(Ok(7)).inspect(|_| read += 1);
-        let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_| {
+        let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_, _| {
             pending::<Result<(), _>>()
         });
         assert!(results.next().now_or_never().is_none());
@@ -88,7 +97,7 @@ mod tests {
     async fn error_follows_the_earlier_results() {
         let [account] = accounts(10 << 20);
         let ids = stream::iter([Ok(1), Ok(2), Ok(3), Err(Status::cancelled("")), Ok(4)]);
-        let results = in_order(ids, account.charge(Kind::Requests), 2, |id| async move {
+        let results = in_order(ids, account.charge(Kind::Requests), 2, |id, _| async move {
             Ok(id)
         });
         let results: Vec<_> = results.map(Result::ok).collect().await;

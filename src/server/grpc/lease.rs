@@ -128,11 +128,10 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
         let request = requests.message::<LeaseKeepAliveRequest>().await;
         request.map(|request| Some((request?.id, requests)))
     });
-    let renew = move |id| {
+    let renew = move |id, charge| {
         let (renewals, turns) = (renewals.clone(), turns.clone());
         let mut renewal = boxed(async move {
-            // Charge each renewal like a call: without a leader, it waits just as long and uses as much memory.
-            let _charge = renewals.session.remote.memory.open_call(0)?;
+            let _charge = charge;
             renewals.renew(LeaseId(id)).await.map_err(Status::from)
         });
         async move {

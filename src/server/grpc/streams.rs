@@ -14,6 +14,7 @@ use http::Response;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::StreamBody;
+use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::Failure;
@@ -30,6 +31,7 @@ use super::kv;
 use super::lease;
 use super::snapshot;
 use super::watch;
+use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
@@ -69,12 +71,22 @@ impl Grpc {
             Ok(begun) => begun,
             Err(status) => return super::refuse(&status),
         };
-        let cut = cut(&session, method, super::needs_leader(&headers));
+        let mut cut = cut(&session, method, super::needs_leader(&headers));
         let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
         drop(headers);
         let body = Received::new(body, method);
         let opened = {
-            let opened = pin!(async { open(session, method, body, encoding?, &mut charge).await });
+            let opened = pin!(async {
+                if let Some(permit) = admit_anonymous(&session, method).await?
+                    && let Some(end) = cut.take()
+                {
+                    cut = Some(Box::pin(async move {
+                        let _permit = permit;
+                        end.await
+                    }));
+                }
+                open(session, method, body, encoding?, &mut charge).await
+            });
             super::until(deadline, opened).await
         };
         let response = opened.unwrap_or_else(|status| {
@@ -86,11 +98,36 @@ impl Grpc {
     }
 }
 
+fn is_endless(method: Method) -> bool {
+    method.shape() == Shape::Bidirectional
+        || matches!(method, Method::HealthWatch | Method::Observe)
+}
+
+/// Returns a permit for an endless stream without a valid user, if authentication is enabled. Such streams could
+/// otherwise take all memory for requests.
+async fn admit_anonymous(
+    session: &Session,
+    method: Method,
+) -> Result<Option<[OwnedSemaphorePermit; 3]>> {
+    let member = &session.member;
+    if !is_endless(method) || !member.node.query_local(|it| it.auth.is_enabled()) {
+        return Ok(None);
+    }
+    let who = Box::pin(member.identify(&session.credentials)).await;
+    if who.is_ok_and(|who| who != Who::Anonymous) {
+        return Ok(None);
+    }
+    let permit = member
+        .services
+        .anonymous_streams
+        .try_acquire(&session.remote.memory);
+    Ok(Some(permit.ok_or(ApiError::TooManyRequests)?))
+}
+
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
 fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
     // At shutdown, cancel only the streams that never end by themselves. Other streams may finish.
-    let is_endless = method.shape() == Shape::Bidirectional
-        || matches!(method, Method::HealthWatch | Method::Observe);
+    let is_endless = is_endless(method);
     let (member, deadline) = (session.member.clone(), session.deadline);
     if !(is_endless || needs_leader || deadline.is_some()) {
         return None;
@@ -162,6 +199,8 @@ async fn open(
             frames(Encoding::Identity, chunks.map(charged))
         }
         Method::HealthWatch => {
+            // The stream does not keep its request.
+            charge.set(call_bytes(session.credentials.bytes()));
             let states = health::watch(session, decode(message)?);
             frames(Encoding::Identity, states.map(charged))
         }
