@@ -80,6 +80,7 @@ impl Who {
             from_etcd: false,
             from_etcd_3_4: false,
             generation: 0,
+            min_keys: 0,
         }
     }
 }

@@ -33,6 +33,7 @@ use crate::cluster::Cluster;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::error::Unlisted;
 use crate::lease::LeaseId;
 use crate::lease::Lessor;
 use crate::mvcc::Checkpoint;
@@ -377,7 +378,10 @@ impl Machine {
             false => self.check_access(&who, command),
             true => self.check_as_etcd(&who, command, is_3_4),
         };
-        let allowed = allowed.map_err(Error::from);
+        let mut allowed = allowed.map_err(Error::from);
+        if header.is_some_and(|header| self.store.live_keys() < header.min_keys) {
+            allowed = allowed.and(Err(Unlisted::DeletionTooLarge.into()));
+        }
         let reply =
             allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values?));
         assert!(

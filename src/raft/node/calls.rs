@@ -193,7 +193,7 @@ impl Node {
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let deletion = self.deletion_bytes(&command);
-        let (proposal, written) = self.build_proposal(command, caller)?;
+        let (mut proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
         let written = written + deletion;
         let _in_flight = inner.log.sole_voter.in_flight();
@@ -217,8 +217,15 @@ impl Node {
             }
             let command = command::of(&proposal).expect("it was built from a command");
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            if let Err(refusal) = self.check_memory(command, deletion) {
-                return Some(Err(refusal.into()));
+            let min_keys = match self
+                .check_memory(command)
+                .and_then(|()| self.admit_deletion(command, deletion))
+            {
+                Ok(min_keys) => min_keys,
+                Err(refusal) => return Some(Err(refusal.into())),
+            };
+            if let Some(header) = proposal.request.as_mut().and_then(|it| it.header.as_mut()) {
+                header.min_keys = min_keys;
             }
             let pending = Pending {
                 proposal,
@@ -238,14 +245,25 @@ impl Node {
         Err(result)
     }
 
-    /// Fails if the `deletion` bytes for the deleted keys of a command do not fit into memory. Also fails if the
-    /// command adds keys whose later deletion would not fit. Such a deletion kills every member, also after a restart.
-    fn check_memory(&self, command: &Command, deletion: usize) -> Result<(), Unlisted> {
+    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory. Such a deletion kills every member,
+    /// also after a restart. Returns how many keys must be left when it is applied: other members may accept deletions
+    /// for the same memory.
+    fn admit_deletion(&self, command: &Command, bytes: usize) -> Result<u64, Unlisted> {
         // Rejecting a revocation would not help, because the lease expires in any case.
-        let is_large = deletion > BUDGET.limit() / 16;
-        if is_large && deletion > memory::spare() && !matches!(command, Command::LeaseRevoke(_)) {
-            return Err(Unlisted::DeletionTooLarge);
+        if bytes <= BUDGET.limit() / 16 || matches!(command, Command::LeaseRevoke(_)) {
+            return Ok(0);
         }
+        let left = memory::spare()
+            .checked_sub(bytes)
+            .ok_or(Unlisted::DeletionTooLarge)?;
+        let store = &self.machine().store;
+        // Leave some room for the small deletions of other clients.
+        let others = left.max(BUDGET.limit() / 32) / store.deletion_bytes(1);
+        Ok(store.live_keys().saturating_sub(others as u64))
+    }
+
+    /// Fails if a command adds keys whose later deletion would not fit into memory.
+    fn check_memory(&self, command: &Command) -> Result<(), Unlisted> {
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
             let most = BUDGET.limit() / 8;
