@@ -62,6 +62,8 @@ struct Buffered<IO> {
     is_delaying_pong: bool,
     /// The write timeout. Runs while the client reads nothing.
     stuck: Option<Pin<Box<Sleep>>>,
+    /// Runs while the shutdown waits for the client to read the last bytes.
+    closing: Option<Pin<Box<Sleep>>>,
 }
 
 pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
@@ -71,6 +73,7 @@ pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
         pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         is_delaying_pong: false,
         stuck: None,
+        closing: None,
     }));
     (Outgoing(gathered.clone()), Sender(gathered))
 }
@@ -173,7 +176,12 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut gathered = self.0.lock();
         ready!(gathered.poll_send(cx))?;
-        Pin::new(&mut gathered.io).poll_shutdown(cx)
+        if let Poll::Ready(closed) = Pin::new(&mut gathered.io).poll_shutdown(cx) {
+            return Poll::Ready(closed);
+        }
+        let timer = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
+        ready!(gathered.closing.get_or_insert_with(timer).as_mut().poll(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
