@@ -68,7 +68,8 @@ const CACHE_BYTES: usize = 32 << 20;
 /// After this many bytes were written, sled is reopened, because it frees written leaves only then.
 const REOPEN_BYTES: usize = 32 << 20;
 
-/// After scans have loaded this many bytes, sled is reopened, to free scanned leaves that its cache has missed.
+/// After scans have loaded this many bytes, sled is reopened if the process has grown by as much. That frees
+/// the scanned leaves that its cache has missed.
 const REOPEN_READ_BYTES: usize = 64 << 20;
 
 /// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
@@ -204,7 +205,7 @@ impl Sled {
                 sequence,
                 dirty: false,
                 written: 0,
-                lowest_size: usize::MAX,
+                lowest_size: memory::resident(),
             }),
             chunks: AtomicBool::new(chunks),
             opened: Mutex::new(opened),
@@ -245,7 +246,14 @@ impl Sled {
         // The growth of the process counts too, because `written` lacks the other pairs of the written leaves.
         let size = memory::resident();
         writer.lowest_size = writer.lowest_size.min(size);
-        let kept = writer.written.max(size - writer.lowest_size);
+        let growth = size - writer.lowest_size;
+        // The cache evicts nearly all scanned leaves, and a reopen of a large store blocks reads for seconds.
+        if growth < REOPEN_READ_BYTES.min(memory_limit / 16)
+            && self.condition() == Condition::NeedsRefresh
+        {
+            self.read_bytes.store(0, Ordering::Relaxed);
+        }
+        let kept = writer.written.max(growth);
         let is_short = size >= memory_limit / 5 * 4;
         let due = self.is_due(writer.written, REOPEN_BYTES)
             || (is_short && writer.written > 0 && kept >= memory_limit / 16)
@@ -326,7 +334,7 @@ impl Sled {
         *handles = Some(Handles::of(db));
         self.reopens.store(false, Ordering::Release);
         timer.observe_duration();
-        (writer.written, writer.lowest_size) = (0, usize::MAX);
+        (writer.written, writer.lowest_size) = (0, memory::resident());
         let opened = Opened::since(start);
         *self.opened.lock() = opened;
         self.read_bytes.store(0, Ordering::Relaxed);
@@ -795,5 +803,22 @@ mod tests {
             let found = opened.is_old(Duration::from_millis(age), bytes, 100);
             assert_eq!(found, old, "{bytes} bytes after {age} ms");
         }
+    }
+
+    #[test]
+    fn scans_cause_no_reopen_unless_the_process_grows() {
+        let dir = std::env::temp_dir().join(format!("kv-sled-scanned-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        let opened = sled.opened.lock().at;
+        sled.writer.lock().lowest_size = usize::MAX;
+        sled.read_bytes
+            .store(REOPEN_READ_BYTES * REOPEN_MAX_FACTOR, Ordering::Relaxed);
+        sled.refresh().unwrap();
+        assert_eq!(
+            (sled.opened.lock().at, sled.condition()),
+            (opened, Condition::Ready)
+        );
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }
