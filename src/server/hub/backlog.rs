@@ -116,7 +116,6 @@ impl Backlog {
         std::iter::from_fn(|| self.pop(to)).take(most).collect()
     }
 
-    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.queues.is_empty() && self.ready.is_empty() && self.waiting.is_empty()
     }

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use slab::Slab;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::backlog::Backlog;
@@ -68,6 +69,9 @@ const MAX_PAIRS: usize = 1_000_000;
 
 /// The previous values of a revision with more events are loaded as history, because that may take seconds.
 const MAX_SYNCED_PREVIOUS: usize = 8192;
+
+/// A slice of history that takes this long is slow.
+const SLOW_SLICE: Duration = Duration::from_millis(50);
 
 /// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
@@ -147,15 +151,15 @@ pub struct Core {
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
     matching: Synced,
-    /// The unsynced watchers, in three queues by how much history they have missed. The queues share the time equally.
+    /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
     behind: [Backlog; 3],
-    /// The time that the slices of each queue have taken.
-    spent: [Duration; 3],
+    /// After a slow slice, its queue rests until this time, unless the other queues are empty.
+    rests: [Option<Instant>; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
     /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
     served: Option<Vec<Served>>,
-    /// True if the client that gets the current slice of history is short of memory. The slice is then sent to only
+    /// True if the client that gets the current slice of history is short of memory. Its events are then sent to only
     /// one watcher, and only if the response is small.
     lacks_memory: bool,
     /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
@@ -181,7 +185,7 @@ impl Core {
             streams: HashMap::new(),
             matching: Synced::default(),
             behind: Default::default(),
-            spent: Default::default(),
+            rests: [None; 3],
             current_queue: LONG_HISTORY,
             served: None,
             lacks_memory: false,
@@ -639,13 +643,14 @@ impl Core {
     /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
     /// if no watcher can receive history now.
     pub fn wanted(&mut self) -> Option<i64> {
-        let mut queues = [1, 2, 3].map(|step| (self.current_queue + step) % self.behind.len());
-        queues.sort_by_key(|queue| self.spent[*queue]);
-        for queue in queues {
-            self.current_queue = queue;
-            // An idle queue saves up no time.
-            let least = self.spent[queue];
-            self.spent = self.spent.map(|it| it.max(least));
+        for _ in 0..self.behind.len() {
+            self.current_queue = (self.current_queue + 1) % self.behind.len();
+            let is_alone = self.behind.iter().filter(|it| !it.is_empty()).count() <= 1;
+            let rest = &mut self.rests[self.current_queue];
+            rest.take_if(|end| is_alone || *end <= Instant::now());
+            if rest.is_some() {
+                continue;
+            }
             let behind = &mut self.behind[self.current_queue];
             while let Some((next, stream)) = behind.select() {
                 let of = self.streams.get(&stream);
@@ -659,9 +664,14 @@ impl Core {
         None
     }
 
-    /// Records the time that the last slice has taken.
+    /// Records the time that the last slice has taken. If it was slow, the other queues get as much time.
     pub fn note_slice(&mut self, took: Duration) {
-        self.spent[self.current_queue] += took;
+        self.rests[self.current_queue] = (took >= SLOW_SLICE).then(|| Instant::now() + took);
+    }
+
+    /// The next time at which a queue ends its rest.
+    pub fn rest_end(&self) -> Option<Instant> {
+        self.rests.into_iter().flatten().min()
     }
 
     /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
@@ -672,10 +682,10 @@ impl Core {
     /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
     /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
     async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
-        let most = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
-        let passing = match self.lacks_memory {
+        let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
+        let most = match self.lacks_memory {
             true => 1,
-            false => PASSING_WATCHERS.max(most),
+            false => WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER),
         };
         let sorted = ByKey::new(events);
         let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);

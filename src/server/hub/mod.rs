@@ -22,6 +22,7 @@ use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -275,7 +276,20 @@ impl HubTask {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let busy = self.step_and_read_back().await?;
-            if self.wait(busy, stopped.as_mut()).await?.is_some() {
+            let rested = OptionFuture::from(
+                self.core
+                    .rest_end()
+                    .filter(|_| !busy)
+                    .map(tokio::time::sleep_until),
+            );
+            let until = pin!(async {
+                tokio::select! {
+                    biased;
+                    () = &mut stopped => true,
+                    Some(()) = rested => false,
+                }
+            });
+            if self.wait(busy, until).await? == Some(true) {
                 return Ok(());
             }
         }

@@ -848,20 +848,17 @@ fn thousands_of_watchers_without_events_pass_one_slice() {
 }
 
 #[test]
-fn a_queue_with_slow_slices_gets_fewer_of_them() {
+fn a_queue_rests_after_a_slow_slice_while_others_wait() {
     const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
     let mut bench = Bench::new();
     run(bench.core.fall_behind(LAST));
     bench.create("a", 2);
     bench.create("a", LAST);
-    let slices = [(); 22].map(|()| {
-        let is_old = bench.core.wanted() == Some(2);
-        bench
-            .core
-            .note_slice(Duration::from_millis(if is_old { 1000 } else { 100 }));
-        is_old
-    });
-    assert_eq!(slices.iter().filter(|is_old| **is_old).count(), 2);
+    assert_eq!([(); 2].map(|()| bench.core.wanted()), [Some(LAST), Some(2)]);
+    bench.core.note_slice(Duration::from_secs(3600));
+    assert_eq!([(); 2].map(|()| bench.core.wanted()), [Some(LAST); 2]);
+    bench.core.cancel(1, 1);
+    assert_eq!(bench.core.wanted(), Some(2));
 }
 
 #[test]
