@@ -367,10 +367,22 @@ impl Account {
         tokio::task::yield_now().await;
     }
 
+    /// Returns true if this account's address uses little of the share for `kind`, and the share is full only because of
+    /// a single other address. One response can exceed the whole share, and its client can read it for minutes.
+    pub fn is_crowded_out(&self, kind: Kind) -> bool {
+        let (share, used_by) = (
+            self.budget.share(kind),
+            &self.budget.pools[kind as usize].used_by,
+        );
+        let capped = used_by.iter().map(|it| it.load(SeqCst).min(share / 2));
+        self.is_light_address(kind) && capped.sum::<usize>() < share
+    }
+
     /// Returns true if all connections of this account's address use little of the share for `kind`.
     pub fn is_light_address(&self, kind: Kind) -> bool {
         let used = |group: usize| self.budget.pools[kind as usize].used_by[group].load(SeqCst);
-        self.group.map_or(0, used) <= self.budget.share(kind) / LIGHT_ADDRESS_SHARE
+        self.group
+            .is_some_and(|group| used(group) <= self.budget.share(kind) / LIGHT_ADDRESS_SHARE)
     }
 
     pub fn note_sent(&self, bytes: usize) {

@@ -290,3 +290,15 @@ fn waiting_charges_get_released_memory_and_never_exceed_the_share_in_random_sche
         assert_eq!(budget.available(Responses), budget.share(Responses));
     });
 }
+
+#[test]
+fn one_address_does_not_crowd_out_the_events_of_another() {
+    let [any] = accounts(1000 * MIB);
+    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    let [first, second, other] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(connect);
+    let mut held = [&first, &second].map(|it| it.charge(Kind::Events));
+    held[0].set(200 * MIB);
+    assert!(other.is_crowded_out(Kind::Events) && !first.is_crowded_out(Kind::Events));
+    held[1].set(200 * MIB);
+    assert!(!other.is_crowded_out(Kind::Events));
+}

@@ -188,7 +188,7 @@ impl Outbox {
 
     /// Returns true if the client may use more of the budget for events.
     pub fn has_memory(&self) -> bool {
-        self.events.has_capacity(Kind::Events)
+        self.events.has_capacity(Kind::Events) || self.events.is_crowded_out(Kind::Events)
     }
 
     /// Returns the events from `encode` if they may be queued. A client that is short of memory gets only a single
@@ -460,7 +460,10 @@ mod tests {
 
     #[test]
     fn history_with_one_large_event_passes_an_exhausted_budget() {
-        let [client] = crate::net::memory::tests::accounts(100 << 20);
+        let client = Arc::new(Account::of(
+            crate::net::client_key("10.0.0.1:1"),
+            &crate::net::memory::BUDGET,
+        ));
         let outbox = Outbox::new(1, Arc::default(), Some(client));
         let large = bytes::Bytes::from(vec![0; SMALL_RESPONSE_BYTES]);
         let admits = |count| {
