@@ -129,7 +129,17 @@ pub async fn watch_files(stop: CancellationToken) {
 /// Enforces `--memory-limit`, until `stop`.
 pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
-    stop.run_until_cancelled(memory::enforce(limit_cache)).await;
+    let follow_auth = async {
+        let mut changes = node.auth();
+        loop {
+            memory::BUDGET.set_needs_users(node.query_local(|it| it.auth.is_enabled()));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(async { tokio::join!(memory::enforce(limit_cache), follow_auth) })
+        .await;
 }
 
 /// Defragments the storage at startup if that frees at least the configured threshold.

@@ -239,6 +239,18 @@ impl Member {
 
     /// Verifies credentials, and returns their user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
+        let who = self.verify(credentials).await?;
+        if let Some(remote) = credentials
+            .remote
+            .as_ref()
+            .filter(|_| who != Who::Anonymous)
+        {
+            remote.memory.note_user();
+        }
+        Ok(who)
+    }
+
+    async fn verify(&self, credentials: &Credentials) -> Result<Who, Error> {
         if !self.needs_user(credentials) {
             return Ok(Who::Anonymous);
         }

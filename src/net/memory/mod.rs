@@ -144,6 +144,8 @@ pub struct Budget {
     /// The part of the memory limit that is available to clients now, in bytes.
     capacity: AtomicUsize,
     is_full: AtomicBool,
+    /// True while clients need a user.
+    needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
 }
 
@@ -163,6 +165,7 @@ impl Budget {
             limit: AtomicUsize::new(capacity),
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
+            needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
                     used: AtomicUsize::new(0),
@@ -187,6 +190,11 @@ impl Budget {
     /// True if the process has nearly reached its limit, so that it must not store more data.
     pub fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
+    }
+
+    /// While this is set, connections without a verified user leave half of the share for requests free.
+    pub fn set_needs_users(&self, needs_users: bool) {
+        self.needs_users.store(needs_users, SeqCst);
     }
 
     /// Returns `--memory-limit` in bytes.
@@ -217,6 +225,8 @@ pub struct Account {
     held: Mutex<Held>,
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
+    /// True once a call of this connection had valid credentials.
+    has_user: AtomicBool,
     released: Notify,
     /// Orders the calls of this connection that wait for memory. It has one permit, and only the call with the permit is
     /// woken when another connection releases memory.
@@ -260,6 +270,7 @@ impl Account {
             group: None,
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
+            has_user: AtomicBool::new(false),
             released: Notify::new(),
             queue: Semaphore::new(1),
             steps: Semaphore::new(READY_READS),
@@ -383,6 +394,14 @@ impl Account {
         let used = |group: usize| self.budget.pools[kind as usize].used_by[group].load(SeqCst);
         self.group
             .is_some_and(|group| used(group) <= self.budget.share(kind) / LIGHT_ADDRESS_SHARE)
+    }
+
+    pub fn note_user(&self) {
+        self.has_user.store(true, SeqCst);
+    }
+
+    fn lacks_user(&self) -> bool {
+        self.budget.needs_users.load(SeqCst) && self.group.is_some() && !self.has_user.load(SeqCst)
     }
 
     pub fn note_sent(&self, bytes: usize) {
@@ -586,6 +605,7 @@ impl Charge {
         let is_within =
             |part: usize| group.is_some() && siblings.saturating_add(after) <= share / part;
         match self.kind {
+            Kind::Requests if self.account.lacks_user() => share / 2,
             Kind::Requests | Kind::Responses | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
                 share + share / 4
             }

@@ -302,3 +302,17 @@ fn one_address_does_not_crowd_out_the_events_of_another() {
     held[1].set(200 * MIB);
     assert!(!other.is_crowded_out(Kind::Events));
 }
+
+#[test]
+fn connections_without_a_user_leave_half_of_the_requests() {
+    let [any] = accounts(1000 * MIB);
+    any.budget.set_needs_users(true);
+    let client = Arc::new(Account::of(
+        crate::net::client_key("10.0.0.1:1"),
+        any.budget,
+    ));
+    assert!(client.try_charge(Kind::Requests, 90 * MIB).is_ok());
+    assert!(client.try_charge(Kind::Requests, 110 * MIB).is_err());
+    client.note_user();
+    assert!(client.try_charge(Kind::Requests, 110 * MIB).is_ok());
+}

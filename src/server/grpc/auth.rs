@@ -191,6 +191,7 @@ pub async fn authenticate(
             token => break token?,
         }
     };
+    session.remote.memory.note_user();
     let header = Some(member.header());
     Ok(AuthenticateResponse { header, token })
 }

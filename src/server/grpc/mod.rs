@@ -47,7 +47,6 @@ use crate::machine::follow;
 use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::RequestBody;
-use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
@@ -86,8 +85,6 @@ pub struct Services {
     lease_ids: Ids,
     lease_lists: Permits,
     snapshot_steps: Permits,
-    /// Permits for open streams without a valid user, while authentication is enabled.
-    anonymous_streams: Permits,
     /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
     hashes: Permits,
     /// Permits for [`maintenance::wait_for_engine`].
@@ -102,7 +99,6 @@ impl Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lease_lists: Permits::new(lease::MAX_LISTS),
             snapshot_steps: Permits::new(snapshot::MAX_STEPS),
-            anonymous_streams: Permits::new((BUDGET.limit() >> 20).min(1 << 16)),
             hashes: Permits::new(MAX_CONCURRENT_HASHES),
             engine_waits: Permits::new(maintenance::MAX_ENGINE_WAITS),
             lock_keys: Mutex::default(),

@@ -14,7 +14,6 @@ use http::Response;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::StreamBody;
-use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::Failure;
@@ -31,7 +30,6 @@ use super::kv;
 use super::lease;
 use super::snapshot;
 use super::watch;
-use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
@@ -71,22 +69,12 @@ impl Grpc {
             Ok(begun) => begun,
             Err(status) => return super::refuse(&status),
         };
-        let mut cut = cut(&session, method, super::needs_leader(&headers));
+        let cut = cut(&session, method, super::needs_leader(&headers));
         let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
         drop(headers);
         let body = Received::new(body, method);
         let opened = {
-            let opened = pin!(async {
-                if let Some(permit) = admit_anonymous(&session, method).await?
-                    && let Some(end) = cut.take()
-                {
-                    cut = Some(Box::pin(async move {
-                        let _permit = permit;
-                        end.await
-                    }));
-                }
-                open(session, method, body, encoding?, &mut charge).await
-            });
+            let opened = pin!(async { open(session, method, body, encoding?, &mut charge).await });
             super::until(deadline, opened).await
         };
         let response = opened.unwrap_or_else(|status| {
@@ -98,36 +86,11 @@ impl Grpc {
     }
 }
 
-fn is_endless(method: Method) -> bool {
-    method.shape() == Shape::Bidirectional
-        || matches!(method, Method::HealthWatch | Method::Observe)
-}
-
-/// Returns a permit for an endless stream without a valid user, if authentication is enabled. Such streams could
-/// otherwise take all memory for requests.
-async fn admit_anonymous(
-    session: &Session,
-    method: Method,
-) -> Result<Option<[OwnedSemaphorePermit; 3]>> {
-    let member = &session.member;
-    if !is_endless(method) || !member.node.query_local(|it| it.auth.is_enabled()) {
-        return Ok(None);
-    }
-    let who = Box::pin(member.identify(&session.credentials)).await;
-    if who.is_ok_and(|who| who != Who::Anonymous) {
-        return Ok(None);
-    }
-    let permit = member
-        .services
-        .anonymous_streams
-        .try_acquire(&session.remote.memory);
-    Ok(Some(permit.ok_or(ApiError::TooManyRequests)?))
-}
-
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
 fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
     // At shutdown, cancel only the streams that never end by themselves. Other streams may finish.
-    let is_endless = is_endless(method);
+    let is_endless = method.shape() == Shape::Bidirectional
+        || matches!(method, Method::HealthWatch | Method::Observe);
     let (member, deadline) = (session.member.clone(), session.deadline);
     if !(is_endless || needs_leader || deadline.is_some()) {
         return None;
