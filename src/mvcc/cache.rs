@@ -163,6 +163,15 @@ impl Cache {
         before.saturating_sub(self.bytes())
     }
 
+    /// Frees about `bytes` of the oldest values, if that is a large part of the cache.
+    pub fn make_room(&mut self, bytes: usize) {
+        if bytes > (self.budget / 4).max(CHUNK_BYTES) {
+            let chunks = (bytes >> self.chunk_bits).min(self.chunks.len().saturating_sub(1));
+            self.chunks.drain(..chunks);
+            self.first += chunks as u64;
+        }
+    }
+
     /// The maximum number of chunks that the value cache may hold.
     fn capacity(&self) -> usize {
         self.limit.saturating_sub(self.reread.bytes()) >> self.chunk_bits

@@ -430,6 +430,8 @@ impl Store {
     /// Allocates the lists for the deletion of this many keys, because growing lists would be copied many times. The
     /// additional eighth is for the later writes of the log entry.
     fn reserve(&mut self, batch: &mut Batch, keys: usize) {
+        // The member that has admitted the deletion may have an empty cache, and so more free memory than this one.
+        self.cache.make_room(self.deletion_bytes(keys));
         batch.writes.reserve(keys + keys / 8);
         self.events.reserve(keys + keys / 8);
     }
