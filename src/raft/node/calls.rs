@@ -219,7 +219,7 @@ impl Node {
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let min_keys = match self
                 .check_memory(command)
-                .and_then(|()| self.admit_deletion(command, deletion))
+                .and_then(|()| self.admit_deletion(deletion))
             {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
@@ -248,18 +248,19 @@ impl Node {
     /// Fails if the `bytes` for the deleted keys of a command do not fit into memory. Such a deletion kills every member,
     /// also after a restart. Returns how many keys must be left when it is applied: other members may accept deletions
     /// for the same memory.
-    fn admit_deletion(&self, command: &Command, bytes: usize) -> Result<u64, Unlisted> {
-        // Rejecting a revocation would not help, because the lease expires in any case.
-        if bytes <= BUDGET.limit() / 16 || matches!(command, Command::LeaseRevoke(_)) {
+    fn admit_deletion(&self, bytes: usize) -> Result<u64, Unlisted> {
+        if bytes <= BUDGET.limit() / 16 {
             return Ok(0);
         }
+        // Count the keys first. A deletion that is applied meanwhile then shows in the count, if not in the memory.
+        let (keys, key_bytes) =
+            self.query_local(|it| (it.store.live_keys(), it.store.deletion_bytes(1)));
         let left = memory::spare()
             .checked_sub(bytes)
             .ok_or(Unlisted::DeletionTooLarge)?;
-        let store = &self.machine().store;
         // Leave some room for the small deletions of other clients.
-        let others = left.max(BUDGET.limit() / 32) / store.deletion_bytes(1);
-        Ok(store.live_keys().saturating_sub(others as u64))
+        let others = left.max(BUDGET.limit() / 32) / key_bytes;
+        Ok(keys.saturating_sub(others as u64))
     }
 
     /// Fails if a command adds keys whose later deletion would not fit into memory.
