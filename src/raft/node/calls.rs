@@ -47,6 +47,9 @@ const MAX_BACKLOG: u64 = 5000;
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
+/// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
+const LIMIT_PER_LEASE: usize = 512;
+
 /// A write with a higher [weight](command::weight) needs a permit, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
@@ -127,6 +130,12 @@ impl Node {
         }
         if self.lacks_space() && command::cost(command) > 0 {
             return Err(ApiError::NoSpace);
+        }
+        // A lease takes more memory on the leader than on this member, so `is_full` is not enough.
+        if matches!(command, Command::LeaseGrant(_))
+            && self.machine().lessor.len() >= BUDGET.limit() / LIMIT_PER_LEASE
+        {
+            return Err(ApiError::TooManyRequests);
         }
         if BUDGET.is_full() && command::cost(command) > 0 {
             return Err(ApiError::TooManyRequests);
@@ -253,8 +262,10 @@ impl Node {
             return Ok(0);
         }
         // Count the keys first. A deletion that is applied meanwhile then shows in the count, if not in the memory.
-        let (keys, key_bytes) =
-            self.query_local(|it| (it.store.live_keys(), it.store.deletion_bytes(1)));
+        let (keys, key_bytes) = self.query_local(|it| {
+            let keys = it.store.live_keys().max(1);
+            (keys, it.store.deletion_bytes(keys as usize) / keys as usize)
+        });
         let left = memory::spare()
             .checked_sub(bytes)
             .ok_or(Unlisted::DeletionTooLarge)?;
