@@ -10,6 +10,8 @@ use super::config::Config;
 use super::grpc::Grpc;
 use super::http;
 use super::http::Http;
+use super::member::Member;
+use super::session::Credentials;
 use crate::cli::headers;
 use crate::cli::terminal;
 use crate::cli::terminal::Terminal;
@@ -20,8 +22,12 @@ use crate::net::Settings;
 use crate::net::Url;
 use crate::telemetry;
 
+/// The most memory in bytes that the decoded headers of a request take with HTTP/2.
+const HEADERS_BYTES: usize = 36 << 10;
+
 /// The services of one client address.
 pub struct Router {
+    pub member: Arc<Member>,
     pub grpc: Option<Arc<Grpc>>,
     pub http: Option<Arc<Http>>,
 }
@@ -36,6 +42,14 @@ impl net::Service for Router {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         remote.calls.inc();
+        if remote.memory.needs_user()
+            && !self.is_probe(&request)
+            && let Ok(_charge) = remote.memory.open_call(HEADERS_BYTES)
+        {
+            // The call identifies its user only after it has received the request, which may need that user's memory.
+            let credentials = Credentials::new(request.headers(), Some(&remote));
+            let _ = Box::pin(self.member.identify(&credentials)).await;
+        }
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2
             && (!remote.is_secure || is_grpc(&request));

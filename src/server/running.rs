@@ -243,6 +243,7 @@ impl Running {
         let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
         let router = |grpc: bool, http: bool| {
             Arc::new(Router {
+                member: self.member.clone(),
                 grpc: grpc.then(|| calls.clone()),
                 http: http.then(|| pages.clone()),
             })

@@ -192,7 +192,7 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// While this is set, connections without a verified user leave half of the share for requests free.
+    /// While this is set, connections without a verified user leave half of the shares for requests and responses free.
     pub fn set_needs_users(&self, needs_users: bool) {
         self.needs_users.store(needs_users, SeqCst);
     }
@@ -400,6 +400,12 @@ impl Account {
         self.has_user.store(true, SeqCst);
     }
 
+    /// Returns true if the connection may soon be refused memory, only because it has no verified user.
+    pub fn needs_user(&self) -> bool {
+        let kind = Kind::Requests;
+        self.lacks_user() && self.budget.available(kind) < self.budget.share(kind) / 4 * 3
+    }
+
     fn lacks_user(&self) -> bool {
         self.budget.needs_users.load(SeqCst) && self.group.is_some() && !self.has_user.load(SeqCst)
     }
@@ -605,10 +611,10 @@ impl Charge {
         let is_within =
             |part: usize| group.is_some() && siblings.saturating_add(after) <= share / part;
         match self.kind {
-            Kind::Requests if self.account.lacks_user() => share / 2,
             Kind::Requests | Kind::Responses | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
                 share + share / 4
             }
+            Kind::Requests | Kind::Responses if self.account.lacks_user() => share / 2,
             // Another address may leave less memory free than a large charge must leave.
             Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
             _ => usable(share, bytes)

@@ -94,6 +94,8 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
         memory,
         ..
     } = session;
+    // Check the user first, because an anonymous client must not reserve memory.
+    member.allow(|it| it.auth.check_user(who)).await?;
     let count = member.node.query_local(|machine| machine.lessor.len());
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;

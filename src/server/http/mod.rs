@@ -45,6 +45,9 @@ use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::release::VERSION;
 
+/// About the size of the metrics in bytes.
+const METRICS_BYTES: usize = 256 << 10;
+
 /// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surface {
@@ -231,7 +234,7 @@ impl Http {
         let memory = &remote.memory;
         if path == "/metrics"
             && memory.used(Kind::Responses) > 0
-            && !memory.has_capacity(Kind::Responses)
+            && memory.try_charge(Kind::Responses, METRICS_BYTES).is_err()
         {
             let text = ApiError::TooManyRequests.to_string();
             return error(StatusCode::SERVICE_UNAVAILABLE, &text);
