@@ -112,8 +112,10 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// caches shrink, it does so within a second. The wait is shorter than etcdctl's timeout, so that it shows the error.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A connection counts as stalled if its client reads fewer than `STALL_BYTES` within `STALL_TIME`.
+/// A connection counts as stalled if its client reads fewer than `STALL_BYTES` within `STALL_TIME`, or so few that
+/// its unread bytes would take more than `STALL_ROUNDS` of these times.
 const STALL_BYTES: usize = 1 << 20;
+const STALL_ROUNDS: usize = 12;
 const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// At most this many range reads of a connection are ready to run. A step takes up to 0.3 ms, so together they delay
@@ -429,7 +431,8 @@ impl Account {
             let unread = self.held.lock().least_unsent;
             let sent = self.sent.load(SeqCst);
             let is_stalled = |kind| {
-                sent < unread[kind as usize].min(STALL_BYTES)
+                let unread = unread[kind as usize];
+                sent < unread.min(STALL_BYTES).max(unread / STALL_ROUNDS)
                     && self.used(kind) > FREE_BYTES
                     && self.budget.is_short(kind)
             };

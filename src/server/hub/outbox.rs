@@ -216,7 +216,7 @@ impl Outbox {
 
     /// Returns true if the budget for events is used up, and the client has unread ones.
     pub fn is_exhausted(&self) -> bool {
-        self.events.is_exhausted(Kind::Events)
+        self.events.is_exhausted(Kind::Events) && !self.events.is_crowded_out(Kind::Events)
     }
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
