@@ -3,7 +3,7 @@
 //! A watcher is a cursor: `next` is the first revision that it has not received. It is in one of three states:
 //!
 //! - At the tip (synced): it is matched against each new change.
-//! - Behind (unsynced): it receives slices of history until it has caught up.
+//! - Behind (unsynced): it receives slices of history until it has caught up. It is "served" while its slice is loaded.
 //! - Dead: its next revision was compacted. Its ID stays in use until the client cancels the watch.
 //!
 //! All changes up to `tip` were dispatched to the synced watchers. So no event is skipped or repeated when a watcher
@@ -68,7 +68,7 @@ const EVENTS_PER_WATCHER: usize = 10;
 const MAX_PAIRS: usize = 1_000_000;
 
 /// The previous values of a revision with more events are loaded as history, because that may take seconds.
-const MAX_SYNCED_PREVIOUS: usize = 8192;
+pub const MAX_SYNCED_PREVIOUS: usize = 8192;
 
 /// A slice of history that takes this long is slow.
 const SLOW_SLICE: Duration = Duration::from_millis(50);
@@ -106,7 +106,6 @@ fn is_large(events: &[Arc<Event>]) -> bool {
 /// An unsynced watcher that gets the current slice of history.
 struct Served {
     id: usize,
-    next: i64,
     /// The positions in the slice of the events in the watcher's key range.
     found: Vec<usize>,
 }
@@ -692,7 +691,7 @@ impl Core {
         let comparisons = 1 + events.len().max(1).ilog2() as usize;
         let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
         while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
-            let Some((next, id)) = self.behind[self.current_queue].pop(to) else {
+            let Some((_, id)) = self.behind[self.current_queue].pop(to) else {
                 break;
             };
             self.watchers[id].state = State::Served;
@@ -703,7 +702,7 @@ impl Core {
             receivers += usize::from(!found.is_empty());
             pairs += search_weight + found.len();
             self.pairs += search_weight + found.len();
-            served.push(Served { id, next, found });
+            served.push(Served { id, found });
             self.yield_if_due().await;
         }
         served
@@ -720,7 +719,7 @@ impl Core {
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
-        for Served { id, next, found } in served {
+        for Served { id, found } in served {
             self.yield_if_due().await;
             // The watcher may have been cancelled meanwhile, and a new one may have its index.
             let Some(watcher) = self
@@ -730,7 +729,6 @@ impl Core {
             else {
                 continue;
             };
-            debug_assert_eq!(watcher.next, next, "watcher {id} has moved");
             self.pairs += found.len();
             let wanted: Vec<usize> = found
                 .into_iter()
@@ -749,7 +747,7 @@ impl Core {
                 };
                 watcher.deliver(&header, events, self.fragment_bytes);
             }
-            watcher.next = to.max(next);
+            watcher.next = to.max(watcher.next);
             self.place(id);
         }
         if self.current_queue != LARGE_REVISIONS && is_large {
@@ -817,10 +815,19 @@ impl Core {
         watcher.outbox.push(ended);
     }
 
+    pub fn has_backlog(&self) -> bool {
+        !self.behind.iter().all(Backlog::is_empty)
+    }
+
+    /// The number of watchers that are unsynced or dead.
+    pub fn unsynced(&self) -> usize {
+        self.watchers.len() - self.matching.len()
+    }
+
     pub fn measure(&self) {
         metrics::WATCH_STREAMS.set(self.streams.len() as i64);
         metrics::WATCHERS.set(self.watchers.len() as i64);
-        metrics::SLOW_WATCHERS.set((self.watchers.len() - self.matching.len()) as i64);
+        metrics::SLOW_WATCHERS.set(self.unsynced() as i64);
     }
 }
 

@@ -60,6 +60,9 @@ const QUEUED_COMMANDS: usize = 1024;
 const ITEMS_PER_STEP: usize = 256;
 /// Maximum number of revisions in one slice of history for unsynced watchers, as in etcd.
 const SLICE_REVISIONS: usize = 1000;
+/// A slice is that much longer for each this many unsynced watchers. Each watcher takes time for each slice, so very many
+/// would otherwise advance more slowly than the store.
+const WATCHERS_PER_LENGTH: usize = 8192;
 /// Maximum bytes of events in one slice of history. Their previous values can take the same amount in addition.
 const SLICE_BYTES: usize = 16 << 20;
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
@@ -488,7 +491,8 @@ impl HubTask {
             false => BUDGET.available(Kind::Events),
         };
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
-        let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
+        let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
+        let tip = self.core.tip();
         let read = self.tail.read_back(from, tip, revisions, bytes);
         let slice = match self.serve_during(read).await? {
             Err(fault) if fault.is_damage() => {
