@@ -75,6 +75,9 @@ const REOPEN_READ_BYTES: usize = 64 << 20;
 /// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
 /// size of the data.
 const REOPEN_PAUSE_FACTOR: u32 = 4;
+/// Clients notice a reopen that takes this long. Such reopens get at most a hundredth of the time, if memory allows.
+const SLOW_REOPEN: Duration = Duration::from_millis(250);
+const SLOW_REOPEN_PAUSE_FACTOR: u32 = 100;
 /// Once the written or scanned bytes reach this multiple of their limit, sled is reopened without waiting for the pause
 /// between reopens.
 const REOPEN_MAX_FACTOR: usize = 8;
@@ -163,6 +166,13 @@ impl Opened {
             at,
             took: at - start,
         }
+    }
+
+    /// Returns true if a slow reopen should wait while there is plenty of memory.
+    fn is_postponed(self, written: usize) -> bool {
+        self.took > SLOW_REOPEN
+            && self.at.elapsed() < self.took * SLOW_REOPEN_PAUSE_FACTOR
+            && written < REOPEN_BYTES * REOPEN_MAX_FACTOR
     }
 
     /// Returns true if sled should be reopened to free memory, `age` after it was opened and with `bytes` written or
@@ -255,7 +265,9 @@ impl Sled {
         }
         let kept = writer.written.max(growth);
         let is_short = size >= memory_limit / 5 * 4;
-        let due = self.is_due(writer.written, REOPEN_BYTES)
+        let is_postponed =
+            self.opened.lock().is_postponed(writer.written) && size < memory_limit / 2;
+        let due = (self.is_due(writer.written, REOPEN_BYTES) && !is_postponed)
             || (is_short && writer.written > 0 && kept >= memory_limit / 16)
             || (is_short && writer.written >= REOPEN_BYTES)
             || self.condition() == Condition::NeedsRefresh;
@@ -803,6 +815,9 @@ mod tests {
             let found = opened.is_old(Duration::from_millis(age), bytes, 100);
             assert_eq!(found, old, "{bytes} bytes after {age} ms");
         }
+        let took = Duration::from_secs(60);
+        assert!(Opened { took, ..opened }.is_postponed(REOPEN_BYTES));
+        assert!(!opened.is_postponed(REOPEN_BYTES));
     }
 
     #[test]
