@@ -228,7 +228,7 @@ refusals_with_values! {
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
     InvalidParameter { name: String, value: String, expected: &'static str } InvalidArgument "invalid parameter {name}={value}: expected {expected}",
     UnknownParameter { name: String } InvalidArgument "unknown parameter {name}: use prefix, watch, lease, limit, after or revision",
-    NotForDeletion { name: String } InvalidArgument "a deletion cannot be restricted by {name}: remove it from the URL",
+    NotForWrite { name: String } InvalidArgument "a write cannot be restricted by {name}: remove it from the URL; to check a revision, use If-Match",
     InvalidCondition { header: String, value: String } InvalidArgument "invalid {header} header {value}: expected * or one ETag of an earlier response",
     InvalidEscape { digits: String } InvalidArgument "invalid escape %{digits} in the URL: expected % and two hexadecimal digits; write % itself as %25",
     // Errors of the proxy and of the load generator.

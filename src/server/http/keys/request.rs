@@ -86,11 +86,15 @@ impl KeyRequest {
         let query = parts.uri.query().unwrap_or_default();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // A deletion must not ignore what was meant to restrict it.
-            if parts.method == Method::DELETE
-                && matches!(name, "lease" | "limit" | "after" | "revision")
-            {
-                return Err(Detailed::NotForDeletion { name: name.into() });
+            // A write must not ignore what was meant to restrict it.
+            let is_ignored = match name {
+                "limit" | "after" | "revision" => {
+                    matches!(parts.method, Method::PUT | Method::DELETE)
+                }
+                _ => name == "lease" && parts.method == Method::DELETE,
+            };
+            if is_ignored {
+                return Err(Detailed::NotForWrite { name: name.into() });
             }
             asked.parameter(name, value)?;
         }
