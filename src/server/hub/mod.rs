@@ -21,6 +21,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
@@ -30,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::core::Core;
+use self::core::MAX_SYNCED_PREVIOUS;
 use self::core::before;
 use self::frame::Frame;
 use self::outbox::Drained;
@@ -48,6 +50,7 @@ use crate::net::memory::Kind;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::raft::Change;
 use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
@@ -68,6 +71,9 @@ const SLICE_BYTES: usize = 16 << 20;
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
+
+/// The longest time for which a large change is kept for unsynced watchers.
+const KEPT_TIME: Duration = Duration::from_secs(30);
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
@@ -112,6 +118,8 @@ pub struct HubTask {
     slice_bytes: usize,
     /// Until this time, new changes and requests have priority over the next slice of history.
     next_slice: Instant,
+    /// A large change that watchers with `prev_kv` get as their next slice. The history may have evicted it by then.
+    kept: Option<Arc<Change>>,
 }
 
 impl Hub {
@@ -141,6 +149,7 @@ impl Hub {
             auth: node.auth(),
             slice_bytes: SLICE_BYTES,
             next_slice: Instant::now(),
+            kept: None,
         };
         let hub = Hub {
             commands,
@@ -468,6 +477,10 @@ impl HubTask {
                 self.core.dispatch(events, last, encode).await;
             }
             if to == i64::MAX {
+                let large = changes
+                    .iter()
+                    .rfind(|it| it.events.len() > MAX_SYNCED_PREVIOUS);
+                self.kept = large.cloned().or(self.kept.take());
                 return Ok(changes.len() == ITEMS_PER_STEP);
             }
         }
@@ -482,6 +495,9 @@ impl HubTask {
     /// Sends one slice of history to unsynced watchers. Returns true if there were any. The other watchers are served
     /// while the slice is read.
     async fn read_back(&mut self) -> Result<bool, Fault> {
+        let is_old = |it: &Change| self.node.clock().uptime() > it.at + KEPT_TIME;
+        self.kept
+            .take_if(|it| !self.core.has_backlog() || is_old(it));
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
@@ -493,8 +509,21 @@ impl HubTask {
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
         let tip = self.core.tip();
-        let read = self.tail.read_back(from, tip, revisions, bytes);
-        let slice = match self.serve_during(read).await? {
+        let kept = self
+            .kept
+            .as_ref()
+            .filter(|it| (it.events[0].revision()..=it.revision).contains(&from));
+        let slice = match kept {
+            Some(kept) => {
+                let events = &kept.events[before(&kept.events, from).len()..];
+                Ok(Slice::Events(events.to_vec(), kept.revision + 1))
+            }
+            None => {
+                self.serve_during(self.tail.read_back(from, tip, revisions, bytes))
+                    .await?
+            }
+        };
+        let slice = match slice {
             Err(fault) if fault.is_damage() => {
                 self.core.end_before(from + 1).await;
                 return Ok(true);

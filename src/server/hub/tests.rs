@@ -426,7 +426,7 @@ async fn new_changes_have_priority_after_a_slow_slice() {
         created.expect("a hub");
         task.step().await.expect("the store is readable");
         put_names(node, ITEMS_PER_STEP + 1).await;
-        task.next_slice += std::time::Duration::from_secs(3600);
+        task.next_slice += Duration::from_secs(3600);
         for has_history in [false, true] {
             let busy = task.step_and_read_back().await;
             assert!(busy.expect("the store is readable"));
@@ -494,6 +494,30 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         task.core.resume(&[streams[0].stream]);
         assert!(task.read_back().await.expect("the store is readable"));
         assert_eq!(has_previous(&streams[0])[..2], [true, true]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_large_deletion_is_kept_until_its_previous_values_are_sent() {
+    const KEYS: usize = MAX_SYNCED_PREVIOUS + 1;
+    with_member("previous-kept", async |node, _| {
+        put_names(node, KEYS).await;
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let now = node.query_local(|it| it.store.revision());
+        watch
+            .create(in_full(0), Ok(Who::Anonymous), now)
+            .await
+            .expect("a hub");
+        task.step().await.expect("the store is readable");
+        delete_names(node).await;
+        while task.step().await.expect("the store is readable") {}
+        assert!(task.kept.is_some());
+        assert!(task.read_back().await.expect("the store is readable"));
+        assert!(!task.read_back().await.expect("the store is readable"));
+        assert!(task.kept.is_none());
+        assert_eq!(deletions_received(&stream), KEYS);
     })
     .await;
 }
