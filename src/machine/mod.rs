@@ -162,15 +162,15 @@ impl Machine {
 
     /// Restores the state from a checkpoint of the index, if there is one, and from the records after it.
     pub fn restore_from(
-        loaded: Option<Loaded>,
+        mut loaded: Option<Loaded>,
         loader: Loader<'_>,
         options: &Options,
     ) -> storage::Result<Machine> {
         let view = loader.view;
         let mut lessor = Lessor::restore(view)?;
         // The newest version of a key decides its lease. A tombstone has lease 0.
-        for (key, lease) in loaded.iter().flat_map(Loaded::leases) {
-            lessor.attach(key, LeaseId(lease));
+        if let Some(loaded) = &mut loaded {
+            loaded.take_leases(|key, lease| lessor.attach(key, LeaseId(lease)));
         }
         let mut attach = |kv: &KeyValue| lessor.attach(&kv.key, LeaseId(kv.lease));
         let store = Store::restore_from(loaded, loader, options.cache_bytes, &mut attach)?;

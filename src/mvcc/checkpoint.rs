@@ -325,19 +325,15 @@ impl Loaded {
         self.revision
     }
 
-    /// Marks the keys that have a lease in the index, so that their lease is read from their record.
-    pub(super) fn mark_leased(&mut self) {
-        for (key, _) in &self.leases {
-            if let Some((newest, _)) = self.index.get(key) {
-                self.index.set_handle(key, newest.modified, Handle::NONE);
+    /// Passes each key that had a lease at the checkpoint to `attach`, with its lease ID, and frees it. A record after the
+    /// checkpoint may have changed that lease. Marks these keys in the index, so that their lease is read from their record.
+    pub fn take_leases(&mut self, mut attach: impl FnMut(&[u8], i64)) {
+        for (key, lease) in std::mem::take(&mut self.leases) {
+            if let Some((newest, _)) = self.index.get(&key) {
+                self.index.set_handle(&key, newest.modified, Handle::NONE);
             }
+            attach(&key, lease);
         }
-    }
-
-    /// Returns the keys that had a lease at the checkpoint, each with its lease ID. A record after the checkpoint may
-    /// have changed that lease.
-    pub fn leases(&self) -> impl Iterator<Item = (&[u8], i64)> {
-        self.leases.iter().map(|(key, lease)| (&key[..], *lease))
     }
 }
 

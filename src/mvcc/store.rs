@@ -121,7 +121,7 @@ impl Store {
         let mut compactor = Compactor::restore(loader.view)?;
         let (mut index, mut sizes, mut upto) = (Index::new(), Sizes::default(), 0);
         if let Some(mut loaded) = loaded {
-            loaded.mark_leased();
+            loaded.take_leases(|_, _| {});
             (index, sizes, upto) = (loaded.index, loaded.sizes, loaded.revision);
             compactor.held = loaded.held;
             compactor.checkpoint = Some(upto);
