@@ -255,7 +255,11 @@ async fn change(
     let request = TxnRequest {
         compare: asked.compares(),
         success: operations(operation),
-        failure: operations(Operation::RequestRange(look)),
+        // A write without conditions needs no permission to read.
+        failure: match asked.conditions.is_empty() {
+            true => Vec::new(),
+            false => operations(Operation::RequestRange(look)),
+        },
     };
     let (done, _): (TxnResponse, _) = client.call(Method::Txn, request).await?;
     let revision = done.header.map_or(0, |header| header.revision);
