@@ -221,7 +221,7 @@ impl Tables {
         self.shared.flushed.load(Ordering::Acquire)
     }
 
-    /// Returns true while buffered writes are being flushed to the engine.
+    /// Returns true while buffered writes are being flushed to the engine, or the engine frees memory after that.
     pub fn is_flushing(&self) -> bool {
         self.shared.is_flushing.load(Ordering::Relaxed)
     }

@@ -294,7 +294,10 @@ impl Shared {
         if step.stop.is_some() {
             return Ok(ControlFlow::Break(()));
         }
-        self.engine.refresh()?;
+        self.is_flushing.store(true, Ordering::Relaxed);
+        let refreshed = self.engine.refresh();
+        self.is_flushing.store(false, Ordering::Relaxed);
+        refreshed?;
         for reply in step.settling {
             // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(());

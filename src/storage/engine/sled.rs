@@ -12,8 +12,7 @@
 //!   [`REMOVAL_BATCH`], while readers are blocked.
 //! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys.
 //! - Opening runs the program `sync` twice, which waits for every disk of the machine, even a slow or dead one. If
-//!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`]. Before reopening, the
-//!   directory's file system is synced while reads continue, so that the syncs that block readers are short.
+//!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`].
 //! - After an error the handle is leaked: dropping it would flush, and abort the process if that fails.
 
 mod files;
@@ -324,7 +323,6 @@ impl Sled {
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
         let start = Instant::now();
         self.flush_until_idle(COMPACT_ROUNDS)?;
-        sync_file_system(&self.db);
         self.reopens.store(true, Ordering::Release);
         std::thread::sleep(REOPEN_NOTICE);
         let mut handles = self.handles.write();
@@ -654,13 +652,8 @@ pub(super) fn hide_sync() {
 /// Runs once per process.
 fn sync_previous_writes(db: &Path) {
     static ONCE: Once = Once::new();
-    ONCE.call_once(|| sync_file_system(db));
-}
-
-/// Syncs the file system that contains `db`, and no other.
-fn sync_file_system(db: &Path) {
     // Ignore errors, which may concern another program's files. sled syncs its own files and reports their failures.
-    let _ = std::fs::File::open(db).map(rustix::fs::syncfs);
+    ONCE.call_once(|| drop(std::fs::File::open(db).map(rustix::fs::syncfs)));
 }
 
 /// sled writes on rayon's pool. Limiting it to one thread leaves the other cores for client requests.
