@@ -32,9 +32,11 @@ use super::http::Connection;
 use super::http::Failure;
 use super::listen;
 use super::listen::Accepted;
+use super::memory::HEADERS_BYTES;
+use super::memory::Kind;
 use super::unread::RequestBody;
 use crate::runtime::task;
-use crate::runtime::threads::run_on;
+use crate::runtime::threads::Entrance;
 
 /// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
 /// Kubernetes gives a probe one second by default.
@@ -44,6 +46,9 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// the file descriptors. A connection that was taken back is closed after this time too: its client may ignore GOAWAY
 /// or keep a stream open, and its traffic would delay the other work of the accepting thread.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// For the requests of connections that were taken back.
+static ENTRANCE: Entrance = Entrance::new(64);
 
 /// Threads that serve connections. Each connection clones its thread's `Arc`, so the reference count is the load.
 #[derive(Clone)]
@@ -158,14 +163,20 @@ impl<S: Service> Service for Fallback<S> {
         }
         self.close.cancel();
         let (service, turns) = (self.service.clone(), self.turns.clone());
+        // The service charges the request only once the thread runs. Until then, this gives the connection its weight.
+        let mut waiting = remote.memory.charge(Kind::Requests);
+        waiting.set(HEADERS_BYTES);
         let call = async move {
+            drop(waiting);
             let response = service.call(request, remote).await;
             response.map(|body| match body.is_end_stream() {
                 true => Either::Left(body),
                 false => Either::Right(pipe(body, turns)),
             })
         };
-        run_on(&self.thread, self.turns.clone().run(Box::pin(call))).await
+        ENTRANCE
+            .run_on(&self.thread, self.turns.clone().run(Box::pin(call)))
+            .await
     }
 }
 

@@ -20,10 +20,8 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::net::Url;
+use crate::net::memory::HEADERS_BYTES;
 use crate::telemetry;
-
-/// The most memory in bytes that the decoded headers of a request take with HTTP/2.
-const HEADERS_BYTES: usize = 36 << 10;
 
 /// The services of one client address.
 pub struct Router {
@@ -48,7 +46,12 @@ impl net::Service for Router {
         {
             // The call identifies its user only after it has received the request, which may need that user's memory.
             let credentials = Credentials::new(request.headers(), Some(&remote));
-            let _ = Box::pin(self.member.identify(&credentials)).await;
+            // The call's own deadline does not apply yet, so do not wait for a leader.
+            let (identified, limit) = (
+                self.member.identify(&credentials),
+                self.member.node.timing().heartbeat,
+            );
+            let _ = Box::pin(tokio::time::timeout(limit, identified)).await;
         }
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2

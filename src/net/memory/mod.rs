@@ -98,6 +98,9 @@ const LIGHT_ADDRESS_SHARE: usize = 64;
 /// The memory in bytes that is charged for each open call: its task, its headers and its HTTP/2 stream.
 const CALL_BYTES: usize = 8 << 10;
 
+/// The most memory in bytes that the decoded headers of a request take with HTTP/2.
+pub const HEADERS_BYTES: usize = 36 << 10;
+
 /// Responses and proposals below this size in bytes never wait for memory. They are charged as part of their request.
 pub const SMALL_BYTES: usize = 16 << 10;
 

@@ -40,7 +40,7 @@ use crate::raft::Node;
 use crate::raft::Wire;
 use crate::rpc::Method;
 use crate::runtime::task::Tracker;
-use crate::runtime::threads::run_on;
+use crate::runtime::threads::Entrance;
 use crate::server::body::Body;
 use crate::server::dial;
 use crate::server::dial::ANY_MEMBER;
@@ -56,6 +56,8 @@ use crate::server::session::Credentials;
 /// smaller.
 const MAX_BODY: usize = 64 << 10;
 
+static ENTRANCE: Entrance = Entrance::new(64);
+
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
 pub async fn serve(
     member: Arc<Member>,
@@ -66,7 +68,9 @@ pub async fn serve(
         return route(&member, request, &path).await;
     }
     let main = member.node.threads().main.clone();
-    run_on(&main, async move { route(&member, request, &path).await }).await
+    ENTRANCE
+        .run_on(&main, async move { route(&member, request, &path).await })
+        .await
 }
 
 async fn route(member: &Member, request: Request<RequestBody>, path: &str) -> Response<Body> {
