@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use prost::Message;
+use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::auth::Who;
@@ -113,6 +114,8 @@ pub struct Limits {
     /// Permits for requests about leases and watches that are sent to the leader. They share one connection, on which a
     /// longer queue would make all of them time out.
     pub forwarded: Permits,
+    /// Permits to change the members. On a follower, each change opens its own connection to the leader.
+    pub member_changes: Semaphore,
 }
 
 impl Limits {
@@ -128,6 +131,7 @@ impl Limits {
             diverted_until: AtomicU64::new(0),
             diverted_loads: Permits::new(8),
             origins: Permits::new(2),
+            member_changes: Semaphore::new(8),
             forwarded: Permits::with_share(2048, 16),
         }
     }
