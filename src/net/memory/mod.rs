@@ -101,7 +101,7 @@ const CALL_BYTES: usize = 8 << 10;
 /// The most memory in bytes that the decoded headers of a request take with HTTP/2.
 pub const HEADERS_BYTES: usize = 36 << 10;
 
-/// Responses and proposals below this size in bytes never wait for memory. They are charged as part of their request.
+/// Responses below this size in bytes never wait for memory. They are charged as part of their request.
 pub const SMALL_BYTES: usize = 16 << 10;
 
 /// Charges above this size must leave an eighth of their memory share free, so that reads of single values need not

@@ -32,7 +32,6 @@ use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::kvpb::Proposal;
 use crate::raft::log::entry;
@@ -46,6 +45,9 @@ const MAX_BACKLOG: u64 = 5000;
 /// The limit on the bytes of all keys beyond their first KiB. A deletion copies its keys, and a comparison reads them
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
+
+/// A smaller proposal is not charged. A full queue of them takes 16 MiB, also after their calls were cancelled.
+const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
@@ -217,7 +219,7 @@ impl Node {
             // The queue and this call share the proposal's memory charge, because a cancelled proposal stays in the
             // queue.
             let mut memory = None;
-            if written >= SMALL_BYTES {
+            if written >= SMALL_PROPOSAL_BYTES {
                 // Box this future, so that the futures of small writes stay small.
                 match Box::pin(self.charge_proposal(written, client)).await {
                     Ok(charge) => memory = Some(Arc::new(charge)),
