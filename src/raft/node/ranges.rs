@@ -498,7 +498,7 @@ impl Node {
             memory.set_urgent();
             let keys = scans.iter().map(|scan| scan.max_keys());
             let keys: usize = keys.map(|keys| keys.unwrap_or(LONG_REPLY_KEYS)).sum();
-            if keys >= LONG_REPLY_KEYS {
+            if keys.max(scans.len()) >= LONG_REPLY_KEYS {
                 let held = scans.iter().map(|scan| SCAN_BYTES + scan.bytes()).sum();
                 let _scans = memory.account().try_charge(Kind::Requests, held)?;
                 let bytes = {
