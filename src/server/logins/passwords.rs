@@ -172,10 +172,8 @@ impl Passwords {
         }
         let (done, answer) = oneshot::channel();
         let job = move || {
-            // Skip the bcrypt computation if the request was cancelled while it waited in the queue.
-            if !done.is_closed() {
-                done.send(work()).ok();
-            }
+            // Compute it even for a cancelled login. Its guess was compared with the cache, and must cost as much as any.
+            done.send(work()).ok();
         };
         let queue = self.queue.get_or_init(start);
         match queue.try_send(Box::new(job)) {
