@@ -80,9 +80,15 @@ pub async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &session.member.node;
-    // Check the user first, because an anonymous client must not reserve memory or cause requests to the leader.
-    let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
-    is_user.await?;
+    // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
+    let allowed = session.member.allow(|it| match request.keys {
+        true => it
+            .auth
+            .check_user(&session.who)
+            .and_then(|()| it.check_lease(&session.who, Access::Read, LeaseId(request.id))),
+        false => it.auth.check_user(&session.who),
+    });
+    allowed.await?;
     let response = node.time_to_live(request, &mut session.memory).await?;
     Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
 }
