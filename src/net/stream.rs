@@ -10,6 +10,8 @@ use std::task::Poll;
 use std::task::ready;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use rustix::event::PollFd;
 use rustix::event::PollFlags;
 use rustix::event::Timespec;
@@ -36,6 +38,9 @@ use super::url::Address;
 
 /// The idle time before a TCP keepalive probe, and the interval between probes.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
+
+/// After this time, the next address of a host is tried too, as in Go.
+const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(300);
 
 /// Bytes needed to detect the protocol: HTTP/2 begins with `PRI`, and no HTTP/1 method does.
 pub const FIRST_BYTES: usize = 3;
@@ -68,11 +73,7 @@ impl Stream {
     pub async fn connect(address: &Address, from: Option<IpAddr>) -> io::Result<Stream> {
         match address {
             Address::Tcp(host) => {
-                let addresses = hosts::resolve(host).await?;
-                Stream::tcp(match from {
-                    Some(from) => connect_from(from, addresses).await?,
-                    None => TcpStream::connect(&addresses[..]).await?,
-                })
+                Stream::tcp(connect_any(hosts::resolve(host).await?, from).await?)
             }
             Address::Unix(path) => Ok(Stream::unix(UnixStream::connect(path).await?)),
         }
@@ -137,24 +138,38 @@ fn has_unsent(stream: &TcpStream) -> bool {
         && rustix::event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
 }
 
-/// Tries the `addresses` that have the same IP version as `from`.
-async fn connect_from(from: IpAddr, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+/// Tries the `addresses` in order, but only those with the same IP version as `from`. An attempt that is slow continues
+/// beside the next ones, because its address may drop all packets.
+async fn connect_any(
+    mut addresses: Vec<SocketAddr>,
+    from: Option<IpAddr>,
+) -> io::Result<TcpStream> {
+    addresses.retain(|address| from.is_none_or(|from| address.is_ipv4() == from.is_ipv4()));
+    let (mut addresses, mut attempts) = (addresses.into_iter(), FuturesUnordered::new());
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in addresses
-        .into_iter()
-        .filter(|address| address.is_ipv4() == from.is_ipv4())
-    {
-        let socket = match from {
-            IpAddr::V4(_) => TcpSocket::new_v4()?,
-            IpAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        socket.bind(SocketAddr::new(from, 0))?;
-        match socket.connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
+    loop {
+        attempts.extend(addresses.next().map(|address| connect_to(address, from)));
+        tokio::select! {
+            biased;
+            attempt = attempts.next() => match attempt {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(error)) => failed = error,
+                None => return Err(failed),
+            },
+            () = tokio::time::sleep(NEXT_ADDRESS_AFTER), if addresses.len() > 0 => {}
         }
     }
-    Err(failed)
+}
+
+async fn connect_to(address: SocketAddr, from: Option<IpAddr>) -> io::Result<TcpStream> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    if let Some(from) = from {
+        socket.bind(SocketAddr::new(from, 0))?;
+    }
+    socket.connect(address).await
 }
 
 macro_rules! each {
@@ -438,5 +453,24 @@ mod tests {
         let mut all = Vec::new();
         let ((), read) = tokio::join!(close, far.read_to_end(&mut all));
         assert_eq!(read.expect("no reset"), written);
+    }
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_hide_the_next_one() {
+        let listen = || {
+            let socket = TcpSocket::new_v4().expect("a socket");
+            socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+            socket.listen(0).expect("a listener")
+        };
+        let listeners = [listen(), listen()];
+        let [silent, open] = listeners
+            .each_ref()
+            .map(|it| it.local_addr().expect("an address"));
+        // With a full backlog, the kernel drops further attempts.
+        let _queued = TcpStream::connect(silent).await.expect("a connection");
+        let stream = connect_any(vec![silent, open], None)
+            .await
+            .expect("a connection");
+        assert_eq!(stream.peer_addr().expect("an address"), open);
     }
 }
