@@ -67,6 +67,10 @@ const SWEEPS_PER_SECOND: usize = 32;
 /// One poll of a connection stops reading after this many new calls. The decoded headers of a call can take 36 KiB.
 const CALLS_PER_POLL: usize = 64;
 
+/// One poll also stops after this many DATA frames, so that the calls can take them. The HTTP/2 library closes a
+/// connection with about 35,000 unread ones.
+const FRAMES_PER_POLL: usize = 2048;
+
 /// One read takes at most this many bytes after the current frame, so that it cannot contain thousands of calls.
 const READ_AHEAD_BYTES: usize = 8 << 10;
 
@@ -265,8 +269,9 @@ struct Scanner {
     pending: usize,
     header: [u8; HEADER_BYTES],
     header_len: usize,
-    /// The number of HEADERS frames in the current poll of the connection.
+    /// The numbers of HEADERS and DATA frames in the current poll of the connection.
     calls: usize,
+    frames: usize,
     /// The number of SETTINGS and GOAWAY frames that [`Reader::limit_sweeps`] has not counted yet.
     sweeps: usize,
 }
@@ -279,6 +284,7 @@ impl Scanner {
             header: [0; HEADER_BYTES],
             header_len: 0,
             calls: 0,
+            frames: 0,
             sweeps: 0,
         }
     }
@@ -303,6 +309,7 @@ impl Scanner {
             self.calls += usize::from(kind == HEADERS);
             self.sweeps += usize::from(matches!(kind, SETTINGS | GOAWAY));
             if kind == DATA {
+                self.frames += 1;
                 self.pending = frame_bytes(self.skip);
             }
         }
@@ -371,7 +378,7 @@ impl<IO> Reader<IO> {
     /// Call this after each poll of the connection. `is_full` is true if the socket has not taken all pending frames.
     /// Fails if the connection must be closed.
     pub fn end_poll(&mut self, is_full: bool, cx: &mut Context<'_>) -> io::Result<()> {
-        self.scanner.calls = 0;
+        (self.scanner.calls, self.scanner.frames) = (0, 0);
         let ended = self.unread.ended.swap(0, Relaxed);
         let before = std::mem::take(&mut self.unsent);
         if is_full {
@@ -428,7 +435,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
             self.unread.bytes.store(0, Relaxed);
         }
         ready!(self.poll_charge(cx))?;
-        if self.scanner.calls.max(self.unread.unstarted.load(Relaxed)) >= CALLS_PER_POLL {
+        if self.scanner.calls.max(self.unread.unstarted.load(Relaxed)) >= CALLS_PER_POLL
+            || self.scanner.frames >= FRAMES_PER_POLL
+        {
             // The connection is polled again after the other ready tasks, which include the new calls.
             cx.waker().wake_by_ref();
             return Poll::Pending;
