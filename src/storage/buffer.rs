@@ -13,7 +13,6 @@ mod record;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -126,7 +125,7 @@ impl Tables {
             buffer: RwLock::default(),
             waiting_bytes: AtomicUsize::new(0),
             flushed: AtomicU64::new(live.applied),
-            is_flushing: AtomicBool::new(false),
+            flushes: AtomicU64::new(0),
             live: Mutex::new(live),
             control: Mutex::default(),
             work: Condvar::new(),
@@ -221,9 +220,11 @@ impl Tables {
         self.shared.flushed.load(Ordering::Acquire)
     }
 
-    /// Returns true while buffered writes are being flushed to the engine, or the engine frees memory after that.
-    pub fn is_flushing(&self) -> bool {
-        self.shared.is_flushing.load(Ordering::Relaxed)
+    /// Returns whether the engine is flushing or freeing memory, and a number that changes when that ends. The flushed log
+    /// index would not do: a compaction does not advance it.
+    pub fn progress(&self) -> (bool, u64) {
+        let flushes = self.shared.flushes.load(Ordering::Relaxed);
+        (flushes % 2 == 1, flushes)
     }
 
     /// Blocks until everything written so far is durable in the engine. Fails if the disk is full.
@@ -394,7 +395,8 @@ struct Shared {
     /// The size of the active write buffer in bytes. This copy can be read without the lock.
     waiting_bytes: AtomicUsize,
     flushed: AtomicU64,
-    is_flushing: AtomicBool,
+    /// Counts the beginnings and ends of the work on the engine, so it is odd during such work.
+    flushes: AtomicU64,
     /// The number and size of the live pairs, as of the last flush.
     live: Mutex<Live>,
     /// Requests to the engine thread, and its progress.

@@ -119,7 +119,8 @@ impl Watchdog {
         let is_running = !node.0.tasks.stop.is_cancelled();
         let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
         let (log, tables) = (node.log(), node.tables());
-        let flush = self.engine.check(tables.is_flushing(), tables.flushed());
+        let (is_flushing, flushes) = tables.progress();
+        let flush = self.engine.check(is_flushing, flushes);
         let (is_writing, written) = node.installer().space.writes.progress();
         let flush = flush.max(self.snapshot.check(is_writing, written));
         let waits = [

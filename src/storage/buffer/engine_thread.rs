@@ -201,7 +201,7 @@ impl Shared {
         );
         let mut live = self.live.lock().clone();
         let start = Instant::now();
-        self.is_flushing.store(true, Ordering::Relaxed);
+        self.flushes.fetch_add(1, Ordering::Relaxed);
         // A deletion rewrites the other records of its page. Their size is unknown, so measure the process instead.
         let mut records = generation.changes(Table::Revisions);
         let before = records
@@ -213,7 +213,7 @@ impl Shared {
             self.engine
                 .note_growth(memory::resident().saturating_sub(before));
         }
-        self.is_flushing.store(false, Ordering::Relaxed);
+        self.flushes.fetch_add(1, Ordering::Relaxed);
         flushed?;
         metrics::BACKEND_COMMIT.observe(start.elapsed().as_secs_f64());
 
@@ -294,9 +294,9 @@ impl Shared {
         if step.stop.is_some() {
             return Ok(ControlFlow::Break(()));
         }
-        self.is_flushing.store(true, Ordering::Relaxed);
+        self.flushes.fetch_add(1, Ordering::Relaxed);
         let refreshed = self.engine.refresh();
-        self.is_flushing.store(false, Ordering::Relaxed);
+        self.flushes.fetch_add(1, Ordering::Relaxed);
         refreshed?;
         for reply in step.settling {
             // Ignore a send error: the caller may have stopped waiting.
