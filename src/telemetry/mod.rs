@@ -5,10 +5,12 @@
 //! outputs. After 100 repetitions of a message within one second, only every 100th is written.
 
 mod line;
+mod queue;
 pub mod rotation;
 mod sink;
 
 use std::io;
+use std::sync::LazyLock;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
@@ -21,7 +23,9 @@ use tracing::span;
 
 use self::line::Fields;
 use self::line::Line;
+use self::queue::Queue;
 use self::sink::Output;
+use self::sink::Rendered;
 use self::sink::Repeats;
 use self::sink::Sink;
 use self::sink::open;
@@ -115,13 +119,52 @@ pub struct Options {
 
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
 
-/// The outputs of the log. The lock keeps the lines of different threads apart.
+/// The outputs of the log. The thread that writes a line holds the lock meanwhile.
+static OUTPUTS: LazyLock<Mutex<Vec<Output>>> = LazyLock::new(|| Mutex::new(vec![Output::Stderr]));
+
+/// The lines that wait for the `logging` thread. `None` if that thread cannot start.
+fn queue() -> Option<&'static Queue<Rendered>> {
+    static QUEUE: Queue<Rendered> = Queue::new();
+    static HAS_THREAD: LazyLock<bool> = LazyLock::new(|| {
+        let work = || loop {
+            QUEUE.write_next(|line, dropped| {
+                write(&line);
+                if dropped > 0 {
+                    write_loss(dropped);
+                }
+            });
+        };
+        crate::runtime::threads::spawn("logging", work).is_ok()
+    });
+    HAS_THREAD.then_some(&QUEUE)
+}
+
+fn write_loss(lines: u64) {
+    let mut fields = Fields::default();
+    fields.message = format!("the log output was blocked; {lines} lines are lost");
+    let line = Line {
+        level: Level::Warn,
+        logger: None,
+        caller: format!("telemetry/mod.rs:{}", line!()),
+        fields,
+    };
+    let rendered = sink().lock().render(&line);
+    rendered.iter().for_each(write);
+}
+
+fn write(line: &Rendered) {
+    for output in OUTPUTS.lock().iter_mut() {
+        // A failed log write must not stop the server.
+        let _ = output.write(line);
+    }
+}
+
+/// The format and the sampling of the log.
 fn sink() -> &'static Mutex<Sink> {
     static SINK: OnceLock<Mutex<Sink>> = OnceLock::new();
     SINK.get_or_init(|| {
         Mutex::new(Sink {
             format: Format::Json,
-            outputs: vec![Output::Stderr],
             repeats: Repeats::default(),
         })
     })
@@ -162,11 +205,9 @@ pub fn configure(options: Options) -> io::Result<()> {
         .iter()
         .map(|name| open(name, options.rotation))
         .collect::<io::Result<Vec<_>>>()?;
-    let mut sink = sink().lock();
-    sink.outputs = outputs;
-    sink.format = options.format;
+    *OUTPUTS.lock() = outputs;
+    sink().lock().format = options.format;
     LEVEL.store(options.level as u8, Ordering::Relaxed);
-    drop(sink);
     tracing::callsite::rebuild_interest_cache();
     Ok(())
 }
@@ -219,7 +260,13 @@ impl tracing::Subscriber for Writer {
             caller: caller(metadata),
             fields,
         };
-        sink().lock().write(&line);
+        let Some(line) = sink().lock().render(&line) else {
+            return;
+        };
+        match (queue(), line.text.len()) {
+            (Some(queue), bytes) => queue.push(line, bytes),
+            (None, _) => write(&line),
+        }
     }
 
     fn enter(&self, _span: &span::Id) {}

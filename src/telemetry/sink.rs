@@ -24,10 +24,17 @@ pub enum Output {
     Journal(UnixDatagram),
 }
 
+/// Renders the lines of the log.
 pub struct Sink {
     pub format: Format,
-    pub outputs: Vec<Output>,
     pub repeats: Repeats,
+}
+
+/// A line as it is written.
+pub struct Rendered {
+    pub text: String,
+    priority: u8,
+    package: String,
 }
 
 pub fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Output> {
@@ -51,36 +58,44 @@ fn journal() -> io::Result<UnixDatagram> {
 }
 
 impl Sink {
-    pub fn write(&mut self, line: &Line) {
+    /// Returns `None` if sampling omits the line.
+    pub fn render(&mut self, line: &Line) -> Option<Rendered> {
         let now = jiff::ZonedDateTime::now();
         let second = now.timestamp().as_second();
-        if line.level < Level::Fatal && !self.repeats.admit(second, line) {
-            return;
-        }
-        let text = line.render(self.format, &stamp(&now));
-        for output in &mut self.outputs {
-            // A failed log write must not stop the server.
-            let _ = match output {
-                Output::Stderr => io::stderr().write_all(text.as_bytes()),
-                Output::Stdout => io::stdout()
-                    .write_all(text.as_bytes())
-                    .and_then(|()| io::stdout().flush()),
-                Output::File(file) => file.write_all(text.as_bytes()),
-                Output::Rotating(file) => file.write(text.as_bytes()),
-                Output::Journal(socket) => send_to_journal(socket, line, &text),
-            };
+        (line.level >= Level::Fatal || self.repeats.admit(second, line)).then(|| Rendered {
+            text: line.render(self.format, &stamp(&now)),
+            priority: line.level.priority(),
+            package: line.caller.split('/').next().unwrap_or_default().into(),
+        })
+    }
+}
+
+impl Output {
+    pub fn write(&mut self, line: &Rendered) -> io::Result<()> {
+        let text = line.text.as_bytes();
+        match self {
+            Output::Stderr => io::stderr().write_all(text),
+            Output::Stdout => io::stdout()
+                .write_all(text)
+                .and_then(|()| io::stdout().flush()),
+            Output::File(file) => file.write_all(text),
+            Output::Rotating(file) => file.write(text),
+            Output::Journal(socket) => send_to_journal(socket, line),
         }
     }
 }
 
 /// Sends a line as one datagram. Falls back to standard error if that fails.
-fn send_to_journal(socket: &UnixDatagram, line: &Line, text: &str) -> io::Result<()> {
-    let package = line.caller.split('/').next().unwrap_or_default();
+fn send_to_journal(socket: &UnixDatagram, line: &Rendered) -> io::Result<()> {
+    let Rendered {
+        text,
+        priority,
+        package,
+    } = line;
     let program = std::env::args().next().unwrap_or_default();
     let program = program.rsplit('/').next().unwrap_or_default();
     let datagram = format!(
-        "PRIORITY={}\nSYSLOG_IDENTIFIER={program}\nPACKAGE={package}\nMESSAGE={text}",
-        line.level.priority()
+        "PRIORITY={priority}\nSYSLOG_IDENTIFIER={program}\nPACKAGE={package}\nMESSAGE={text}"
     );
     socket
         .send(datagram.as_bytes())
