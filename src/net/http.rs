@@ -44,7 +44,7 @@ const STREAM_WINDOW: u32 = 2 << 20;
 /// The HTTP/2 flow-control window of a connection, which limits the bytes that are received but not read yet.
 ///
 /// h2 closes a connection if its unread frames exceed half of this window, counting 256 bytes per small frame. With 16
-/// MiB, a client can renew 30,000 leases at once.
+/// MiB, about 35,000 can wait.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_BYTES: u32 = 64 << 10;
 /// How many HTTP/2 stream resets may be pending on one connection. The limit is high because a client that cancels many

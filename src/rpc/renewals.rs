@@ -4,13 +4,14 @@
 //! an unread frame, and closes a connection with about 35,000 of them. A lease ID takes 8 bytes.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::task::Poll;
 
+use futures_util::FutureExt;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use futures_util::stream;
 use futures_util::stream::FuturesOrdered;
+use tokio::task::coop::unconstrained;
 use tonic::Status;
 
 use crate::net::memory::Charge;
@@ -31,7 +32,10 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
     most: usize,
     mut renew: impl FnMut(i64, Charge) -> F,
 ) -> impl Stream<Item = Result<T, Status>> {
-    let (mut ids, mut failure): (Option<Pin<Box<_>>>, _) = (Some(Box::pin(ids)), None);
+    // Do not yield after 128 messages: the connection would receive frames faster than they are taken.
+    let mut ids = Box::pin(ids);
+    let ids = stream::poll_fn(move |cx| unconstrained(ids.next()).poll_unpin(cx));
+    let (mut ids, mut failure) = (Some(ids), None);
     let (mut waiting, mut running) = (VecDeque::new(), FuturesOrdered::new());
     stream::poll_fn(move |cx| {
         loop {
@@ -76,8 +80,6 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
 mod tests {
     use std::future::pending;
 
-    use futures_util::FutureExt;
-
     use super::*;
     use crate::net::memory::tests::accounts;
 
@@ -102,5 +104,18 @@ mod tests {
         });
         let results: Vec<_> = results.map(Result::ok).collect().await;
         assert_eq!(results, [Some(1), Some(2), Some(3), None]);
+    }
+
+    #[tokio::test]
+    async fn one_poll_takes_all_ids_that_have_arrived() {
+        let ([account], (sender, mut arrived)) =
+            (accounts(10 << 20), tokio::sync::mpsc::channel(1000));
+        (0..1000).for_each(|id| sender.try_send(Ok(id)).expect("it has capacity"));
+        let ids = stream::poll_fn(|cx| arrived.poll_recv(cx));
+        let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_, _| {
+            pending::<Result<(), _>>()
+        });
+        assert!(results.next().now_or_never().is_none());
+        assert_eq!(sender.capacity(), 1000);
     }
 }
