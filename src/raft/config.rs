@@ -56,9 +56,6 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
-        // A leader without a quorum pauses its heartbeats. Otherwise the followers that still hear them would never vote
-        // for another member, although this one accepts no writes.
-        quorum_loss_probe_interval: Some(2 * election),
         // A restarted leader must win a new election. If it continued in its old term, its reads could miss
         // acknowledged writes.
         enable_leader_restore: Some(false),
@@ -98,7 +95,6 @@ mod tests {
         assert_eq!(config.election_timeout_min, 500);
         assert_eq!(config.election_timeout_max, 1000);
         assert_eq!(config.enable_pre_vote, Some(true));
-        assert_eq!(config.quorum_loss_probe_interval, Some(2000));
         assert_eq!(config.enable_leader_restore, Some(false));
         assert_eq!(config.max_payload_entries, 1024);
         assert_eq!(config.max_append_entries, Some(4096));
