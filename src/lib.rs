@@ -4,21 +4,22 @@
 //!
 //! | row | modules | |
 //! |---|---|---|
-//! | 12 | `main` | picks a program by its name or first argument |
-//! | 11 | [`adopt`] | migration from etcd and back, with parts of the other programs |
-//! | 10 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
-//! | 9 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
+//! | 13 | `main` | picks a program by its name or first argument |
+//! | 12 | [`adopt`] | migration from etcd and back, with parts of the other programs |
+//! | 11 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 10 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
 //! | | [`console`] | the web console, for `etcdctl` and `server` |
-//! | 8 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
+//! | 9 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | | [`doctor`] | the state of a cluster as a client sees it, and rules that find its problems |
-//! | 7 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
-//! | 6 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
-//! | 5 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
+//! | 8 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
+//! | 7 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
+//! | 6 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
 //! | | [`cli`] | code shared by the command-line programs |
-//! | 4 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
-//! | 3 | [`rpc`] | the method table and message framing |
-//! | 2 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
-//! | 1 | [`runtime`] [`telemetry`] [`metrics`] | threads, tasks and the clock; the server's log; its metrics |
+//! | 5 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
+//! | 4 | [`rpc`] | the method table and message framing |
+//! | 3 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
+//! | 2 | [`telemetry`] [`metrics`] | the server's log; its metrics |
+//! | 1 | [`runtime`] | threads, tasks and the clock |
 //! | 0 | [`error`] [`text`] [`release`] | error types; Go's text formats and tables; the etcd version |
 //!
 //! A put enters at `server/grpc/kv.rs`, is ordered by `raft::Node::propose`, becomes durable in `storage::wal`, and is

@@ -160,6 +160,7 @@ fn report_panics() {
             if let Some(task) = task::name() {
                 error!(task, "a background task panicked; this is a bug in kv");
             }
+            telemetry::flush();
             otherwise(panic);
         }
     }));

@@ -181,6 +181,7 @@ fn replace_process(waits_for_space: bool) {
         true => command.env(WAIT_FOR_SPACE, "1"),
         false => command.env_remove(WAIT_FOR_SPACE),
     };
+    crate::telemetry::flush();
     let error = command.exec();
     warn!(error = %error, "this process cannot restart itself; start this member again");
 }

@@ -9,12 +9,16 @@ mod queue;
 pub mod rotation;
 mod sink;
 
+use std::ffi::c_int;
 use std::io;
 use std::sync::LazyLock;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use nix::sys::signal::SigSet;
+use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use tracing::Event;
 use tracing::Metadata;
@@ -122,21 +126,40 @@ static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
 /// The outputs of the log. The thread that writes a line holds the lock meanwhile.
 static OUTPUTS: LazyLock<Mutex<Vec<Output>>> = LazyLock::new(|| Mutex::new(vec![Output::Stderr]));
 
+static QUEUE: LazyLock<Queue<Rendered>> = LazyLock::new(Queue::default);
+
+/// The longest wait for the last lines before the process ends.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[expect(unsafe_code, reason = "the standard library has no wrapper for it")]
+unsafe extern "C" {
+    safe fn atexit(callback: extern "C" fn()) -> c_int;
+}
+
+/// Waits until all lines are written. An exit does this by itself, but `exec` does not.
+pub extern "C" fn flush() {
+    QUEUE.flush(FLUSH_TIMEOUT);
+}
+
 /// The lines that wait for the `logging` thread. `None` if that thread cannot start.
 fn queue() -> Option<&'static Queue<Rendered>> {
-    static QUEUE: Queue<Rendered> = Queue::new();
     static HAS_THREAD: LazyLock<bool> = LazyLock::new(|| {
-        let work = || loop {
-            QUEUE.write_next(|line, dropped| {
-                write(&line);
-                if dropped > 0 {
-                    write_loss(dropped);
-                }
-            });
+        let work = || {
+            // This thread may wait for a disk, so it must not be chosen to handle a signal.
+            let _ = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]).thread_block();
+            loop {
+                QUEUE.write_next(|line, dropped| {
+                    write(&line);
+                    if dropped > 0 {
+                        write_loss(dropped);
+                    }
+                });
+            }
         };
+        atexit(flush);
         crate::runtime::threads::spawn("logging", work).is_ok()
     });
-    HAS_THREAD.then_some(&QUEUE)
+    HAS_THREAD.then_some(&*QUEUE)
 }
 
 fn write_loss(lines: u64) {
@@ -260,12 +283,17 @@ impl tracing::Subscriber for Writer {
             caller: caller(metadata),
             fields,
         };
+        let is_fatal = line.level > Level::Error;
         let Some(line) = sink().lock().render(&line) else {
             return;
         };
         match (queue(), line.text.len()) {
             (Some(queue), bytes) => queue.push(line, bytes),
             (None, _) => write(&line),
+        }
+        // An abort may follow.
+        if is_fatal {
+            flush();
         }
     }
 

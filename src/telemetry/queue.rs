@@ -1,7 +1,7 @@
-//! Passes lines to the thread that writes them, so that a blocked output blocks no other thread.
+//! Passes lines to the thread that writes them, so that a slow output delays no other thread for long.
 //!
-//! A caller still waits until its line is written, because the process may exit next. It stops waiting once the output
-//! is slow.
+//! A caller normally waits until its line is written, because the process may be killed next. The callers share a limit on
+//! the time for that.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,8 +11,9 @@ use parking_lot::Condvar;
 use parking_lot::Mutex;
 use parking_lot::MutexGuard;
 
-/// The output is slow if a line waits this long. Heartbeats can be this late without an election.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// All callers together wait for at most `PATIENCE` in each `PERIOD`.
+const PATIENCE: Duration = Duration::from_millis(100);
+const PERIOD: Duration = Duration::from_secs(2);
 
 /// Lines are dropped while this many bytes wait.
 const MAX_BYTES: usize = 1 << 20;
@@ -24,44 +25,53 @@ pub struct Queue<T> {
 
 struct State<T> {
     lines: VecDeque<(T, usize)>,
+    /// The bytes of `lines`, and of the line that is being written.
     bytes: usize,
-    queued: u64,
-    written: u64,
-    /// Set when a caller has given up, until all lines are written.
-    is_slow: bool,
     dropped: u64,
+    /// The start of the current period, and the time that callers have waited in it.
+    period: Instant,
+    waited: Duration,
 }
 
-impl<T> Queue<T> {
-    pub const fn new() -> Queue<T> {
+impl<T> Default for Queue<T> {
+    fn default() -> Queue<T> {
         Queue {
             state: Mutex::new(State {
                 lines: VecDeque::new(),
                 bytes: 0,
-                queued: 0,
-                written: 0,
-                is_slow: false,
                 dropped: 0,
+                period: Instant::now(),
+                waited: Duration::ZERO,
             }),
             changed: Condvar::new(),
         }
     }
+}
 
+impl<T> Queue<T> {
     pub fn push(&self, line: T, bytes: usize) {
-        let mut state = self.state.lock();
+        let (mut state, start) = (self.state.lock(), Instant::now());
         if state.bytes >= MAX_BYTES {
             state.dropped += 1;
             return;
         }
         state.lines.push_back((line, bytes));
         state.bytes += bytes;
-        state.queued += 1;
         self.changed.notify_all();
-        let (number, deadline) = (state.queued, Instant::now() + PATIENCE);
-        while state.written < number && !state.is_slow {
-            let timed_out = self.changed.wait_until(&mut state, deadline).timed_out();
-            state.is_slow |= timed_out && state.written < number;
+        if start > state.period + PERIOD {
+            (state.period, state.waited) = (start, Duration::ZERO);
         }
+        if let Some(left) = PATIENCE.checked_sub(state.waited) {
+            self.changed
+                .wait_while_for(&mut state, |it| it.bytes > 0, left);
+            state.waited += start.elapsed();
+        }
+    }
+
+    /// Waits until all lines are written, but at most for `limit`.
+    pub fn flush(&self, limit: Duration) {
+        self.changed
+            .wait_while_for(&mut self.state.lock(), |it| it.bytes > 0, limit);
     }
 
     /// Waits for the next line, and passes it to `write`, with the number of lines that were dropped since the last one.
@@ -73,8 +83,6 @@ impl<T> Queue<T> {
         let dropped = std::mem::take(&mut state.dropped);
         MutexGuard::unlocked(&mut state, || write(line, dropped));
         state.bytes -= bytes;
-        state.written += 1;
-        state.is_slow &= !state.lines.is_empty();
         self.changed.notify_all();
     }
 }
@@ -85,10 +93,9 @@ mod tests {
 
     #[test]
     fn a_blocked_output_loses_lines_and_blocks_no_caller() {
-        let queue = Queue::new();
-        (0..1000).for_each(|line| queue.push(line, MAX_BYTES / 2));
-        queue.write_next(|line, dropped| assert_eq!((line, dropped), (0, 998)));
+        let queue = Queue::default();
+        (0..5000).for_each(|line| queue.push(line, MAX_BYTES / 4096));
+        queue.write_next(|line, dropped| assert_eq!((line, dropped), (0, 904)));
         queue.write_next(|line, dropped| assert_eq!((line, dropped), (1, 0)));
-        assert!(!queue.state.lock().is_slow);
     }
 }

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 /// The layers, lowest first. A module may import only modules of earlier rows.
 const LAYERS: &[&[&str]] = &[
     &["error", "text", "release"],
-    &["runtime", "telemetry", "metrics"],
+    &["runtime"],
+    &["telemetry", "metrics"],
     &["proto", "net"],
     &["rpc"],
     &["storage", "client"],
