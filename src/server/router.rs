@@ -47,10 +47,8 @@ impl net::Service for Router {
             // The call identifies its user only after it has received the request, which may need that user's memory.
             let credentials = Credentials::new(request.headers(), Some(&remote));
             // The call's own deadline does not apply yet, so do not wait for a leader.
-            let (identified, limit) = (
-                self.member.identify(&credentials),
-                self.member.node.timing().heartbeat,
-            );
+            let limit = self.member.node.timing().heartbeat;
+            let identified = self.member.identify(&credentials);
             let _ = Box::pin(tokio::time::timeout(limit, identified)).await;
         }
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.

@@ -240,10 +240,8 @@ impl Member {
     /// Verifies credentials, and returns their user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
         let who = self.verify(credentials).await?;
-        if let Some(remote) = credentials
-            .remote
-            .as_ref()
-            .filter(|_| who != Who::Anonymous)
+        if who != Who::Anonymous
+            && let Some(remote) = &credentials.remote
         {
             remote.memory.note_user();
         }

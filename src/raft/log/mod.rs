@@ -406,12 +406,10 @@ impl Log {
             return self.tail_bytes;
         }
         let batch = oldest.payload.batch.as_ref();
+        let most = self.tail_bytes.saturating_mul(UNAPPLIED_TIMES);
         match batch.is_some_and(|batch| batch.is_awaited()) {
             true => usize::MAX,
-            false => self
-                .tail_bytes
-                .saturating_mul(UNAPPLIED_TIMES)
-                .min(BUDGET.limit() / 16),
+            false => most.min(BUDGET.limit() / 16),
         }
     }
 
@@ -476,6 +474,7 @@ impl Log {
         Ok(found)
     }
 
+    /// Returns true if the log has every entry of `range`.
     pub fn has_all(&self, range: Range<u64>) -> bool {
         self.clip(range.clone()).0 == range
     }

@@ -228,10 +228,8 @@ impl Node {
             }
             let command = command::of(&proposal).expect("it was built from a command");
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            let min_keys = match self
-                .check_memory(command)
-                .and_then(|()| self.admit_deletion(deletion))
-            {
+            let admitted = self.check_memory(command);
+            let min_keys = match admitted.and_then(|()| self.admit_deletion(deletion)) {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
             };
@@ -292,7 +290,7 @@ impl Node {
         }
         let machine = self.machine();
         let (store, lessor) = (&machine.store, &machine.lessor);
-        // The end of a lease cannot be rejected, so it has to fit into the last fifth of the memory limit.
+        // The expiry of a lease cannot be rejected, so it has to fit into the last fifth of the memory limit.
         let overfills = |put: &PutRequest| {
             let id = LeaseId(put.lease);
             let is_full = store.deletion_bytes(lessor.key_count(id)) >= BUDGET.limit() / 5;

@@ -244,14 +244,9 @@ impl Node {
     /// Returns true if this member leads, but no majority has accepted one of its recent requests. Slow syncs do not cause
     /// this unless they take seconds.
     fn is_unheard(&self) -> bool {
-        let (own, limit) = (
-            self.identity().member_id,
-            UNHEARD_ELECTIONS * self.timing().election,
-        );
-        let (voters, followed) = (
-            Vec::from_iter(self.raft().voter_ids()),
-            &self.links().followed,
-        );
+        let (own, followed) = (self.identity().member_id, &self.links().followed);
+        let voters = Vec::from_iter(self.raft().voter_ids());
+        let limit = UNHEARD_ELECTIONS * self.timing().election;
         let term = self.leading_term();
         term.is_some_and(|term| !followed.is_recent_majority(own, &voters, term, limit))
     }

@@ -96,11 +96,8 @@ async fn read<T: Send + 'static>(
     export: &Arc<Mutex<Export>>,
     step: fn(&mut Export, &dyn View) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (export, member, remote) = (
-        export.clone(),
-        session.member.clone(),
-        session.remote.clone(),
-    );
+    let (member, remote) = (session.member.clone(), session.remote.clone());
+    let export = export.clone();
     // Wait in a separate task, because the stream is not polled while its client does not read.
     let read = spawn("snapshot step", async move {
         let permit = member.services.snapshot_steps.acquire(&remote.memory).await;
