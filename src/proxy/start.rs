@@ -90,6 +90,7 @@ pub fn proxy(start: Start) -> ExitCode {
         }
     }
     let ended = runtime().and_then(|runtime| task::run(&runtime, run(start)));
+    telemetry::flush();
     match ended {
         Ok(ending) => ending.end_process(),
         Err(reason) => refuse(&reason),

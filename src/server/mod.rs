@@ -201,6 +201,7 @@ fn run(voice: Voice, configured: Configured) -> ExitCode {
     let ended = task::run(&runtime, start::run(configured, threads));
     // Wait at most one second for storage calls that are still running: no request needs their results.
     runtime.shutdown_timeout(Duration::from_secs(1));
+    telemetry::flush();
     match ended {
         Ok(ending) => ending.end_process(),
         Err(fault) => fail(voice, &fault.to_string()),

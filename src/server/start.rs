@@ -160,6 +160,7 @@ fn exit_if_shutdown_hangs(
         );
         // A signal may also have arrived since the deadline started.
         if let Some(signal) = signal.or_else(|| signals.next().now_or_never()) {
+            telemetry::flush();
             signal.end_process();
         }
         std::process::exit(1);

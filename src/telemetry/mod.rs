@@ -136,7 +136,7 @@ unsafe extern "C" {
     safe fn atexit(callback: extern "C" fn()) -> c_int;
 }
 
-/// Waits until all lines are written. An exit does this by itself, but `exec` does not.
+/// Waits until all lines are written. An exit does this by itself, but `exec` and a signal do not.
 pub extern "C" fn flush() {
     QUEUE.flush(FLUSH_TIMEOUT);
 }
