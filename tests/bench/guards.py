@@ -162,7 +162,8 @@ def under_callgrind(kv):
     """Instructions and allocations of one put and one get, each alone on an idle server; the least of a few tries."""
     with tempfile.TemporaryDirectory(dir=STORED.parents[2] / "target") as directory:
         # The engine works by the clock, behind the acknowledged puts: a slow machine would count more of it.
-        server = Callgrind(Spec("kv", [kv, "server", "--storage-engine=memory"], ""), directory)
+        # With syncs, the count varies more between runs.
+        server = Callgrind(Spec("kv", [kv, "server", "--storage-engine=memory", "--unsafe-no-fsync"], ""), directory)
         try:
             server.start()
             channel = server.channel()
