@@ -7,7 +7,7 @@
 //!   never evicts those leaves. So a scan also reads each key with a point read, which reports the leaf.
 //! - A leaf that was written stays in memory until the handle is dropped. So the handle is reopened after
 //!   [`REOPEN_BYTES`] written or [`REOPEN_READ_BYTES`] loaded by scans, or less often if reopening is slow. The
-//!   committing thread does this when everything is flushed.
+//!   committing thread does this when everything is flushed. Readers meanwhile use the files directly ([`Direct`]).
 //! - Single removals merge the leaves that they empty, but batches do not. So keys are deleted one by one, in groups of
 //!   [`REMOVAL_BATCH`], while readers are blocked.
 //! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys.
@@ -15,7 +15,9 @@
 //!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`].
 //! - After an error the handle is leaked: dropping it would flush, and abort the process if that fails.
 
+mod direct;
 mod files;
+mod metadata;
 mod slabs;
 mod watchdog;
 
@@ -37,6 +39,8 @@ use parking_lot::MutexGuard;
 use parking_lot::RwLock;
 use sled::InlineArray;
 
+use self::direct::Direct;
+use self::direct::StoredPair;
 use self::watchdog::Watchdog;
 use super::Kind;
 use super::PREFIX;
@@ -74,16 +78,15 @@ const REOPEN_READ_BYTES: usize = 64 << 20;
 /// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
 /// size of the data.
 const REOPEN_PAUSE_FACTOR: u32 = 4;
-/// Clients notice a reopen that takes this long. Such reopens get at most a hundredth of the time, if memory allows.
+/// A reopen that takes this long can delay writes. Such reopens get at most a hundredth of the time, if memory allows.
 const SLOW_REOPEN: Duration = Duration::from_millis(250);
 const SLOW_REOPEN_PAUSE_FACTOR: u32 = 100;
 /// Once the written or scanned bytes reach this multiple of their limit, sled is reopened without waiting for the pause
 /// between reopens.
 const REOPEN_MAX_FACTOR: usize = 8;
 
-/// The engine reports [`Condition::Busy`] for this long before a reopen of sled blocks readers, so that short reads
-/// that have already started can finish.
-const REOPEN_NOTICE: Duration = Duration::from_millis(5);
+/// How often a reopen tries to read sled's metadata. An attempt fails if sled's metadata thread replaces a file meanwhile.
+const DIRECT_ATTEMPTS: usize = 3;
 
 /// How long a reopen waits for sled's threads to unlock the directory.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -118,8 +121,8 @@ pub struct Sled {
     db: PathBuf,
     /// The open sled handles. `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
-    /// True while a reopen of sled blocks readers, and for [`REOPEN_NOTICE`] before that.
-    reopens: AtomicBool,
+    /// Serves readers while sled is reopened. A reader holds this lock before and while it holds `handles`.
+    direct: RwLock<Option<Direct>>,
     /// Serializes commits, flushes and reopens.
     writer: Mutex<Writer>,
     /// True if any value was ever split into chunks. If false, a write need not read the old value to remove its
@@ -198,7 +201,7 @@ impl Sled {
         let handle = open(&db)?;
         let opened = Opened::since(start);
         let watchdog = Watchdog::start(&db);
-        let sequence = watchdog.during(0, || read_sequence(&handle, &db))?;
+        let sequence = watchdog.during(0, || read_sequence(Source::Sled(&handle), &db))?;
         engine_files.verify(sequence)?;
         let first = watchdog.during(0, || handle.range([CHUNK_TAG]..).next());
         let chunks = match first.transpose().map_err(|error| fault(&db, error))? {
@@ -208,7 +211,7 @@ impl Sled {
         Ok(Sled {
             db,
             handles: RwLock::new(Some(Handles::of(handle))),
-            reopens: AtomicBool::new(false),
+            direct: RwLock::new(None),
             writer: Mutex::new(Writer {
                 engine_files,
                 sequence,
@@ -224,12 +227,16 @@ impl Sled {
         })
     }
 
-    /// Calls `read` with one of the sled handles that are reserved for readers. The watchdog exits the process if the
-    /// call loops forever.
-    fn read<T>(&self, read: impl FnOnce(&Db) -> std::io::Result<T>) -> Result<T> {
+    /// Calls `read` with one of the sled handles that are reserved for readers, or with the files during a reopen. The
+    /// watchdog exits the process if a call in sled loops forever.
+    fn read<T>(&self, read: impl Fn(Source<'_>) -> std::io::Result<T>) -> Result<T> {
+        let direct = self.direct.read();
+        if let Some(Ok(found)) = direct.as_ref().map(|files| read(Source::Files(files))) {
+            return Ok(found);
+        }
         let handles = self.handles.read();
         let (reader, db) = handles.as_ref().ok_or_else(|| closed(&self.db))?.reader();
-        let read = self.watchdog.during(reader, || read(&db));
+        let read = self.watchdog.during(reader, || read(Source::Sled(&db)));
         read.map_err(|error| self.broken(error))
     }
 
@@ -256,7 +263,7 @@ impl Sled {
         let size = memory::resident();
         writer.lowest_size = writer.lowest_size.min(size);
         let growth = size - writer.lowest_size;
-        // The cache evicts nearly all scanned leaves, and a reopen of a large store blocks reads for seconds.
+        // The cache evicts nearly all scanned leaves, so scans alone rarely need a reopen.
         if growth < REOPEN_READ_BYTES.min(memory_limit / 16)
             && self.condition() == Condition::NeedsRefresh
         {
@@ -319,14 +326,42 @@ impl Sled {
         Ok(plan)
     }
 
-    /// Closes and reopens sled, which frees the leaves that it holds in memory. Blocks readers meanwhile.
+    /// Closes and reopens sled, which frees the leaves that it holds in memory.
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
         let start = Instant::now();
         self.flush_until_idle(COMPACT_ROUNDS)?;
-        self.reopens.store(true, Ordering::Release);
-        std::thread::sleep(REOPEN_NOTICE);
+        let direct = self.load_direct(writer.sequence).inspect_err(|error| {
+            tracing::warn!(%error, "reads from disk wait until the storage engine is reopened");
+        });
+        *self.direct.write() = direct.ok();
+        let replaced = self.replace_handles(writer);
+        *self.direct.write() = None;
+        replaced?;
+        slabs::trim(&self.db)?;
+        (writer.written, writer.lowest_size) = (0, memory::resident());
+        let opened = Opened::since(start);
+        *self.opened.lock() = opened;
+        self.read_bytes.store(0, Ordering::Relaxed);
+        tracing::debug!(path = %self.db.display(), took = ?opened.took, "engine reopened");
+        Ok(())
+    }
+
+    /// Prepares reads from sled's files, and checks that they see the flush with the number `sequence`.
+    fn load_direct(&self, sequence: u64) -> Result<Direct> {
+        let load = || Direct::load(&self.db);
+        let direct = (1..DIRECT_ATTEMPTS).fold(load(), |loaded, _| loaded.or_else(|_| load()))?;
+        match read_sequence(Source::Files(&direct), &self.db)? == sequence {
+            true => Ok(direct),
+            false => Err(Fault::damaged(
+                self.db.display().to_string(),
+                "the files lack the last flush",
+            )),
+        }
+    }
+
+    fn replace_handles(&self, writer: &Writer) -> Result<()> {
         let mut handles = self.handles.write();
-        let timer = metrics::DEFRAG_BLOCKING.start_timer();
+        let _timer = metrics::DEFRAG_BLOCKING.start_timer();
         drop(handles.take());
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         let db = loop {
@@ -339,16 +374,10 @@ impl Sled {
                 opened => break opened?,
             }
         };
-        writer.engine_files.verify(read_sequence(&db, &self.db)?)?;
-        slabs::trim(&self.db)?;
+        writer
+            .engine_files
+            .verify(read_sequence(Source::Sled(&db), &self.db)?)?;
         *handles = Some(Handles::of(db));
-        self.reopens.store(false, Ordering::Release);
-        timer.observe_duration();
-        (writer.written, writer.lowest_size) = (0, memory::resident());
-        let opened = Opened::since(start);
-        *self.opened.lock() = opened;
-        self.read_bytes.store(0, Ordering::Relaxed);
-        tracing::debug!(path = %self.db.display(), took = ?opened.took, "engine reopened");
         Ok(())
     }
 
@@ -415,7 +444,7 @@ impl View for Sled {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-        mut budget: Budget,
+        budget: Budget,
     ) -> Result<Vec<Pair>> {
         let Some((from, to)) = super::bounds(table, from, to) else {
             return Ok(Vec::new());
@@ -424,14 +453,10 @@ impl View for Sled {
             return Ok(Vec::new());
         }
         let (found, leaves) = self.read(|db| {
-            let mut found = Vec::new();
-            let before = db.stats().cache.cache_misses;
-            // The point reads let sled's cache evict the leaves that the iterator loads: see the module comment.
-            db.get(&from[..])?;
-            // Give sled no upper bound: with one, it would read all leaves after that bound.
-            for pair in db.range(from..) {
+            let (mut found, mut budget) = (Vec::new(), budget);
+            let before = db.loaded_leaves();
+            for pair in db.range(&from)? {
                 let (key, stored) = pair?;
-                db.get(&key[..])?;
                 if key[..] >= to[..] {
                     break;
                 }
@@ -443,7 +468,7 @@ impl View for Sled {
                     break;
                 }
             }
-            Ok((found, db.stats().cache.cache_misses.saturating_sub(before)))
+            Ok((found, db.loaded_leaves().saturating_sub(before)))
         })?;
         let sizes = found
             .iter()
@@ -526,12 +551,54 @@ impl Upkeep for Sled {
     }
 
     fn condition(&self) -> Condition {
-        if self.reopens.load(Ordering::Acquire) {
+        let has_direct = || self.direct.try_read().is_some_and(|it| it.is_some());
+        if self.handles.is_locked_exclusive() && !has_direct() {
             Condition::Busy
         } else if self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES) {
             Condition::NeedsRefresh
         } else {
             Condition::Ready
+        }
+    }
+}
+
+/// Where a reader finds the pairs.
+#[derive(Clone, Copy)]
+enum Source<'a> {
+    Sled(&'a Db),
+    Files(&'a Direct),
+}
+
+type Pairs<'a> = Box<dyn Iterator<Item = std::io::Result<StoredPair>> + 'a>;
+
+impl<'a> Source<'a> {
+    fn get(self, key: &[u8]) -> std::io::Result<Option<InlineArray>> {
+        match self {
+            Source::Sled(db) => db.get(key),
+            Source::Files(files) => files.get(key),
+        }
+    }
+
+    /// Returns the pairs from the key `from` on. There is no upper bound, because sled would read all leaves after it.
+    fn range(self, from: &'a [u8]) -> std::io::Result<Pairs<'a>> {
+        let db = match self {
+            Source::Sled(db) => db,
+            Source::Files(files) => return Ok(Box::new(files.range(from))),
+        };
+        // The point reads let sled's cache evict the leaves that the iterator loads: see the module comment.
+        db.get(from)?;
+        Ok(Box::new(db.range(from..).map(|pair| {
+            let (key, stored) = pair?;
+            db.get(&key)?;
+            Ok((key, stored))
+        })))
+    }
+
+    /// The number of leaves that sled has loaded into its cache.
+    fn loaded_leaves(self) -> u64 {
+        match self {
+            Source::Sled(db) => db.stats().cache.cache_misses,
+            Source::Files(_) => 0,
         }
     }
 }
@@ -622,7 +689,7 @@ fn chunk_count(stored: &[u8]) -> usize {
 }
 
 /// Decodes `stored` and joins its chunks. `None` if the encoding is invalid or a chunk is missing.
-fn assemble(db: &Db, key: &[u8], stored: &InlineArray) -> std::io::Result<Option<Bytes>> {
+fn assemble(db: Source<'_>, key: &[u8], stored: &InlineArray) -> std::io::Result<Option<Bytes>> {
     if let [WHOLE, value @ ..] = &stored[..] {
         return Ok(Some(Bytes::copy_from_slice(value)));
     }
@@ -631,7 +698,7 @@ fn assemble(db: &Db, key: &[u8], stored: &InlineArray) -> std::io::Result<Option
     };
     let mut value = BytesMut::new();
     for part in 0..chunk_count(stored) {
-        match db.get(chunk_key(key, part))? {
+        match db.get(&chunk_key(key, part))? {
             Some(chunk) => value.extend_from_slice(&chunk),
             None => return Ok(None),
         }
@@ -688,8 +755,8 @@ fn open(db: &Path) -> Result<Db> {
     Ok(opened)
 }
 
-fn read_sequence(handle: &Db, db: &Path) -> Result<u64> {
-    let stored = handle.get(SEQUENCE).map_err(|error| fault(db, error))?;
+fn read_sequence(source: Source<'_>, db: &Path) -> Result<u64> {
+    let stored = source.get(SEQUENCE).map_err(|error| fault(db, error))?;
     let bytes = stored.map_or(Ok([0; 8]), |stored| stored[..].try_into());
     let bytes = bytes.map_err(|_| {
         Fault::damaged(
@@ -730,6 +797,7 @@ fn closed(db: &Path) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::wait::block_until;
 
     #[test]
     fn failed_reopen_is_reported_without_a_write() {
@@ -826,6 +894,99 @@ mod tests {
             (sled.opened.lock().at, sled.condition()),
             (opened, Condition::Ready)
         );
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    /// Commits and flushes puts of every size, overwrites and deletions, so that leaves split, merge and move.
+    fn churn(sled: &Sled, random: &mut fastrand::Rng) {
+        let mut batch = Batch::default();
+        for _ in 0..random.usize(1..400) {
+            let length = match random.usize(..50) {
+                0 => random.usize(..4 * CHUNK_BYTES),
+                _ => random.usize(..300),
+            };
+            let value: Vec<u8> = (0..length).map(|_| random.u8(..)).collect();
+            batch.put(
+                Table::Leases,
+                random.u16(..2000).to_be_bytes().to_vec(),
+                value,
+            );
+        }
+        let first = random.u16(..2000);
+        for key in first..first + random.u16(..400) {
+            batch.delete(Table::Leases, key.to_be_bytes().to_vec());
+        }
+        sled.commit(&batch).unwrap();
+        sled.flush().unwrap();
+    }
+
+    /// Returns all pairs, and the results of some point reads and short scans.
+    fn contents(sled: &Sled) -> (Vec<Vec<Pair>>, Vec<Option<Bytes>>) {
+        let keys = || (0..2000u16).step_by(13).map(u16::to_be_bytes);
+        let scan = |from: &[u8], pairs| sled.scan(Table::Leases, from, None, pairs).unwrap();
+        let pages = keys().map(|key| scan(&key, 3)).chain([scan(&[], 2000)]);
+        let values = keys().map(|key| sled.get(Table::Leases, &key).unwrap());
+        (pages.collect(), values.collect())
+    }
+
+    #[test]
+    fn reads_from_the_files_equal_reads_from_sled() {
+        let dir = std::env::temp_dir().join(format!("kv-sled-direct-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        let mut random = fastrand::Rng::with_seed(1);
+        for round in 0..30 {
+            let expected = contents(&sled);
+            let sequence = sled.writer.lock().sequence;
+            *sled.direct.write() = Some(sled.load_direct(sequence).unwrap());
+            let handles = sled.handles.write().take();
+            assert!(contents(&sled) == expected, "round {round}");
+            (*sled.handles.write(), *sled.direct.write()) = (handles, None);
+            churn(&sled, &mut random);
+            if round % 10 == 9 {
+                sled.compact().unwrap();
+            }
+        }
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn leaves_that_have_moved_are_read_from_sled() {
+        let dir = std::env::temp_dir().join(format!("kv-sled-moved-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        let keys = |range: std::ops::Range<u16>| range.map(|key| key.to_be_bytes().to_vec());
+        let mut batch = Batch::default();
+        keys(0..2000).for_each(|key| batch.put(Table::Leases, key, vec![7u8; 100]));
+        sled.commit(&batch).unwrap();
+        sled.flush().unwrap();
+        let mut batch = Batch::default();
+        keys(0..1500).for_each(|key| batch.delete(Table::Leases, key));
+        sled.commit(&batch).unwrap();
+        sled.flush().unwrap();
+        let (expected, outdated) = (contents(&sled), Direct::load(&sled.db).unwrap());
+        (0..2).for_each(|_| sled.compact().unwrap());
+        assert!(outdated.range(&[]).any(|pair| pair.is_err()));
+        *sled.direct.write() = Some(outdated);
+        assert!(contents(&sled) == expected);
+        drop(sled);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn reads_continue_while_a_reopen_waits() {
+        let dir = std::env::temp_dir().join(format!("kv-sled-waits-{}", std::process::id()));
+        let sled = Sled::open(&dir).unwrap();
+        churn(&sled, &mut fastrand::Rng::with_seed(2));
+        let expected = contents(&sled);
+        // A further handle keeps sled's directory locked.
+        let kept = sled.handles.read().as_ref().unwrap().writer.lock().clone();
+        std::thread::scope(|scope| {
+            scope.spawn(|| sled.compact().unwrap());
+            block_until("sled is closed", || sled.handles.is_locked_exclusive());
+            assert!(contents(&sled) == expected);
+            drop(kept);
+        });
         drop(sled);
         std::fs::remove_dir_all(dir).unwrap();
     }

@@ -6,8 +6,8 @@ use crate::storage::Result;
 
 /// Frees the memory that an engine accumulates.
 pub trait Upkeep: Send + Sync {
-    /// Frees memory that reads and writes have accumulated, if there is a lot of it. Readers may block meanwhile. Only
-    /// the committing thread may call this, between a flush and the next commit.
+    /// Frees memory that reads and writes have accumulated, if there is a lot of it. Only the committing thread may
+    /// call this, between a flush and the next commit.
     fn refresh(&self) -> Result<()>;
 
     /// Counts `bytes` as written, because the process has grown by that much during a commit.
@@ -23,7 +23,6 @@ pub enum Condition {
     Ready,
     /// Reads have used so much memory that [`Upkeep::refresh`] should be called.
     NeedsRefresh,
-    /// Reads may block for a long time. This is reported shortly before the blocking begins, so that a short read
-    /// that has already started can still finish.
+    /// Reads may block for a long time.
     Busy,
 }

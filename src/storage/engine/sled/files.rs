@@ -66,14 +66,25 @@ pub(super) fn newest_log(db: &Path) -> Result<(u64, u64)> {
     Ok((newest, metadata.len()))
 }
 
-/// Returns the compressed content of sled's newest metadata snapshot, if there is one.
-pub(super) fn newest_snapshot(db: &Path) -> Result<Option<Vec<u8>>> {
+/// Returns the compressed content of sled's newest metadata snapshot, followed by that of the later logs. Fails if sled's
+/// metadata thread replaces these files meanwhile.
+pub(super) fn read_frames(db: &Path) -> Result<Vec<u8>> {
     let dir = db.join("metadata");
-    let (snapshots, _) = list(&dir)?;
-    let newest = snapshots.last();
-    newest
-        .map(|newest| read_snapshot(&dir, *newest))
-        .transpose()
+    let (snapshots, logs) = list(&dir)?;
+    let Some(&snapshot) = snapshots.last() else {
+        return Err(damaged(&dir, "no snapshot file"));
+    };
+    let mut content = read_snapshot(&dir, snapshot)?;
+    for log in snapshot + 1..=logs.last().copied().unwrap_or(0) {
+        let path = log_path(&dir, log);
+        let mut rest = &read(&path)?[..];
+        while !rest.is_empty() {
+            let length = frame_length(rest).ok_or_else(|| damaged(&path, "invalid frame"))?;
+            content.extend_from_slice(&rest[HEAD..length - TAIL]);
+            rest = &rest[length..];
+        }
+    }
+    Ok(content)
 }
 
 /// Reads one of sled's metadata snapshots, which is a single frame, and returns the frame's content.

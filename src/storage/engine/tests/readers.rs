@@ -125,24 +125,6 @@ fn found(kind: Kind, dir: &Path) -> u8 {
 }
 
 #[test]
-fn reopen_is_announced_to_readers() {
-    let dir = TempDir::new();
-    let tables = tables(Kind::Sled, dir.path(), buffer::Options::default());
-    let announced = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            while !announced.load(Ordering::SeqCst) {
-                tables.compact().unwrap();
-            }
-        });
-        block_until("a reopen is announced", || tables.is_slow_read(1));
-        announced.store(true, Ordering::SeqCst);
-    });
-    assert!(!tables.is_slow_read(1));
-    tables.close().unwrap();
-}
-
-#[test]
 fn readers_make_nothing_durable() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
