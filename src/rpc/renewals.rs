@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::Stream;
@@ -12,6 +13,7 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use futures_util::stream::FuturesOrdered;
 use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::net::memory::Charge;
@@ -22,6 +24,9 @@ const STEP_BYTES: usize = 4 << 10;
 
 /// The maximum number of IDs that one stream reads ahead. They take as much memory as a large request.
 const MAX_WAITING: usize = 1 << 18;
+
+/// The time for reading IDs until the task yields. It is enough for all that an HTTP/2 connection receives in one poll.
+const READ_TIME: Duration = Duration::from_millis(10);
 
 /// Runs `renew` for up to `most` of `ids` at a time, and returns the results in order. Reads further IDs meanwhile, as
 /// long as `charge` can grow. Each renewal is charged like a call: without a leader, it waits just as long.
@@ -37,7 +42,10 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
     let ids = stream::poll_fn(move |cx| unconstrained(ids.next()).poll_unpin(cx));
     let (mut ids, mut failure) = (Some(ids), None);
     let (mut waiting, mut running) = (VecDeque::new(), FuturesOrdered::new());
+    // The caller polls again after each result, so the time adds up until this stream is pending.
+    let mut spent = Duration::ZERO;
     stream::poll_fn(move |cx| {
+        let start = Instant::now();
         loop {
             while running.len() < most
                 && let Some(&id) = waiting.front()
@@ -58,6 +66,10 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
             let bytes = waiting.capacity() * size_of::<i64>();
             let has_memory =
                 waiting.len() < MAX_WAITING && charge.resize(bytes - bytes % STEP_BYTES).is_ok();
+            if spent + start.elapsed() > READ_TIME {
+                cx.waker().wake_by_ref();
+                break;
+            }
             match ids
                 .as_mut()
                 .filter(|_| has_memory)
@@ -68,10 +80,14 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
                 Some(Poll::Pending) | None => break,
             }
         }
+        spent += start.elapsed();
         match running.poll_next_unpin(cx) {
-            Poll::Ready(None) if ids.is_some() => Poll::Pending,
-            Poll::Ready(None) => Poll::Ready(failure.take().map(Err)),
-            polled => polled,
+            Poll::Ready(Some(result)) => Poll::Ready(Some(result)),
+            Poll::Ready(None) if ids.is_none() => Poll::Ready(failure.take().map(Err)),
+            Poll::Ready(None) | Poll::Pending => {
+                spent = Duration::ZERO;
+                Poll::Pending
+            }
         }
     })
 }
@@ -83,8 +99,8 @@ mod tests {
     use super::*;
     use crate::net::memory::tests::accounts;
 
-    #[test]
-    fn ids_are_read_ahead_until_memory_is_short() {
+    #[tokio::test(start_paused = true)]
+    async fn ids_are_read_ahead_until_memory_is_short() {
         let ([account], mut read) = (accounts(10 << 20), 0);
         let ids = stream::repeat(Ok(7)).inspect(|_| read += 1);
         let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_, _| {
@@ -106,7 +122,7 @@ mod tests {
         assert_eq!(results, [Some(1), Some(2), Some(3), None]);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn one_poll_takes_all_ids_that_have_arrived() {
         let ([account], (sender, mut arrived)) =
             (accounts(10 << 20), tokio::sync::mpsc::channel(1000));
@@ -117,5 +133,21 @@ mod tests {
         });
         assert!(results.next().now_or_never().is_none());
         assert_eq!(sender.capacity(), 1000);
+    }
+
+    #[test]
+    fn ids_that_are_slow_to_decode_do_not_block_the_thread() {
+        let ([account], mut read) = (accounts(10 << 20), 0);
+        let ids = stream::repeat(Ok(7)).take(100).inspect(|_| {
+            let start = Instant::now();
+            while start.elapsed() <= READ_TIME {}
+            read += 1;
+        });
+        let mut results = in_order(ids, account.charge(Kind::Requests), 2, |_, _| async {
+            Ok(())
+        });
+        while let Some(Some(_)) = results.next().now_or_never() {}
+        drop(results);
+        assert!(read <= 1, "{read}");
     }
 }
