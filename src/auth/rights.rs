@@ -161,6 +161,13 @@ impl Auth {
         })
     }
 
+    /// Returns the most keys that [`Auth::check_held`] visits in one lease to check the permission to write.
+    pub fn most_visits(&self, who: &Who) -> usize {
+        let user = self.users.get(who.name()).filter(|_| self.enabled);
+        let user = user.filter(|user| !user.has_role(ROOT));
+        user.map_or(0, |user| self.rights(user).write.count() + 1)
+    }
+
     fn rights<'a>(&self, user: &'a User) -> &'a Rights {
         user.rights.get_or_init(|| {
             let roles = user.record.user.iter().flat_map(|user| &user.roles);

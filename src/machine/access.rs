@@ -21,6 +21,9 @@ use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request;
 
+/// A command is heavy if its permission check visits more keys of leases than this. That takes half a millisecond.
+const LIGHT_VISITS: usize = 1000;
+
 impl Machine {
     /// Returns the error that the permissions of `who`, or an alarm, would cause if the command were applied now.
     pub fn check_access(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
@@ -187,9 +190,34 @@ impl Machine {
         Ok(())
     }
 
+    /// Returns true if the permission check of a put or a transaction may take long. It visits a key in each permitted
+    /// range for each lease, in all branches.
+    pub fn has_heavy_check(&self, who: &Who, command: &Command) -> bool {
+        let (most, mut leases) = (self.auth.most_visits(who), BTreeSet::new());
+        match command {
+            _ if most == 0 => {}
+            Command::Put(request) => leases.extend([request.lease]),
+            Command::Txn(request) => add_leases(request, &mut leases),
+            _ => {}
+        }
+        let visits = |id| self.lessor.key_count(LeaseId(id)).min(most);
+        leases.into_iter().map(visits).sum::<usize>() > LIGHT_VISITS
+    }
+
     /// Checks the permission for all keys of a lease. Passes if the lease does not exist.
     pub fn check_lease(&self, who: &Who, access: Access, id: LeaseId) -> Result<(), ApiError> {
         let first_from = |from: &[u8]| Some(&**self.lessor.keys_from(id, from)?.next()?);
         self.auth.check_held(who, access, first_from)
+    }
+}
+
+/// Adds the leases of the puts in all branches of a transaction.
+fn add_leases(request: &TxnRequest, leases: &mut BTreeSet<i64>) {
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(Request::RequestPut(put)) => leases.extend([put.lease]),
+            Some(Request::RequestTxn(txn)) => add_leases(txn, leases),
+            _ => {}
+        }
     }
 }

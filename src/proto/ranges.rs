@@ -12,6 +12,11 @@ use super::KeyRange;
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
+    /// The number of separate ranges.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Adds a key range, and merges it with the ranges that it overlaps or touches. Start and end keys are moved
     /// instead of copied where possible, because a key can be as long as a request.
     pub fn add(&mut self, range: KeyRange) {

@@ -1358,3 +1358,63 @@ fn a_large_deletion_is_rejected_after_another_one() {
     let applied: Vec<bool> = outcomes.iter().map(|it| it.reply.is_ok()).collect();
     assert_eq!(applied, [true, true, true, false]);
 }
+
+#[test]
+fn puts_on_leases_with_keys_in_many_permitted_ranges_are_heavy() {
+    let put = |key: String, lease| PutRequest {
+        key: key.into(),
+        lease,
+        ..PutRequest::default()
+    };
+    let mut commands = Vec::new();
+    for name in ["root", "narrow", "wide"] {
+        commands.extend([
+            Command::AuthUserAdd(AuthUserAddRequest {
+                name: name.into(),
+                ..AuthUserAddRequest::default()
+            }),
+            Command::AuthRoleAdd(AuthRoleAddRequest { name: name.into() }),
+            Command::AuthUserGrantRole(AuthUserGrantRoleRequest {
+                user: name.into(),
+                role: name.into(),
+            }),
+        ]);
+    }
+    let grant = |role: &str, key: String, range_end: &str| {
+        Command::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest {
+            name: role.into(),
+            perm: Some(Permission {
+                perm_type: 2,
+                key: key.into(),
+                range_end: range_end.into(),
+            }),
+        })
+    };
+    commands.push(grant("wide", "0".into(), ":"));
+    for id in 1..=20 {
+        commands.push(Command::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }));
+        for key in (0..100).map(|number| format!("{id}/{number}")) {
+            commands.push(Command::Put(put(key.clone(), id)));
+            commands.push(grant("narrow", key, ""));
+        }
+    }
+    commands.push(Command::AuthEnable(AuthEnableRequest {}));
+    let mut member = Member::new(Options::default());
+    for command in commands {
+        assert!(member.apply(&[proposal(command)])[0].reply.is_ok());
+    }
+    let is_heavy = |user: &str, leases: i64| {
+        let op = |id| RequestOp {
+            request: Some(Request::RequestPut(put(format!("{id}/0"), id))),
+        };
+        let txn = Command::Txn(TxnRequest {
+            failure: (1..=leases).map(op).collect(),
+            ..TxnRequest::default()
+        });
+        member
+            .machine
+            .has_heavy_check(&Who::user(user, u64::MAX), &txn)
+    };
+    assert!(is_heavy("narrow", 11));
+    assert!(!is_heavy("narrow", 10) && !is_heavy("wide", 20) && !is_heavy("root", 20));
+}

@@ -71,10 +71,17 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
-        let permit = match &command {
+        let mut permit = match &command {
             Command::Txn(txn) => self.acquire_heavy_permit(txn, permits, client).await?,
             _ => None,
         };
+        // Calls without a user do not take the store's lock.
+        if permit.is_none()
+            && !caller.who.name().is_empty()
+            && self.machine().has_heavy_check(&caller.who, &command)
+        {
+            permit = self.acquire_in_time(permits, client).await?;
+        }
         let submitted = match permit {
             None => self.submit(command, caller, Some(client)).await,
             permit => Box::pin(self.submit_with(permit, command, caller)).await,

@@ -361,10 +361,7 @@ impl Node {
         if !is_heavy && !is_large.await? {
             return Ok(None);
         }
-        let permit = permits.acquire_shared(client);
-        // Box this future, so that the futures of calls that need no permit stay small.
-        let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
-        let permit = Arc::new(permit.map_err(|_| ApiError::Timeout)?);
+        let permit = self.acquire_in_time(permits, client).await?;
         // A value of any size can be compared and kept. Beyond `MAX_BYTES`, the store rejects the transaction.
         let most = (BUDGET.limit() / VALUES_FRACTION).max(2 * self.0.max_request_bytes);
         if most < values::MAX_BYTES
@@ -372,7 +369,19 @@ impl Node {
         {
             return Err(ApiError::TooManyOps);
         }
-        Ok(Some(permit))
+        Ok(permit)
+    }
+
+    /// Waits for one of `permits`, but at most for the timeout of a request.
+    pub(super) async fn acquire_in_time(
+        &self,
+        permits: &Permits,
+        client: &Account,
+    ) -> Result<Permit, ApiError> {
+        let permit = permits.acquire_shared(client);
+        // Box this future, so that the futures of calls that need no permit stay small.
+        let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
+        Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
     }
 
     /// Returns true if the stored values that a transaction depends on have more than `most` bytes.
