@@ -148,6 +148,8 @@ pub struct Core {
     watchers: Slab<Watcher>,
     /// The number of watchers that have requested previous values (`prev_kv`).
     prev_kvs: usize,
+    /// The revisions whose previous values are too large to be loaded for synced watchers. They are sent as history.
+    incomplete: Vec<i64>,
     streams: HashMap<u64, Stream>,
     matching: Synced,
     /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
@@ -181,6 +183,7 @@ impl Core {
             tip,
             watchers: Slab::new(),
             prev_kvs: 0,
+            incomplete: Vec::new(),
             streams: HashMap::new(),
             matching: Synced::default(),
             behind: Default::default(),
@@ -519,6 +522,11 @@ impl Core {
         }
     }
 
+    /// Sets the revisions that lack previous values in the next calls of [`Core::dispatch`].
+    pub fn set_incomplete(&mut self, revisions: &[i64]) {
+        revisions.clone_into(&mut self.incomplete);
+    }
+
     /// Sends a change to the synced watchers, with one response for each revision.
     pub async fn dispatch(
         &mut self,
@@ -555,6 +563,8 @@ impl Core {
             return;
         }
         hits.sort_unstable();
+        let has_previous =
+            events.len() <= MAX_SYNCED_PREVIOUS && !self.incomplete.contains(&self.tip);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
         let mut wanted = Vec::new();
@@ -574,7 +584,7 @@ impl Core {
                 continue;
             }
             let encode = || encoded.take(&wanted, watcher.prev_kv);
-            let is_loaded = !watcher.prev_kv || events.len() <= MAX_SYNCED_PREVIOUS;
+            let is_loaded = !watcher.prev_kv || has_previous;
             if is_loaded && let Some(events) = watcher.outbox.admit(encode) {
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;

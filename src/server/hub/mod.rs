@@ -459,18 +459,16 @@ impl HubTask {
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
             let wanted = self.core.with_previous(events).await;
-            let loading = Previous::load(
-                self.node.clone(),
-                wanted,
-                self.slice_bytes,
-                previous::free_bytes,
-            );
+            let loading = Previous::load(self.node.clone(), wanted, self.slice_bytes, |events| {
+                previous::free_bytes(events).min(SLICE_BYTES)
+            });
             let Some(previous) = loading.await? else {
                 self.jump().await;
                 return Ok(true);
             };
             self.recheck_if_auth_changed().await;
             let to = previous.to;
+            self.core.set_incomplete(&previous.incomplete);
             for change in &changes {
                 let (events, last) = (before(&change.events, to), change.revision.min(to - 1));
                 let encode = &mut |event: &Event| previous.encode(event);

@@ -34,6 +34,8 @@ pub struct Previous {
     encoded: HashMap<usize, Bytes, FixedState>,
     /// The first revision that was left out, or `i64::MAX`.
     pub to: i64,
+    /// The revisions that lack some previous values, because they exceed their limit.
+    pub incomplete: Vec<i64>,
 }
 
 fn address(event: &Event) -> usize {
@@ -55,6 +57,7 @@ impl Previous {
         let previous = Previous {
             encoded: HashMap::with_capacity_and_hasher(events.len(), FixedState::default()),
             to: i64::MAX,
+            incomplete: Vec::new(),
         };
         if events.is_empty() {
             return Ok(Some(previous));
@@ -146,6 +149,9 @@ impl Loader {
         let bytes = self.bytes - self.earlier_bytes;
         let limit = || (self.revision_bytes)(self.events.len());
         if bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit) {
+            if self.previous.incomplete.last() != Some(&self.revision) {
+                self.previous.incomplete.push(self.revision);
+            }
             return None;
         }
         self.node.query_local(|it| it.store.find_previous(event))

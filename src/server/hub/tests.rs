@@ -521,3 +521,26 @@ async fn a_large_deletion_is_kept_until_its_previous_values_are_sent() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn large_previous_values_are_loaded_as_history() {
+    const KEYS: usize = (SLICE_BYTES >> 20) + 2;
+    with_member("previous-large", async |node, _| {
+        for number in 0..KEYS {
+            alone::put(node, format!("k{number}").as_bytes(), 1 << 20).await;
+        }
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let now = node.query_local(|it| it.store.revision());
+        let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
+        created.expect("a hub");
+        task.step().await.expect("the store is readable");
+        delete_names(node).await;
+        while task.step().await.expect("the store is readable") {}
+        assert_eq!(deletions_received(&stream), 0);
+        while task.read_back().await.expect("the store is readable") {}
+        let events = responses(&stream).flat_map(|it| it.events);
+        assert_eq!(events.filter(|it| it.prev_kv.is_some()).count(), KEYS);
+    })
+    .await;
+}
