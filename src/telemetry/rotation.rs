@@ -87,7 +87,11 @@ impl Rotating {
             .strftime(STAMP)
             .to_string();
         let backup = Names::of(&self.path).backup(&stamp);
-        fs::rename(&self.path, backup)?;
+        match fs::rename(&self.path, backup) {
+            // The file was deleted, or the last rotation has failed to create it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            renamed => renamed?,
+        }
         *self = Rotating::open(&self.path, self.rotation)?;
         // Clean up old log files on a separate thread, because compressing them would block the thread that logs.
         let (path, rotation) = (self.path.clone(), self.rotation);
@@ -164,8 +168,10 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
         })
         .collect();
     backups.sort_by(|one, other| other.cmp(one));
-    let oldest = now.to_zoned_datetime(rotation.zone()).datetime()
-        - jiff::Span::new().days(rotation.max_days);
+    let now = now.to_zoned_datetime(rotation.zone()).datetime();
+    let oldest = now.saturating_sub(jiff::SignedDuration::from_hours(
+        24 * i64::from(rotation.max_days),
+    ));
     for (at, (stamp, path)) in backups.into_iter().enumerate() {
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
         let too_old = rotation.max_days > 0 && stamp < oldest;
@@ -252,6 +258,23 @@ mod tests {
         let names = listed();
         assert!(settled(&names), "{names:?}");
         assert!(names.contains(&"etcd-1970-01-01T00-00-04.000.log.gz".into()));
+        fs::remove_dir_all(&dir).ok();
+    }
+
+    #[test]
+    fn a_deleted_file_and_a_huge_age_do_not_stop_the_rotation() {
+        let dir = std::env::temp_dir().join(format!("kv-rotation-deleted-{}", std::process::id()));
+        fs::create_dir_all(&dir).expect("a directory");
+        let (path, now) = (dir.join("etcd.log"), jiff::Timestamp::UNIX_EPOCH);
+        let rotation = Rotation {
+            max_days: u32::MAX,
+            ..Rotation::default()
+        };
+        let mut log = Rotating::open(&path, rotation).expect("a file");
+        fs::remove_file(&path).expect("deleted");
+        log.rotate(now).expect("rotated");
+        clean_up(&path, rotation, now).expect("cleaned up");
+        assert!(path.exists());
         fs::remove_dir_all(&dir).ok();
     }
 }
