@@ -41,11 +41,11 @@ async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) 
     if let Some((_, page)) = last.filter(|(started, _)| *started >= arrived) {
         return page;
     }
-    match &member {
-        Some(member) => measure(member),
-        None => process::measure(),
+    if let Some(member) = &member {
+        measure(member);
     }
     let render = move || {
+        process::measure();
         metrics::SCRAPES_IN_FLIGHT.inc();
         let text = metrics::text();
         metrics::SCRAPES_IN_FLIGHT.dec();
@@ -162,7 +162,6 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
 
 /// Updates the gauges that are computed only for a scrape.
 fn measure(member: &Member) {
-    process::measure();
     metrics::TASKS.set(member.node.threads().tasks() as i64);
     member.tls.measure();
     let status = member.node.status();
