@@ -220,8 +220,8 @@ impl Auth {
         if known.is_some_and(|known| !known.has_password()) {
             return Err(Unlisted::NoPassword.into());
         }
-        let any_user = self.users.values().find(|it| !it.hash().is_empty());
-        let hash = known.or(any_user).map_or(&[][..], User::hash);
+        let any_user = || self.users.values().find(|it| !it.hash().is_empty());
+        let hash = known.or_else(any_user).map_or(&[][..], User::hash);
         Ok(Secret {
             hash: hash.to_vec(),
             is_real: known.is_some(),

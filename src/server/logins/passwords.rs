@@ -125,9 +125,11 @@ impl Passwords {
             return Err(Unlisted::PasswordTooLong.into());
         }
         let cost = self.cost;
-        let hashed = self
-            .run(move || bcrypt::hash_with_result(password, cost))
-            .await?;
+        // Skip the job if this call is cancelled, so that retries do not fill the queue.
+        let password = Arc::new(password);
+        let wanted = Arc::downgrade(&password);
+        let hash = move || Some(bcrypt::hash_with_result(&*wanted.upgrade()?, cost));
+        let hashed = self.run(hash).await?.ok_or(ApiError::Stopped)?;
         let hashed = hashed.map_err(|error| Detailed::HashFailed {
             reason: error.to_string(),
         })?;
