@@ -157,19 +157,22 @@ impl Cache {
         let before = self.bytes();
         self.limit = self.budget / 100 * percent + self.budget % 100;
         self.reread.kept.lock().shrink(self.limit / REREAD_SHARE);
-        let excess = self.chunks.len().saturating_sub(self.capacity().max(1));
-        self.chunks.drain(..excess);
-        self.first += excess as u64;
+        self.evict(self.chunks.len().saturating_sub(self.capacity()));
         before.saturating_sub(self.bytes())
     }
 
     /// Frees about `bytes` of the oldest values, if that is a large part of the cache.
     pub fn make_room(&mut self, bytes: usize) {
         if bytes > (self.budget / 4).max(CHUNK_BYTES) {
-            let chunks = (bytes >> self.chunk_bits).min(self.chunks.len().saturating_sub(1));
-            self.chunks.drain(..chunks);
-            self.first += chunks as u64;
+            self.evict(bytes >> self.chunk_bits);
         }
+    }
+
+    /// Frees this many of the oldest chunks. The newest chunk always stays.
+    fn evict(&mut self, chunks: usize) {
+        let chunks = chunks.min(self.chunks.len().saturating_sub(1));
+        self.chunks.drain(..chunks);
+        self.first += chunks as u64;
     }
 
     /// The maximum number of chunks that the value cache may hold.
