@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn history_with_one_large_event_passes_an_exhausted_budget() {
+    fn only_the_last_event_of_a_small_response_may_be_large() {
         let client = Arc::new(Account::of(
             crate::net::client_key("10.0.0.1:1"),
             &crate::net::memory::BUDGET,
