@@ -71,6 +71,7 @@ pub async fn call(
                 values,
                 of: route.takes,
                 begun: false,
+                values_read: 0,
                 reading: None,
             };
             grpc.stream(method, parts.headers, messages, timeout, remote)
@@ -154,7 +155,7 @@ fn error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", shown(status, Escape::Html))
 }
 
-/// After skipping this many invalid JSON values in a request stream, the task yields to other tasks.
+/// After this many JSON values of a request stream, valid or not, the task yields to other tasks.
 const AT_ONCE: usize = 100;
 
 /// Converts the JSON values of a body to the request messages of a call.
@@ -162,6 +163,8 @@ struct Messages {
     values: Values,
     of: &'static Type,
     begun: bool,
+    /// The number of values since the task last yielded.
+    values_read: usize,
     /// The conversion of a large JSON value to protobuf, while it runs on a blocking thread.
     reading: Option<Boxed<Result<Bytes, Status>>>,
 }
@@ -197,10 +200,11 @@ impl http_body::Body for Messages {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        for _ in 0..AT_ONCE {
+        while self.values_read < AT_ONCE {
             let Some(message) = ready!(self.poll_next(cx)) else {
                 return Poll::Ready(None);
             };
+            self.values_read += 1;
             match message {
                 // An invalid value does not end a stream that has started.
                 Err(status) if self.begun && status.code() == Code::InvalidArgument => {
@@ -215,6 +219,7 @@ impl http_body::Body for Messages {
                 }
             }
         }
+        self.values_read = 0;
         cx.waker().wake_by_ref();
         Poll::Pending
     }
