@@ -81,6 +81,8 @@ pub fn deletions_per_flush() -> usize {
 
 /// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
 const BACKLOG_BYTES: usize = 16 << 20;
+/// The same limit while the engine is reopened or defragmented, if memory allows. That can take seconds.
+const MAX_BACKLOG_BYTES: usize = 256 << 20;
 
 pub type Durable = Box<dyn Fn() -> u64 + Send + Sync>;
 pub type Fatal = Box<dyn Fn(Fault) + Send + Sync>;
@@ -124,6 +126,7 @@ impl Tables {
             free_space: OnceLock::new(),
             buffer: RwLock::default(),
             waiting_bytes: AtomicUsize::new(0),
+            backlog_bytes: AtomicUsize::new(BACKLOG_BYTES),
             flushed: AtomicU64::new(live.applied),
             flushes: AtomicU64::new(0),
             live: Mutex::new(live),
@@ -394,6 +397,8 @@ struct Shared {
     buffer: RwLock<Buffer>,
     /// The size of the active write buffer in bytes. This copy can be read without the lock.
     waiting_bytes: AtomicUsize,
+    /// Writers block when `waiting_bytes` reaches this.
+    backlog_bytes: AtomicUsize,
     flushed: AtomicU64,
     /// Counts the beginnings and ends of the work on the engine, so it is odd during such work.
     flushes: AtomicU64,
@@ -494,7 +499,7 @@ impl Control {
 
 impl Shared {
     fn has_capacity(&self) -> bool {
-        self.waiting_bytes.load(Ordering::Relaxed) < BACKLOG_BYTES
+        self.waiting_bytes.load(Ordering::Relaxed) < self.backlog_bytes.load(Ordering::Relaxed)
     }
 
     fn wait_for_capacity(self: &Arc<Self>) {

@@ -18,7 +18,9 @@ use std::time::Instant;
 use rustix::io::Errno;
 use tracing::warn;
 
+use super::BACKLOG_BYTES;
 use super::Control;
+use super::MAX_BACKLOG_BYTES;
 use super::Shared;
 use super::Stop;
 use super::generation::Generation;
@@ -133,6 +135,10 @@ impl Shared {
             let frozen = Arc::new(std::mem::replace(&mut buffer.active, successor));
             buffer.frozen = Some(frozen.clone());
             self.waiting_bytes.store(0, Ordering::Relaxed);
+            // A generation that has grown during a reopen takes long to flush, so lower the limit gradually.
+            let backlog = self.backlog_bytes.load(Ordering::Relaxed) / 2;
+            self.backlog_bytes
+                .store(BACKLOG_BYTES.max(backlog), Ordering::Relaxed);
             frozen
         };
         // Take the lock before notifying. Otherwise a writer that has just found the buffer full could miss the
@@ -257,10 +263,29 @@ impl Shared {
         Ok(replaced)
     }
 
+    /// Runs `work`, during which nothing is flushed. Writers may buffer more meanwhile, so that they need not wait for it.
+    pub(super) fn with_larger_backlog(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        // A flush holds about three copies of its bytes in memory, and they must fit on the disk.
+        let disk = self.free_space.get().map_or(u64::MAX, |space| space.free());
+        let free = memory::spare().min(usize::try_from(disk).unwrap_or(usize::MAX));
+        let bytes = (free / 4).clamp(BACKLOG_BYTES, MAX_BACKLOG_BYTES);
+        self.backlog_bytes.fetch_max(bytes, Ordering::Relaxed);
+        drop(self.control.lock());
+        self.done.notify_all();
+        let result = work();
+        // A writer that has found capacity must not block, because it holds the store's lock.
+        let buffer = self.buffer.read();
+        self.backlog_bytes.store(
+            BACKLOG_BYTES.max(buffer.active.bytes + 1),
+            Ordering::Relaxed,
+        );
+        result
+    }
+
     fn compact(&self) -> Result<()> {
         metrics::DEFRAG_INFLIGHT.set(1);
         let timer = metrics::BACKEND_DEFRAG.start_timer();
-        let result = self.engine.compact();
+        let result = self.with_larger_backlog(|| self.engine.compact());
         timer.observe_duration();
         metrics::DEFRAG_INFLIGHT.set(0);
         result
@@ -295,7 +320,7 @@ impl Shared {
             return Ok(ControlFlow::Break(()));
         }
         self.flushes.fetch_add(1, Ordering::Relaxed);
-        let refreshed = self.engine.refresh();
+        let refreshed = self.with_larger_backlog(|| self.engine.refresh());
         self.flushes.fetch_add(1, Ordering::Relaxed);
         refreshed?;
         for reply in step.settling {

@@ -402,6 +402,23 @@ fn a_writer_waits_for_an_engine_that_is_behind() {
 }
 
 #[test]
+fn writers_may_buffer_more_while_the_engine_is_reopened() {
+    // The log is never durable, so nothing is flushed.
+    let tables = open(&Disk::default(), &Log::default(), lazy());
+    let reopen = || {
+        let mut batch = Batch::default();
+        batch.put(Table::Meta, "large", vec![7; BACKLOG_BYTES]);
+        tables.write(batch, 1);
+        assert!(tables.has_capacity());
+        Ok(())
+    };
+    tables.shared.with_larger_backlog(reopen).unwrap();
+    assert!(tables.has_capacity());
+    tables.write(put("small", "value"), 1);
+    assert!(!tables.has_capacity());
+}
+
+#[test]
 fn frozen_generation_counts_as_live_bytes() {
     let log = Log::default();
     let tables = open(&Disk::default(), &log, eager());
