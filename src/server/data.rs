@@ -12,6 +12,10 @@ use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
+/// If the copies for one response would exceed this many bytes, only pieces below [`TINY_BYTES`] are copied. Tracking
+/// a piece takes 40 bytes.
+const MAX_COPIED_BYTES: usize = 256 << 10;
+const TINY_BYTES: usize = 96;
 
 /// The bytes of a response, in several buffers. Small pieces are copied into the buffer `own`. Large pieces are shared
 /// with other responses, and are sent between the copied pieces.
@@ -152,7 +156,29 @@ impl Joined {
 
     /// Appends bytes that other responses may also send. Copies them only if they are small.
     pub fn share(&mut self, bytes: Bytes) {
-        if bytes.len() < SHARED_BYTES {
+        self.share_from(SHARED_BYTES, bytes);
+    }
+
+    /// Like [`Joined::share`], for the events of one response. A large deletion can have hundreds of megabytes.
+    pub fn share_all(&mut self, all: Vec<Bytes>) {
+        let copied = |least: usize| {
+            all.iter()
+                .map(Bytes::len)
+                .filter(move |length| *length < least)
+        };
+        let mut least = SHARED_BYTES;
+        if copied(least).sum::<usize>() > MAX_COPIED_BYTES {
+            least = TINY_BYTES;
+            // Growing buffers would hold their old contents for a moment.
+            self.own.reserve(copied(least).sum());
+            self.pieces.reserve(all.len() - copied(least).count() + 1);
+        }
+        all.into_iter()
+            .for_each(|bytes| self.share_from(least, bytes));
+    }
+
+    fn share_from(&mut self, least: usize, bytes: Bytes) {
+        if bytes.len() < least {
             return self.own.put_slice(&bytes);
         }
         self.shared += bytes.len();
@@ -232,5 +258,16 @@ mod tests {
         let mut data = joined.finish();
         data.advance(4);
         assert_eq!(data.copy_to_bytes(SHARED_BYTES).as_ptr(), large.as_ptr());
+    }
+
+    #[test]
+    fn a_large_response_copies_only_its_tiny_events() {
+        let events = [Bytes::from(vec![1; 400]), Bytes::from(vec![2; 10])];
+        let events: Vec<Bytes> = events.into_iter().cycle().take(2000).collect();
+        let mut joined = Joined::default();
+        joined.share_all(events.clone());
+        let mut data = joined.finish();
+        assert_eq!(data.own.len(), 1000 * 10);
+        assert!(data.copy_to_bytes(data.remaining()) == events.concat());
     }
 }

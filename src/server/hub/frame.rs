@@ -150,7 +150,7 @@ impl Frame {
         match self.events {
             Events::None => {}
             Events::One(event) => out.share(event),
-            Events::Many(events) => events.into_iter().for_each(|event| out.share(event)),
+            Events::Many(events) => out.share_all(events),
         }
     }
 }
