@@ -5,8 +5,8 @@
 //! wrong. That is harmless: a restore reads the records after the checkpoint's revision, which include every such key.
 //!
 //! ```text
-//! head     H, revision, records and bytes of the last size block
-//! sizes    S, { number, records, bytes } of the blocks before that one
+//! head     H, revision, and records, bytes and largest record of the last size block
+//! sizes    M, { number, records, bytes, largest record } of the blocks before that one
 //! large    L, { main, sub, bytes } of large records, if there are any
 //! held     T, { main, sub } of records that are in the tables, but not in the index
 //! keys     K, { bytes shared with the key before, length of the rest, rest, lease, versions,
@@ -50,7 +50,9 @@ const VERSIONS_PER_PIECE: usize = 1024;
 const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
-const SIZES: u8 = b'S';
+const SIZES: u8 = b'M';
+/// Earlier builds wrote the sizes, and the head, without the largest record.
+const OLD_SIZES: u8 = b'S';
 const LARGE: u8 = b'L';
 const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
@@ -121,8 +123,7 @@ impl Checkpoint {
             Stage::Head => {
                 self.stage = Stage::Sizes(i64::MIN);
                 let mut out = vec![HEAD];
-                let Block { records, bytes } = self.last_block;
-                put_numbers(&mut out, &[self.revision as u64, records, bytes]);
+                put_size(&mut out, self.revision, self.last_block);
                 Some(out)
             }
             Stage::Sizes(from) => {
@@ -157,7 +158,7 @@ impl Checkpoint {
                 self.stage = Stage::Sizes(number);
                 break;
             }
-            put_numbers(&mut out, &[number as u64, block.records, block.bytes]);
+            put_size(&mut out, number, block);
         }
         out
     }
@@ -233,6 +234,10 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers
         .iter()
         .for_each(|number| encode_varint(*number, out));
+}
+
+fn put_size(out: &mut Vec<u8>, at: i64, block: Block) {
+    put_numbers(out, &[at as u64, block.records, block.bytes, block.largest]);
 }
 
 fn put_key(out: &mut Vec<u8>, last: &[u8], key: &[u8], lease: i64) {
@@ -372,7 +377,7 @@ impl Reading {
                 let mut last = Vec::new();
                 while rest.has_remaining() {
                     match kind {
-                        SIZES => self.size(&mut rest)?,
+                        SIZES | OLD_SIZES => self.size(&mut rest, kind == SIZES)?,
                         LARGE => drop(
                             self.sizes
                                 .large
@@ -390,20 +395,16 @@ impl Reading {
 
     fn head(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.revision = number(rest)? as i64;
-        let (records, bytes) = (number(rest)?, number(rest)?);
-        if records > 0 {
-            let block = Block { records, bytes };
+        let block = size_block(rest, |rest| !rest.is_empty())?;
+        if block.records > 0 {
             self.sizes.restore(Sizes::number(self.revision), block);
         }
         (self.revision > 0).then_some(())
     }
 
-    fn size(&mut self, rest: &mut &[u8]) -> Option<()> {
+    fn size(&mut self, rest: &mut &[u8], has_largest: bool) -> Option<()> {
         let at = number(rest)? as i64;
-        let block = Block {
-            records: number(rest)?,
-            bytes: number(rest)?,
-        };
+        let block = size_block(rest, |_| has_largest)?;
         self.sizes.restore(at, block);
         (block.records > 0).then_some(())
     }
@@ -438,6 +439,19 @@ impl Reading {
         }
         Some(())
     }
+}
+
+fn size_block(rest: &mut &[u8], has_largest: impl FnOnce(&[u8]) -> bool) -> Option<Block> {
+    let (records, bytes) = (number(rest)?, number(rest)?);
+    let largest = match has_largest(rest) {
+        true => number(rest)?,
+        false => bytes / records.max(1),
+    };
+    Some(Block {
+        records,
+        bytes,
+        largest,
+    })
 }
 
 fn version(rest: &mut &[u8], before: i64) -> Option<Version> {

@@ -83,6 +83,12 @@ struct Job {
     begun: bool,
 }
 
+#[derive(Default)]
+struct Unflushed {
+    records: u64,
+    bytes: u64,
+}
+
 /// The progress of compactions.
 pub(super) struct Compactor {
     pub(super) compacted: i64,
@@ -96,8 +102,10 @@ pub(super) struct Compactor {
     pub(super) written: usize,
     /// The record that was deleted last.
     dropped: Revision,
+    /// The most bytes that further deletions can load in the block of revisions of `dropped`.
+    unloaded: u64,
     /// The number of deleted records and the bytes of their pages, since the last [`Store::take_flush`].
-    unflushed: Block,
+    unflushed: Unflushed,
     jobs: VecDeque<Job>,
     /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
@@ -134,7 +142,8 @@ impl Compactor {
             pending_deletes: PendingDeletes::default(),
             written: 0,
             dropped: Revision::default(),
-            unflushed: Block::default(),
+            unloaded: u64::MAX,
+            unflushed: Unflushed::default(),
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
             answers: VecDeque::new(),
@@ -448,14 +457,17 @@ impl Store {
         let unflushed = &mut self.compactor.unflushed;
         let is_due = unflushed.bytes >= FLUSH_BYTES || unflushed.records >= records as u64;
         if is_due {
-            *unflushed = Block::default();
+            *unflushed = Unflushed::default();
         }
         is_due
     }
 
     fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
         let previous = std::mem::replace(&mut self.compactor.dropped, at);
-        self.compactor.unflushed.bytes += self.sizes.loaded(previous, at);
+        let loaded = self
+            .sizes
+            .loaded(previous, at, &mut self.compactor.unloaded);
+        self.compactor.unflushed.bytes += loaded;
         self.compactor.unflushed.records += 1;
         self.sizes.free(at);
         batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
@@ -479,6 +491,8 @@ pub(super) struct Sizes {
 pub(super) struct Block {
     pub records: u64,
     pub bytes: u64,
+    /// The size of the largest record that was ever added, but at most [`LARGE_RECORD_BYTES`].
+    pub largest: u64,
 }
 
 const BLOCK_BITS: u32 = 10;
@@ -489,6 +503,7 @@ impl Sizes {
         let block = self.blocks.entry(at.main >> BLOCK_BITS).or_default();
         block.records += 1;
         block.bytes += bytes as u64;
+        block.largest = block.largest.max(bytes.min(LARGE_RECORD_BYTES) as u64);
         self.records += 1;
         self.total += bytes as u64;
         if bytes > LARGE_RECORD_BYTES {
@@ -497,20 +512,25 @@ impl Sizes {
     }
 
     /// Estimates the bytes that the engine loads to delete the record `at` after the record `previous`: the record
-    /// itself, and at most one page of those between the two.
-    fn loaded(&self, previous: Revision, at: Revision) -> u64 {
+    /// itself, and at most one page of those between the two. These are assumed to be the largest of their block, because
+    /// large records come in bursts. `unloaded` keeps the most bytes of the block that can still be loaded.
+    fn loaded(&self, previous: Revision, at: Revision, unloaded: &mut u64) -> u64 {
         let Some(block) = self.blocks.get(&Sizes::number(at.main)) else {
             return 0;
         };
+        let page = storage::page_bytes(block.largest);
+        if at < previous || Sizes::number(previous.main) != Sizes::number(at.main) {
+            *unloaded = block.records.saturating_mul(block.largest);
+        }
         let distance = match at.main.abs_diff(previous.main) {
             0 => u64::from(at.sub.abs_diff(previous.sub)),
-            revisions => revisions
-                .saturating_mul(block.records)
-                .div_ceil(1 << BLOCK_BITS),
+            revisions => revisions.saturating_mul(block.records.div_ceil(1 << BLOCK_BITS)),
         };
+        let between = distance.saturating_sub(1).saturating_mul(block.largest);
+        let between = between.min(page).min(*unloaded);
+        *unloaded -= between;
         let mean = block.bytes / block.records;
-        let between = distance.saturating_sub(1).saturating_mul(mean);
-        self.large.get(&at).unwrap_or(&mean) + between.min(storage::page_bytes(mean))
+        self.large.get(&at).unwrap_or(&mean) + between
     }
 
     pub(super) fn free(&mut self, at: super::Revision) {
@@ -595,8 +615,23 @@ mod tests {
         (0..127).for_each(|sub| sizes.add(at(sub), 10));
         sizes.add(at(127), 1 << 20);
         (0..127).for_each(|sub| sizes.free(at(sub)));
-        assert_eq!(sizes.loaded(at(126), at(127)), 1 << 20);
+        assert_eq!(sizes.loaded(at(126), at(127), &mut 0), 1 << 20);
         sizes.free(at(127));
         assert!(sizes.large.is_empty());
+    }
+
+    #[test]
+    fn a_burst_of_large_records_counts_in_full_among_small_ones() {
+        let (mut sizes, at) = (Sizes::default(), |main| Revision { main, sub: 0 });
+        (1024..2000).for_each(|main| sizes.add(at(main), 100));
+        (2000..2040).for_each(|main| sizes.add(at(main), 30_000));
+        (1024..2000).for_each(|main| sizes.free(at(main)));
+        let (mut previous, mut unloaded, mut loaded) = (at(1), 0, 0);
+        for main in (2000..2040).step_by(4) {
+            loaded += sizes.loaded(previous, at(main), &mut unloaded);
+            sizes.free(at(main));
+            previous = at(main);
+        }
+        assert!((30 * 30_000..=41 * 30_000).contains(&loaded), "{loaded}");
     }
 }

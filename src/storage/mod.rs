@@ -75,14 +75,11 @@ impl Table {
     }
 }
 
-/// Estimates the size of a page of [`Table::Revisions`] whose records have `record_bytes` each. In the default engine,
-/// a page has 8 pairs of up to 32 KiB, and a pair packs 16 records of up to 1 KiB.
+/// The largest page of [`Table::Revisions`] whose records have at most `record_bytes` each. In the default engine, a page
+/// has 8 pairs of up to 32 KiB, and a pair packs 16 records of up to 1 KiB.
 pub fn page_bytes(record_bytes: u64) -> u64 {
-    let pair = match record_bytes {
-        ..=1024 => 16 * record_bytes,
-        _ => record_bytes.min(32 << 10),
-    };
-    8 * pair
+    let packed = 16 * record_bytes.min(1024);
+    8 * packed.max(record_bytes.min(32 << 10))
 }
 
 /// Limits for a scan. The scan ends with the pair that reaches either limit.
