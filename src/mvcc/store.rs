@@ -637,7 +637,8 @@ impl Past {
                     revisions += 1;
                 }
                 bytes += record.size();
-                if bytes + events.len() * EVENT_BYTES > self.memory {
+                // Each event is also encoded.
+                if 2 * bytes + events.len() * EVENT_BYTES > self.memory {
                     events.retain(|it: &Arc<Event>| it.revision() < last);
                     return Ok((events, last));
                 }
