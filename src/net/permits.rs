@@ -53,11 +53,16 @@ impl Permits {
         [queue(Some(connection)), queue(None), self.all.clone()]
     }
 
-    pub async fn acquire(&self, account: &Account) -> [OwnedSemaphorePermit; 3] {
+    pub fn acquire(&self, account: &Account) -> impl Future<Output = [OwnedSemaphorePermit; 3]> {
+        self.acquire_many(account, 1)
+    }
+
+    /// Waits for `count` permits, which must not exceed the share of an address.
+    pub async fn acquire_many(&self, account: &Account, count: u32) -> [OwnedSemaphorePermit; 3] {
         let [connection, address, all] = self.semaphores(account);
-        let connection = connection.acquire_owned().await;
-        let address = Turns::exempt(pin!(address.acquire_owned())).await;
-        let all = Turns::exempt(pin!(all.acquire_owned())).await;
+        let connection = connection.acquire_many_owned(count).await;
+        let address = Turns::exempt(pin!(address.acquire_many_owned(count))).await;
+        let all = Turns::exempt(pin!(all.acquire_many_owned(count))).await;
         [connection, address, all].map(|it| it.expect("never closed"))
     }
 

@@ -6,7 +6,7 @@
 //! | kind | what is charged, and until when | share | beyond it |
 //! |---|---|---|---|
 //! | requests | 8 KiB for each call and its message, until the response is sent | 20 % | rejected |
-//! | proposals | writes of 16 KiB or more and large deletions, until they are applied | 5 % | wait |
+//! | proposals | writes and deletions that need 2 KiB or more, until they are applied | 5 % | wait (`raft/propose/admission.rs`) |
 //! | responses | reserved before they are built, until the socket has taken them | 50 % | wait for 30 s, then rejected |
 //! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
 //! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
@@ -65,7 +65,7 @@ pub enum Kind {
 /// account over the backlog limit gets no new charges, even if the share has space.
 const TABLE: [(&str, usize, usize); 6] = [
     ("requests", 20, usize::MAX),
-    ("proposals", 5, 256 << 20),
+    ("proposals", 5, usize::MAX),
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),

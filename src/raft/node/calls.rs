@@ -2,6 +2,7 @@
 //!
 //! Both have a timeout and fail with etcd's errors.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -27,6 +28,7 @@ use crate::machine::follow;
 use crate::metrics;
 use crate::mvcc;
 use crate::mvcc::index::excess_bytes;
+use crate::net::Turns;
 use crate::net::memory;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
@@ -46,13 +48,16 @@ const MAX_BACKLOG: u64 = 5000;
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
-/// A smaller proposal is not charged. A full queue of them takes 16 MiB, also after their calls were cancelled.
+/// A smaller proposal needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
+
+/// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
+const PUT_BYTES: u64 = 512;
 
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
 
-/// A write with a higher [weight](command::weight) needs a permit, because fewer than 64 of them fit into a log entry.
+/// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
 
@@ -163,7 +168,9 @@ impl Node {
         let copied = match &command {
             Command::V2(request) => self.machine().v2.copied_bytes(request),
             // The queue keeps the decoded transaction, even after its call is cancelled.
-            Command::Txn(request) => request.allocated_bytes(),
+            Command::Txn(request) => {
+                request.allocated_bytes() + mvcc::txn::sum_puts(request, |_| PUT_BYTES) as usize
+            }
             _ => 0,
         };
         let extra = match command {
@@ -179,26 +186,8 @@ impl Node {
         Ok((proposal, written))
     }
 
-    /// Charges `bytes` for a proposal of `client`. If memory is short, the addresses of the clients take turns. A heavy
-    /// write passes no `client`: it holds the only permit, so it must not wait for the other writes of its address.
-    async fn charge_proposal(
-        &self,
-        bytes: usize,
-        client: Option<&Account>,
-    ) -> Result<Charge, ApiError> {
-        let limits = &self.0.limits;
-        let mut charge = limits.memory.charge(Kind::Proposals);
-        let bytes = bytes.min(BUDGET.share(Kind::Proposals) / 2);
-        if charge.resize(bytes).is_err() {
-            let _permit = match client {
-                Some(client) => Some(limits.proposal_waits.acquire(client).await),
-                None => None,
-            };
-            charge.wait(bytes).await?;
-        }
-        Ok(charge)
-    }
-
+    /// Proposes a command, and waits until it is applied. A heavy write passes no `client`: it holds the only permit, so
+    /// it must not wait for the other writes of its address.
     async fn submit(
         &self,
         command: Command,
@@ -210,33 +199,28 @@ impl Node {
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
+        let has_values =
+            matches!(&command, Command::Txn(txn) if !mvcc::txn::stored(txn).is_empty());
         let deletion = self.deletion_bytes(&command);
         let (mut proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
-        let written = written + deletion;
+        let (written, weight) = (written + deletion, command::weight(&proposal));
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
-            let _permit = match client.filter(|_| command::weight(&proposal) > LIGHT_WEIGHT) {
+            // The queue and this call share the admission, because a cancelled proposal stays in the queue.
+            let mut admitted = None;
+            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || has_values {
+                let client = client.unwrap_or(&inner.limits.memory);
                 // Box this future, so that the futures of small writes stay small.
-                Some(client) => Some(Box::pin(inner.limits.medium_writes.acquire(client)).await),
-                None => None,
-            };
-            // The queue and this call share the proposal's memory charge, because a cancelled proposal stays in the
-            // queue.
-            let mut memory = None;
-            if written >= SMALL_PROPOSAL_BYTES {
-                // Box this future, so that the futures of small writes stay small.
-                match Box::pin(self.charge_proposal(written, client)).await {
-                    Ok(charge) => memory = Some(Arc::new(charge)),
-                    Err(error) => return Some(Err(error.into())),
-                }
+                let admission = Box::pin(inner.limits.writes.admit(client, written, weight));
+                admitted = Some(Arc::new(admission.await));
             }
             let command = command::of(&proposal).expect("it was built from a command");
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            let admitted = self.check_memory(command);
-            let min_keys = match admitted.and_then(|()| self.admit_deletion(deletion)) {
+            let checked = self.check_memory(command);
+            let min_keys = match checked.and_then(|()| self.admit_deletion(deletion)) {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
             };
@@ -246,11 +230,16 @@ impl Node {
             let pending = Pending {
                 proposal,
                 waiter,
-                memory: memory.clone(),
+                admitted: admitted.clone(),
             };
             inner.queues.proposals.send(pending).await.ok()?;
             // A removed member may never learn the outcome. A result that has already arrived is still returned.
-            inner.removed.run_until_cancelled(answer).await?.ok()
+            let mut answer = pin!(inner.removed.run_until_cancelled(answer));
+            match admitted {
+                // Other connections may wait for its permits. The limits of a log entry bound the calls that it wakes.
+                Some(_) => Turns::exempt(answer.as_mut()).await?.ok(),
+                None => answer.await?.ok(),
+            }
         });
         let result = match done.await {
             Ok(Some(result)) => return result,

@@ -46,6 +46,7 @@ use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
+use crate::raft::propose::admission::Admission;
 use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
@@ -92,15 +93,11 @@ pub struct Limits {
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Permits,
-    /// Permits for writes of which only a few fit into a log entry, held until the write is applied. The half that one
-    /// address can hold fills at least two entries, and at most 64.
-    pub medium_writes: Permits,
+    /// Limits the other expensive writes.
+    pub writes: Admission,
     /// Each heavy read can hold up to [`values::MAX_BYTES`] that are not charged. There are more permits than one only
     /// if these fit into a fifth of the memory limit.
     pub heavy_reads: Permits,
-    /// Permits to wait for the memory of a proposal, one for each address. A tiny request can need megabytes, so
-    /// thousands of them would delay the large writes of other addresses.
-    pub proposal_waits: Permits,
     /// Permits for loading values on blocking threads. There are at most half as many as tokio has blocking threads, so
     /// that a thread is always free to load the values that a log entry needs.
     pub loads: Permits,
@@ -121,12 +118,12 @@ pub struct Limits {
 impl Limits {
     /// Returns the limits of a process whose memory limit is `memory_limit` bytes.
     pub fn new(memory_limit: usize) -> Limits {
+        let memory = Arc::<Account>::default();
         Limits {
-            memory: Arc::default(),
+            writes: Admission::new(memory.clone()),
+            memory,
             heavy_writes: Permits::new(1),
-            medium_writes: Permits::new(256),
             heavy_reads: Permits::new((memory_limit / 5 / values::MAX_BYTES).clamp(1, 4)),
-            proposal_waits: Permits::new(2),
             loads: Permits::new((memory_limit / LIMIT_PER_LOAD).clamp(8, 256)),
             diverted_until: AtomicU64::new(0),
             diverted_loads: Permits::new(8),

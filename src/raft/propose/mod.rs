@@ -9,6 +9,7 @@
 //!
 //! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
+pub mod admission;
 pub mod queue;
 pub mod request;
 

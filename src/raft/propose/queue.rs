@@ -9,9 +9,9 @@ use std::sync::Arc;
 use prost::Message;
 use tokio::sync::oneshot;
 
+use super::admission::Admitted;
 use crate::machine::command;
 use crate::mvcc::txn::ENTRY_WEIGHT;
-use crate::net::memory::Charge;
 use crate::proto::kvpb;
 use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
@@ -29,18 +29,17 @@ pub const MAX_FORWARDED: usize = 64;
 pub struct Pending {
     pub proposal: kvpb::Proposal,
     pub waiter: Waiter,
-    /// The proposal's memory charge. The queue holds it until the proposal is in an entry, and the caller until the
-    /// response.
-    pub memory: Option<Arc<Charge>>,
+    /// The queue holds this until the proposal is in an entry, and the caller until the response.
+    pub admitted: Option<Arc<Admitted>>,
 }
 
 impl Pending {
-    /// A proposal that is not charged to the memory budget.
+    /// A proposal that needs no admission.
     pub fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
         Pending {
             proposal,
             waiter,
-            memory: None,
+            admitted: None,
         }
     }
 
@@ -140,7 +139,7 @@ impl Queue {
                 break;
             }
             let next = self.own.pop_front().expect("it has a front");
-            drop(next.memory);
+            drop(next.admitted);
             proposals.push(next.proposal);
             waiters.push(Some(next.waiter));
         }

@@ -409,13 +409,15 @@ async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
         assert!((&mut call).now_or_never().is_none());
         calls.push(call);
     }
-    assert_eq!(put_at(&node, "k", "w").await, before + 128 + 1);
+    // One address can have four log entries of them.
+    let admitted = (4 * crate::mvcc::txn::ENTRY_WEIGHT / 20) as i64;
+    assert_eq!(put_at(&node, "k", "w").await, before + admitted + 1);
     assert!(join_all(calls).await.iter().all(Result::is_ok));
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_write_that_compares_an_empty_range_needs_a_permit() {
+async fn a_write_that_compares_an_empty_range_needs_admission() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let compare = Compare {
@@ -428,11 +430,9 @@ async fn a_write_that_compares_an_empty_range_needs_a_permit() {
         success: vec![put_op("k", "v")],
         ..Default::default()
     });
-    let permits = || node.limits().medium_writes.available_permits();
-    let all = permits();
     let mut proposed = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut proposed).now_or_never().is_none());
-    assert_eq!(permits(), all - 1);
+    assert!(node.has_long_proposals());
     proposed.await.expect("applied");
     node.shutdown().await;
 }

@@ -350,72 +350,40 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_write_does_not_wait_for_all_writes_of_another_address() {
-        alone::with_member("proposal-waits", async |node, _| {
-            // These charges exceed the backlog limit of proposals.
-            let hold = |_| {
-                let mut charge = node.limits().memory.charge(Kind::Proposals);
-                charge.set(16 << 20);
-                charge
-            };
-            let held: Vec<Charge> = (0..17).map(hold).collect();
-            let mut calls = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| {
-                let mut memory = Remote::new(from.into()).memory.charge(Kind::Responses);
-                let put = Command::Put(PutRequest {
-                    key: b"k".to_vec(),
-                    value: vec![7; 100_000],
-                    ..PutRequest::default()
-                });
-                Box::pin(async move { node.propose_for(put, Caller::default(), &mut memory).await })
-            });
-            for call in &mut calls {
-                assert!(call.as_mut().now_or_never().is_none());
-            }
-            drop(held);
-            let [first, _second, other] = calls;
-            first.await.expect("stored");
-            other.await.expect("stored before the second write");
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn heavy_write_does_not_wait_for_all_writes_of_any_address() {
-        alone::with_member("heavy-waits", async |node, _| {
+    async fn writes_do_not_wait_for_the_admission_of_another_address() {
+        alone::with_member("admission", async |node, _| {
             let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
-            let limits = node.limits();
-            // Another write of the busy address waits for memory during the whole test.
-            let _waiting = limits.proposal_waits.acquire(&busy.memory).await;
-            let hold = |_| {
-                let mut charge = limits.memory.charge(Kind::Proposals);
-                charge.set(16 << 20);
-                charge
-            };
-            let held: Vec<Charge> = (0..17).map(hold).collect();
-            let mut calls = [&busy, &busy, &busy, &other].map(|remote| {
+            let _held = node
+                .limits()
+                .writes
+                .admit(&busy.memory, usize::MAX, 0)
+                .await;
+            let propose = async |remote: &Remote, command| {
                 let mut memory = remote.memory.charge(Kind::Responses);
-                let compare = Compare {
-                    key: vec![b'a'; 20_000],
-                    range_end: b"b".to_vec(),
-                    target: compare::CompareTarget::Value as i32,
-                    ..Compare::default()
-                };
-                let txn = Command::Txn(TxnRequest {
-                    compare: vec![compare],
-                    ..TxnRequest::default()
-                });
-                Box::pin(async move { node.propose_for(txn, Caller::default(), &mut memory).await })
+                node.propose_for(command, Caller::default(), &mut memory)
+                    .await
+            };
+            let put = Command::Put(PutRequest {
+                key: b"k".to_vec(),
+                value: vec![7; 100_000],
+                ..PutRequest::default()
             });
-            for call in &mut calls {
-                assert!(call.as_mut().now_or_never().is_none());
-            }
-            // Let the task of the first write run while memory is short.
-            tokio::task::yield_now().await;
-            drop(held);
-            let [first, second, _third, last] = calls;
-            first.await.expect("applied");
-            second.await.expect("applied");
-            last.await.expect("applied before the third write");
+            let mut waiting = Box::pin(propose(&busy, put.clone()));
+            assert!(waiting.as_mut().now_or_never().is_none());
+            propose(&other, put).await.expect("stored");
+            // Other addresses wait for the permit of a heavy write, so it does not wait for its own address either.
+            let compare = Compare {
+                key: b"a".to_vec(),
+                range_end: b"b".to_vec(),
+                target: compare::CompareTarget::Value as i32,
+                ..Compare::default()
+            };
+            let heavy = Command::Txn(TxnRequest {
+                compare: vec![compare],
+                ..TxnRequest::default()
+            });
+            propose(&busy, heavy).await.expect("applied");
+            assert!(waiting.as_mut().now_or_never().is_none());
         })
         .await;
     }

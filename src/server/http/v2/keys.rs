@@ -623,15 +623,12 @@ mod tests {
                 ..Default::default()
             };
             propose(&server.member, request).await.expect("a new key");
-            // These charges exceed the backlog limit of proposals.
-            let hold = |_| {
-                let mut charge = node.limits().memory.charge(Kind::Proposals);
-                charge.set(16 << 20);
-                charge
-            };
-            let held: Vec<Charge> = (0..17).map(hold).collect();
-            let remotes =
-                ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+            let remotes = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
+            let _held = node
+                .limits()
+                .writes
+                .admit(&remotes[0].memory, usize::MAX, 0)
+                .await;
             let mut calls = remotes.each_ref().map(|remote| {
                 let request = http::Request::put("/v2/keys/a?refresh=true&ttl=100");
                 let request = request.body(Some(Bytes::new())).expect("a valid URL");
@@ -640,10 +637,9 @@ mod tests {
             for call in &mut calls {
                 assert!(call.as_mut().now_or_never().is_none());
             }
-            drop(held);
-            let [first, _second, other] = calls;
-            first.await.expect("refreshed");
-            other.await.expect("refreshed before the second call");
+            let [first, other] = calls;
+            other.await.expect("refreshed");
+            assert!(first.now_or_never().is_none());
         })
         .await;
     }
