@@ -218,6 +218,12 @@ impl Node {
                 admitted = Some(Arc::new(admission.await));
             }
             let command = command::of(&proposal).expect("it was built from a command");
+            if has_values
+                && let (Command::Txn(txn), Some(_)) = (command, client)
+                && let Err(error) = Box::pin(self.check_still_light(txn)).await
+            {
+                return Some(Err(error.into()));
+            }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let checked = self.check_memory(command);
             let min_keys = match checked.and_then(|()| self.admit_deletion(deletion)) {

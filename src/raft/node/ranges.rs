@@ -381,6 +381,16 @@ impl Node {
         Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
     }
 
+    /// Fails if the stored values of a light transaction have become large while it waited for admission. The loads
+    /// do not queue with those of its address, because other addresses may wait for it.
+    pub(super) async fn check_still_light(&self, request: &TxnRequest) -> Result<(), ApiError> {
+        let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, None);
+        match Turns::exempt(pin!(is_large)).await? {
+            true => Err(ApiError::TooManyRequests),
+            false => Ok(()),
+        }
+    }
+
     /// Returns true if the stored values that a transaction depends on have more than `most` bytes.
     async fn values_exceed(
         &self,

@@ -807,3 +807,29 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
     assert!(update("newest", 100).await.is_ok());
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_light_transaction_is_rejected_if_its_values_grow_while_it_waits() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let limits = node.limits();
+    let held = limits.writes.admit(&limits.memory, usize::MAX, 0).await;
+    let txn = txn_if("k", "other", put_op("done", "yes"));
+    let mut waiting = Box::pin(node.propose(txn, Caller::default()));
+    assert!((&mut waiting).now_or_never().is_none());
+    let mut memory = crate::net::Remote::new("10.0.0.2:1".into())
+        .memory
+        .charge(memory::Kind::Responses);
+    let grown = node.propose_for(
+        put("k", &"v".repeat(200 << 10)),
+        Caller::default(),
+        &mut memory,
+    );
+    grown.await.expect("stored");
+    drop(held);
+    assert!(matches!(
+        waiting.await,
+        Err(Error::Api(ApiError::TooManyRequests))
+    ));
+    node.shutdown().await;
+}
