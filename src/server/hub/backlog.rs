@@ -3,14 +3,17 @@
 //! While its outbox is full, a stream is skipped ("parked"). This is tracked per stream, because a stream may have very
 //! many watchers.
 //!
-//! Slices of history start alternately at the lowest revision, and at the stream that has waited longest. The first
-//! rule lets watchers reach the same revision, so that they share slices. The second rule prevents a flood of watches
-//! of old revisions from blocking the watchers of later ones.
+//! Slices of history start alternately at the lowest revision, and at the longest waiting stream of the next client. The
+//! first rule lets watchers reach the same revision, so that they share slices. The second rule prevents a flood of
+//! watches from blocking others. It serves addresses in turn, and the connections of each address.
 //!
 //! A stream is in `ready` and in `waiting` exactly once if it has watchers and is not parked, and otherwise not at all.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
+
+/// The group of a stream's address, and a number that identifies its connection.
+pub type Client = (usize, usize);
 
 #[derive(Default)]
 pub struct Backlog {
@@ -18,8 +21,11 @@ pub struct Backlog {
     /// The streams that can receive history now, as pairs of revision and stream ID. The revision is the lowest one
     /// that a watcher of the stream needs, and determines the order.
     ready: BTreeSet<(i64, u64)>,
-    /// The same streams, as pairs of [`Queue::since`] and stream ID.
-    waiting: BTreeSet<(u64, u64)>,
+    /// The same streams, as their client, [`Queue::since`] and stream ID.
+    waiting: BTreeSet<(Client, u64, u64)>,
+    /// The group of addresses that was selected last, and the connection that was selected last in each group.
+    last_group: usize,
+    last_connections: HashMap<usize, usize>,
     /// The number of calls of [`Backlog::select`].
     slices: u64,
     /// The position in `ready` at which the current slice starts.
@@ -30,6 +36,7 @@ pub struct Backlog {
 #[derive(Default)]
 struct Queue {
     watchers: BTreeSet<(i64, usize)>,
+    client: Client,
     is_parked: bool,
     /// The number of the slice at which the stream was last queued, served or parked.
     since: u64,
@@ -44,8 +51,11 @@ impl Queue {
 
 impl Backlog {
     /// Adds an unsynced watcher to its stream's queue. Returns false if the watcher is already queued.
-    pub fn insert(&mut self, stream: u64, next: i64, id: usize) -> bool {
-        self.change(stream, |queue| queue.watchers.insert((next, id)))
+    pub fn insert(&mut self, client: Client, stream: u64, next: i64, id: usize) -> bool {
+        self.change(stream, |queue| {
+            queue.client = client;
+            queue.watchers.insert((next, id))
+        })
     }
 
     pub fn remove(&mut self, stream: u64, next: i64, id: usize) {
@@ -66,13 +76,29 @@ impl Backlog {
     /// Selects the stream for the next slice. Returns the lowest revision that it needs, and its ID. Skips streams that
     /// wait for their response queue to drain.
     pub fn select(&mut self) -> Option<(i64, u64)> {
-        let (lowest, (_, longest)) = (*self.ready.first()?, *self.waiting.first()?);
+        let lowest = *self.ready.first()?;
         self.slices += 1;
         self.start = match self.slices % 2 {
             1 => lowest,
-            _ => self.queues[&longest].position(longest)?,
+            _ => {
+                let stream = self.next_stream()?;
+                self.queues[&stream].position(stream)?
+            }
         };
         Some(self.start)
+    }
+
+    /// Moves on to the next client, and returns its stream that has waited longest.
+    fn next_stream(&mut self) -> Option<u64> {
+        let first_from = |client: Client| self.waiting.range((client, 0, 0)..).next().copied();
+        let first = first_from((self.last_group + 1, 0)).or_else(|| first_from((0, 0)))?;
+        let (group, _) = first.0;
+        let last = self.last_connections.get(&group);
+        let next = last.and_then(|last| first_from((group, last + 1)));
+        let ((_, connection), _, stream) = next.filter(|it| it.0.0 == group).unwrap_or(first);
+        self.last_group = group;
+        self.last_connections.insert(group, connection);
+        Some(stream)
     }
 
     /// Removes and returns the unsynced watcher with the lowest next revision that is at least the selected one, and
@@ -95,13 +121,13 @@ impl Backlog {
             ..Queue::default()
         });
         if let Some(position) = queue.position(stream) {
-            self.waiting.remove(&(queue.since, stream));
+            self.waiting.remove(&(queue.client, queue.since, stream));
             let was_ready = self.ready.remove(&position);
             debug_assert!(was_ready, "a stream is ready at its lowest revision");
         }
         let changed = change(queue);
         if let Some(position) = queue.position(stream) {
-            self.waiting.insert((queue.since, stream));
+            self.waiting.insert((queue.client, queue.since, stream));
             let is_new = self.ready.insert(position);
             debug_assert!(is_new, "a stream is in `ready` at most once");
         }
@@ -129,12 +155,12 @@ mod tests {
     fn a_parked_stream_keeps_its_watchers_and_blocks_no_other_stream() {
         let mut backlog = Backlog::default();
         for (stream, next, id) in [(1, 5, 0), (2, 3, 1), (1, 4, 2), (2, 9, 3)] {
-            assert!(backlog.insert(stream, next, id));
+            assert!(backlog.insert((0, 0), stream, next, id));
         }
         assert_eq!(backlog.select(), Some((3, 2)));
         backlog.park(2);
-        assert!(!backlog.insert(2, 3, 1));
-        assert!(backlog.insert(2, 2, 4));
+        assert!(!backlog.insert((0, 0), 2, 3, 1));
+        assert!(backlog.insert((0, 0), 2, 2, 4));
         assert_eq!(backlog.select(), Some((4, 1)));
         assert_eq!(backlog.take(5, 9), [(4, 2)]);
         backlog.resume(2);
@@ -148,13 +174,29 @@ mod tests {
     #[test]
     fn a_flood_of_old_watches_does_not_block_a_later_one() {
         let mut backlog = Backlog::default();
-        backlog.insert(1, 9000, 0);
+        backlog.insert((0, 0), 1, 9000, 0);
         let mut taken = Vec::new();
         for id in 1..=2 {
-            backlog.insert(1 + id as u64, 1, id);
+            backlog.insert((0, 0), 1 + id as u64, 1, id);
             let (from, _) = backlog.select().expect("a stream");
             taken.extend(backlog.take(from + 1000, 512));
         }
         assert_eq!(taken, [(1, 1), (9000, 0)]);
+    }
+
+    #[test]
+    fn a_flood_of_streams_does_not_block_another_connection_or_address() {
+        let mut backlog = Backlog::default();
+        for stream in 1..=100 {
+            backlog.insert((5, 1), stream, 1, stream as usize);
+        }
+        backlog.insert((5, 2), 101, 9000, 101);
+        backlog.insert((6, 3), 102, 8000, 102);
+        let mut served = Vec::new();
+        for _ in 0..6 {
+            let (from, _) = backlog.select().expect("a stream");
+            served.extend(backlog.take(from + 1, 1).into_iter().map(|(_, id)| id));
+        }
+        assert!(served.contains(&101) && served.contains(&102), "{served:?}");
     }
 }

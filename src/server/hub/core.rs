@@ -375,7 +375,12 @@ impl Core {
                 _ => SHORT_HISTORY,
             };
             let behind = &mut self.behind[watcher.queue];
-            behind.insert(watcher.outbox.stream, watcher.next, id)
+            behind.insert(
+                watcher.outbox.client(),
+                watcher.outbox.stream,
+                watcher.next,
+                id,
+            )
         };
         debug_assert!(is_new, "watcher {id} is already listed");
     }
@@ -767,7 +772,8 @@ impl Core {
             while let Some((next, id)) = self.behind[self.current_queue].pop(to) {
                 let watcher = &mut self.watchers[id];
                 watcher.queue = LARGE_REVISIONS;
-                self.behind[LARGE_REVISIONS].insert(watcher.outbox.stream, next, id);
+                let outbox = &watcher.outbox;
+                self.behind[LARGE_REVISIONS].insert(outbox.client(), outbox.stream, next, id);
                 self.pairs += listing_weight(&watcher.range);
                 self.yield_if_due().await;
             }

@@ -16,6 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
 
+use super::backlog::Client;
 use super::frame::Events;
 use super::frame::Frame;
 use crate::metrics;
@@ -166,6 +167,10 @@ impl Outbox {
             watches: events.clone(),
             events,
         }
+    }
+
+    pub fn client(&self) -> Client {
+        (self.events.group(), Arc::as_ptr(&self.events).addr())
     }
 
     pub fn push(&self, frame: Frame) {
