@@ -49,6 +49,8 @@ pub struct Dialer {
     from: Option<IpAddr>,
     /// The timeout for establishing a connection, if any.
     limit: Option<Duration>,
+    /// See [`Stream::set_ack_timeout`].
+    ack_timeout: Option<Duration>,
     local: Option<Arc<Local>>,
 }
 
@@ -84,6 +86,14 @@ impl Dialer {
     pub fn connecting_within(self, limit: Duration) -> Dialer {
         let limit = Some(limit);
         Dialer { limit, ..self }
+    }
+
+    /// Sets the [timeout for sent bytes](Stream::set_ack_timeout) of new connections.
+    pub fn with_ack_timeout(self, ack_timeout: Option<Duration>) -> Dialer {
+        Dialer {
+            ack_timeout,
+            ..self
+        }
     }
 
     /// Connects to `endpoint` by calling `connect`, without a socket and without TLS.
@@ -138,6 +148,9 @@ impl Dialer {
         let connecting = Stream::connect(&to.address, self.from);
         let connected = tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
         let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::HostUnreachable.into()))?;
+        if let Some(timeout) = self.ack_timeout {
+            stream.set_ack_timeout(timeout)?;
+        }
         match to.is_secure {
             true => self.tls.connect(stream, &to.address.host(), http2).await,
             false => Ok(stream),

@@ -65,6 +65,15 @@ impl Stream {
         Ok(Stream::Tcp(stream))
     }
 
+    /// Makes a plain TCP connection fail if the other side acknowledges no sent bytes for `timeout`. The kernel would
+    /// otherwise resend them for minutes.
+    pub fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
+        match self {
+            Stream::Tcp(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(timeout)),
+            _ => Ok(()),
+        }
+    }
+
     pub fn unix(stream: UnixStream) -> Stream {
         Stream::Unix(PeekableUnix::new(stream))
     }

@@ -39,6 +39,10 @@ pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
+/// A connection for log entries fails if the other member's kernel acknowledges no bytes for this long. The timeout of a
+/// request grows with its size, up to a minute. That is too long if a firewall has silently dropped the connection.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A recipient ID that matches any member.
 pub const ANY_MEMBER: u64 = 0;
 
@@ -84,7 +88,8 @@ impl Connect for PeerDialer {
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         let urls = self.known.lock().get(&to).cloned().unwrap_or_default();
         let to = if lane == Lane::Hello { ANY_MEMBER } else { to };
-        let dialer = self.dialer.clone();
+        let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
+        let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);
         Box::pin(async move {
             if urls.is_empty() {
                 let unknown = "no peer URL is known for this member";
