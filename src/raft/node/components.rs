@@ -3,7 +3,6 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use futures_util::TryStreamExt;
@@ -79,7 +78,7 @@ impl Components {
             // An in-memory engine would lose the snapshot in a restart.
             memory_bytes: opened.checkpoint.as_ref().and(options.install_memory_bytes),
             incoming: Incoming::default(),
-            ahead_of_log: AtomicU64::new(opened.ahead_of_log),
+            ahead_of_log: opened.ahead_of_log.into(),
         };
         let log_disk = environment.disk.free(&opened.dir.wal);
         let max_log_bytes = log_disk.map_or(u64::MAX, |(_, size)| size / 4);

@@ -3,9 +3,9 @@
 use std::mem;
 use std::sync::Arc;
 use std::sync::Weak;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
 use tracing::info;
 
 use super::Applied;
@@ -34,8 +34,9 @@ pub struct Installer {
     /// See `Options::install_memory_bytes`.
     pub memory_bytes: Option<usize>,
     pub incoming: Incoming,
-    /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0.
-    pub ahead_of_log: AtomicU64,
+    /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0. The lock is held
+    /// while the marker file of a snapshot is written or removed.
+    pub ahead_of_log: Mutex<u64>,
 }
 
 impl Installer {
@@ -67,11 +68,8 @@ impl Installer {
             ..
         } = &*self.applier;
         let Some(new) = received.machine else {
-            {
-                // `follow_log` must not remove the marker of an earlier snapshot: the new engine gets the same name.
-                let _machine = state.machine.write();
-                self.ahead_of_log.store(0, Ordering::Release);
-            }
+            // `follow_log` must not remove the marker of an earlier snapshot: the new engine gets the same name.
+            *self.ahead_of_log.lock() = 0;
             received.ready.commit()?;
             received.committed.cancel();
             return Err(Fault::NeedsRestart(
@@ -87,6 +85,7 @@ impl Installer {
         // readers.
         state.tables.wait_idle();
         let (now, replaced) = {
+            let mut ahead_of_log = self.ahead_of_log.lock();
             let mut machine = state.machine.write();
             // Invalidate the pins before the new tables become readable: a reader without the lock checks its pin after
             // reading.
@@ -94,7 +93,7 @@ impl Installer {
             let files = state.tables.replace(received.ready)?;
             let flushed = state.tables.flushed();
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
-            self.ahead_of_log.store(flushed, Ordering::Release);
+            *ahead_of_log = flushed;
             let former = mem::replace(&mut *machine, new);
             // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
             // new ones.
@@ -131,13 +130,10 @@ impl Installer {
     /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From
     /// then on, a start that finds the log behind the engine knows that entries were lost.
     pub fn follow_log(&self) -> Result<(), Fault> {
-        let Applier { state, log, .. } = &*self.applier;
-        // Hold the lock, so that no other snapshot is installed meanwhile.
-        let _machine = state.machine.read();
-        let ahead = self.ahead_of_log.load(Ordering::Acquire);
-        if ahead > 0 && log.durable() >= ahead {
+        let mut ahead = self.ahead_of_log.lock();
+        if *ahead > 0 && self.applier.log.durable() >= *ahead {
             successor::forget(&*self.space.disk, &self.space.dir)?;
-            self.ahead_of_log.store(0, Ordering::Release);
+            *ahead = 0;
         }
         Ok(())
     }
