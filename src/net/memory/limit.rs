@@ -5,6 +5,7 @@
 
 use std::fs::read_to_string;
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
@@ -79,8 +80,11 @@ fn field(text: &str, name: &str) -> Option<u64> {
 /// Returns the resident memory in bytes. Avoids `statm`, which needs the page size: rustix crashes under valgrind when
 /// it reads the page size.
 pub fn resident() -> usize {
+    /// The result if the file cannot be read, because file descriptors have run out.
+    static LAST: AtomicU64 = AtomicU64::new(0);
     let status = read_to_string("/proc/self/status").unwrap_or_default();
-    field(&status, "VmRSS:").unwrap_or(0) as usize
+    let bytes = field(&status, "VmRSS:").inspect(|bytes| LAST.store(*bytes, SeqCst));
+    bytes.unwrap_or_else(|| LAST.load(SeqCst)) as usize
 }
 
 /// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
