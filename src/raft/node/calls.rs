@@ -38,6 +38,7 @@ use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::kvpb::Proposal;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
+use crate::raft::propose::admission;
 use crate::raft::propose::queue::Pending;
 use crate::runtime::blocking::Permit;
 
@@ -80,11 +81,7 @@ impl Node {
             Command::Txn(txn) => self.acquire_heavy_permit(txn, permits, client).await?,
             _ => None,
         };
-        // Calls without a user do not take the store's lock.
-        if permit.is_none()
-            && !caller.who.name().is_empty()
-            && self.machine().has_heavy_check(&caller.who, &command)
-        {
+        if permit.is_none() && self.is_heavy(&command, &caller) {
             permit = self.acquire_in_time(permits, client).await?;
         }
         let submitted = match permit {
@@ -103,6 +100,21 @@ impl Node {
             reply.fill(found?);
         }
         Ok(reply)
+    }
+
+    /// Returns true if a command must run alone, because its permission check is slow, or because a short request
+    /// needs much memory. Thousands of these would block the admission of other writes from the same address.
+    fn is_heavy(&self, command: &Command, caller: &Caller) -> bool {
+        let bytes = self.deletion_bytes(command) + self.kept_bytes(command);
+        // Calls without a user do not take the store's lock.
+        bytes > self.0.max_request_bytes && bytes > admission::share_bytes() / 16
+            || !caller.who.name().is_empty() && self.machine().has_heavy_check(&caller.who, command)
+    }
+
+    /// An upper bound for the stored values that a command writes again, in bytes.
+    fn kept_bytes(&self, command: &Command) -> usize {
+        let bytes = (command::kept(command) as usize).saturating_mul(self.0.max_request_bytes);
+        bytes.min(mvcc::values::MAX_BYTES)
     }
 
     /// Submits a command that is applied even if the client cancels the call. Holds `permit` until the command is
@@ -164,7 +176,7 @@ impl Node {
         caller: Caller,
     ) -> Result<(Proposal, usize), ApiError> {
         let inner = &self.0;
-        let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
+        let kept = self.kept_bytes(&command);
         let copied = match &command {
             Command::V2(request) => self.machine().v2.copied_bytes(request),
             // The queue keeps the decoded transaction, even after its call is cancelled.
@@ -182,8 +194,7 @@ impl Node {
         if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge);
         }
-        let written = length + copied + kept.min(mvcc::values::MAX_BYTES);
-        Ok((proposal, written))
+        Ok((proposal, length + copied + kept))
     }
 
     /// Proposes a command, and waits until it is applied. A heavy write passes no `client`: it holds the only permit, so

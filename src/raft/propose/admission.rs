@@ -24,6 +24,11 @@ const SHARE_BYTES: usize = 48 << 20;
 /// The weight that these permits stand for. It fills all log entries that can be in flight.
 const SHARE_WEIGHT: usize = super::ENTRIES_IN_FLIGHT * ENTRY_WEIGHT;
 
+/// The bytes of writes that one address may have admitted.
+pub fn share_bytes() -> usize {
+    (BUDGET.share(Kind::Proposals) / 2).clamp(1, SHARE_BYTES)
+}
+
 pub struct Admission {
     permits: Permits,
     memory: Arc<Account>,
@@ -46,7 +51,7 @@ impl Admission {
 
     /// Waits until a write of `client` may be proposed. A write that exceeds the share of an address takes all of it.
     pub async fn admit(&self, client: &Account, bytes: usize, weight: usize) -> Admitted {
-        let share_bytes = SHARE_BYTES.min(BUDGET.share(Kind::Proposals) / 2).max(1);
+        let share_bytes = share_bytes();
         let bytes = bytes.min(share_bytes);
         let count =
             (bytes * SHARE / share_bytes).max(weight.min(SHARE_WEIGHT) * SHARE / SHARE_WEIGHT);

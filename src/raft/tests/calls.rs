@@ -833,3 +833,28 @@ async fn a_light_transaction_is_rejected_if_its_values_grow_while_it_waits() {
     ));
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_short_request_that_needs_much_memory_waits_outside_the_admission() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let keep = |key: &str| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: key.into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        })),
+    };
+    let txn = Command::Txn(TxnRequest {
+        failure: ["a", "b", "c"].map(keep).into(),
+        ..TxnRequest::default()
+    });
+    let limits = node.limits();
+    let held = limits.heavy_writes.acquire(&limits.memory).await;
+    let mut waiting = Box::pin(node.propose(txn, Caller::default()));
+    assert!((&mut waiting).now_or_never().is_none());
+    assert!(!node.has_long_proposals());
+    drop(held);
+    waiting.await.expect("applied");
+    node.shutdown().await;
+}
