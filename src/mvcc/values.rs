@@ -181,6 +181,13 @@ impl Store {
         sizes
     }
 
+    /// Counts the current values in `ranges`, up to a little more than a command may depend on.
+    pub fn count_values(&self, ranges: &[(&[u8], &[u8])]) -> usize {
+        let mut count = 0;
+        self.walk_values(ranges, |_, _| count += 1);
+        count
+    }
+
     /// Finds the current values in the key `ranges` that are not cached, so that the caller can load them into the
     /// cache.
     pub fn missing_values(&self, ranges: &[(&[u8], &[u8])]) -> Values {

@@ -94,8 +94,8 @@ def compare(cluster):
 
 
 def compare_accepted(cluster):
-    """the same with 10,000 keys, the most that kv accepts"""
-    return comparison(cluster, 10_000)
+    """the same with 1000 keys, the most that kv accepts"""
+    return comparison(cluster, 1000)
 
 
 def range_in_write(cluster):

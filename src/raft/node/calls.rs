@@ -55,6 +55,10 @@ const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
+/// A write may depend on this many stored values. The other members load them while all later entries wait, and each
+/// value can need a page of 256 KiB.
+const MAX_STORED_VALUES: usize = 1000;
+
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
 
@@ -207,11 +211,14 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
+        let stored = command::stored(&command);
+        if !stored.is_empty() && self.machine().store.count_values(&stored) > MAX_STORED_VALUES {
+            return Err(ApiError::TooManyOps.into());
+        }
+        let has_values = !stored.is_empty() && matches!(command, Command::Txn(_));
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
-        let has_values =
-            matches!(&command, Command::Txn(txn) if !mvcc::txn::stored(txn).is_empty());
         let deletion = self.deletion_bytes(&command);
         let (mut proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.

@@ -858,3 +858,31 @@ async fn a_short_request_that_needs_much_memory_waits_outside_the_admission() {
     waiting.await.expect("applied");
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn a_write_may_compare_a_thousand_values() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let propose = |txn| node.propose(Command::Txn(txn), Caller::default());
+    let puts = TxnRequest {
+        success: (0..=1000)
+            .map(|it| put_op(&format!("k{it:04}"), "v"))
+            .collect(),
+        ..TxnRequest::default()
+    };
+    propose(puts).await.expect("stored");
+    let compare_until = |end: &str| TxnRequest {
+        compare: vec![Compare {
+            key: "k".into(),
+            range_end: end.into(),
+            target: CompareTarget::Value as i32,
+            ..Compare::default()
+        }],
+        success: vec![put_op("done", "yes")],
+        ..TxnRequest::default()
+    };
+    propose(compare_until("k1000")).await.expect("applied");
+    let refused = propose(compare_until("l")).await;
+    assert!(matches!(refused, Err(Error::Api(ApiError::TooManyOps))));
+    node.shutdown().await;
+}
