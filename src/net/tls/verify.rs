@@ -3,6 +3,7 @@
 //! webpki verifies the chain. This file adds one case that Go accepts and webpki does not: a certificate that is itself
 //! in the trusted file is accepted, even if it is marked as a CA. The certificates of `--auto-tls` are of this kind.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub struct Trusted {
     roots: Arc<RootCertStore>,
     /// The subjects of all certificates. A client selects its certificate by them.
     subjects: Vec<DistinguishedName>,
+    /// The Unix times at which all `roots` are valid.
+    all_valid: RangeInclusive<i64>,
     certificates: Vec<Certificate<'static>>,
 }
 
@@ -78,11 +81,39 @@ impl Trusted {
 
     fn new(certificates: Vec<Certificate<'static>>, all: &RootCertStore) -> Trusted {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().filter(|it| may_sign(it)).cloned());
+        let signers = || certificates.iter().filter(|it| may_sign(it));
+        roots.add_parsable_certificates(signers().cloned());
+        let (mut from, mut until) = (i64::MIN, i64::MAX);
+        for signer in signers().flat_map(parse) {
+            from = from.max(signer.validity().not_before.timestamp());
+            until = until.min(signer.validity().not_after.timestamp());
+        }
         Trusted {
+            all_valid: from..=until,
             roots: Arc::new(roots),
             subjects: all.subjects(),
             certificates,
+        }
+    }
+
+    /// Fails unless a verified chain also leads to a CA that is valid `now`. Go checks this, and webpki does not. If
+    /// some CA is not valid, `verifies` repeats the verification with the others.
+    fn check_root_time(
+        &self,
+        now: UnixTime,
+        verifies: impl FnOnce(Arc<RootCertStore>) -> bool,
+    ) -> Result<(), Error> {
+        if self.all_valid.contains(&(now.as_secs() as i64)) {
+            return Ok(());
+        }
+        let is_valid = |it: &&Certificate<'_>| {
+            may_sign(it) && parse(it).is_ok_and(|it| check_time(&it, now).is_ok())
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(self.certificates.iter().filter(is_valid).cloned());
+        match verifies(Arc::new(roots)) {
+            true => Ok(()),
+            false => Err(CertificateError::Expired.into()),
         }
     }
 
@@ -213,6 +244,7 @@ pub struct ClientVerifier {
     chains: Option<Arc<dyn ClientCertVerifier>>,
     trusted: Trusted,
     rules: Rules,
+    provider: Arc<CryptoProvider>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -223,7 +255,8 @@ impl ClientVerifier {
         provider: Arc<CryptoProvider>,
     ) -> Result<ClientVerifier, String> {
         let algorithms = provider.signature_verification_algorithms;
-        let chains = WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider);
+        let chains =
+            WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
         let chains = match trusted.roots.is_empty() && !trusted.certificates.is_empty() {
             true => None,
             false => Some(chains.build().map_err(|error| error.to_string())?),
@@ -232,6 +265,7 @@ impl ClientVerifier {
             chains,
             trusted,
             rules,
+            provider,
             algorithms,
         })
     }
@@ -253,7 +287,15 @@ impl ClientCertVerifier for ClientVerifier {
                 .chains
                 .as_ref()
                 .ok_or(CertificateError::UnknownIssuer)?;
-            chains.verify_client_cert(leaf, intermediates(others), now)?;
+            let verify = |chains: &dyn ClientCertVerifier| {
+                chains.verify_client_cert(leaf, intermediates(others), now)
+            };
+            verify(&**chains)?;
+            self.trusted.check_root_time(now, |roots| {
+                let chains =
+                    WebPkiClientVerifier::builder_with_provider(roots, self.provider.clone());
+                chains.build().is_ok_and(|chains| verify(&*chains).is_ok())
+            })?;
         }
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
@@ -334,8 +376,16 @@ impl ServerCertVerifier for ServerVerifier {
             (Some(trusted), _) if trusted.has(leaf, Side::Server, now)? => {
                 verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
             }
-            (Some(_), Some(chains)) => {
-                chains.verify_server_cert(leaf, intermediates(others), name, ocsp, now)?;
+            (Some(trusted), Some(chains)) => {
+                let verify = |chains: &WebPkiServerVerifier| {
+                    chains.verify_server_cert(leaf, intermediates(others), name, ocsp, now)
+                };
+                verify(chains)?;
+                trusted.check_root_time(now, |roots| {
+                    let chains =
+                        WebPkiServerVerifier::builder_with_provider(roots, self.provider.clone());
+                    chains.build().is_ok_and(|chains| verify(&chains).is_ok())
+                })?;
             }
             (Some(_), None) => return Err(CertificateError::UnknownIssuer.into()),
         }
@@ -444,6 +494,34 @@ mod tests {
             others[position] = intermediate.clone();
             let client = clients.verify_client_cert(&leaf, &others, now);
             let server = servers.verify_server_cert(&leaf, &others, &host, &[], now);
+            assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
+        }
+    }
+
+    #[test]
+    fn certificates_of_an_expired_ca_are_rejected() {
+        let [(expired, old), (valid, new)] = [2001, 4000].map(|year| {
+            let (mut params, key) = named(&format!("ca until {year}"));
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            let ca = params.self_signed(&key).unwrap().der().clone();
+            let issuer = Issuer::new(params, key);
+            let (params, key) = named("alice");
+            (ca, params.signed_by(&key, &issuer).unwrap().der().clone())
+        });
+        let trusted = || {
+            Trusted::new(
+                vec![expired.clone(), valid.clone()],
+                &RootCertStore::empty(),
+            )
+        };
+        let (provider, now) = (Settings::default().provider, UnixTime::now());
+        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
+        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
+        let host = ServerName::try_from("host").unwrap();
+        for (leaf, expected) in [(&old, false), (&new, true)] {
+            let client = clients.verify_client_cert(leaf, &[], now);
+            let server = servers.verify_server_cert(leaf, &[], &host, &[], now);
             assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
         }
     }
