@@ -30,8 +30,8 @@ pub struct Reloading<T> {
 }
 
 struct Cached {
-    /// The files' metadata at the last attempt to load them. `None` if a later change might leave the metadata the
-    /// same.
+    /// The files' metadata at the last attempt to load them. `None` if that has failed, or if a later change might
+    /// leave the metadata the same.
     stamps: Option<Vec<Stamp>>,
     /// The error that was logged last.
     logged_error: String,
@@ -78,8 +78,10 @@ impl<T> Reloading<T> {
         if stamps.is_some() && stamps == cached.stamps {
             return self.last();
         }
-        cached.stamps = stamps;
-        match (self.load)() {
+        let loaded = (self.load)();
+        // Try again after a failure, which may be a lack of file descriptors.
+        cached.stamps = stamps.filter(|_| loaded.is_ok());
+        match loaded {
             Ok(value) => {
                 self.value.store(Arc::new(value));
                 cached.logged_error.clear();
