@@ -81,13 +81,16 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
-        let mut permit = match &command {
-            Command::Txn(txn) => self.acquire_heavy_permit(txn, permits, client).await?,
+        self.check_value_count(&command)?;
+        let is_heavy = self.is_heavy(&command, &caller);
+        let permit = match &command {
+            Command::Txn(txn) => {
+                self.acquire_heavy_permit(txn, is_heavy, permits, client)
+                    .await?
+            }
+            _ if is_heavy => self.acquire_in_time(permits, client).await?,
             _ => None,
         };
-        if permit.is_none() && self.is_heavy(&command, &caller) {
-            permit = self.acquire_in_time(permits, client).await?;
-        }
         let submitted = match permit {
             None => self.submit(command, caller, Some(client)).await,
             permit => Box::pin(self.submit_with(permit, command, caller)).await,
@@ -104,6 +107,17 @@ impl Node {
             reply.fill(found?);
         }
         Ok(reply)
+    }
+
+    fn check_value_count(&self, command: &Command) -> Result<(), ApiError> {
+        let Command::Txn(txn) = command else {
+            return Ok(());
+        };
+        let stored = mvcc::txn::stored(txn);
+        match !stored.is_empty() && self.machine().store.count_values(&stored) > MAX_STORED_VALUES {
+            true => Err(ApiError::TooManyOps),
+            false => Ok(()),
+        }
     }
 
     /// Returns true if a command must run alone, because its permission check is slow, or because a short request
@@ -211,11 +225,12 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
-        let stored = command::stored(&command);
-        if !stored.is_empty() && self.machine().store.count_values(&stored) > MAX_STORED_VALUES {
-            return Err(ApiError::TooManyOps.into());
+        let has_values =
+            matches!(&command, Command::Txn(txn) if !mvcc::txn::stored(txn).is_empty());
+        if has_values {
+            // Keys may have been added while a heavy write waited.
+            self.check_value_count(&command)?;
         }
-        let has_values = !stored.is_empty() && matches!(command, Command::Txn(_));
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;

@@ -257,7 +257,7 @@ impl Node {
         self.machine().check_read_txn(who, request)?;
         loop {
             let permits = &self.0.limits.heavy_reads;
-            let heavy = self.acquire_heavy_permit(request, permits, memory.account());
+            let heavy = self.acquire_heavy_permit(request, false, permits, memory.account());
             let heavy = heavy.await?;
             let client = Some(&**memory.account());
             let values = self.machine().compared_values(who, request)?;
@@ -345,15 +345,16 @@ impl Node {
         }
     }
 
-    /// Waits for one of `permits` if the transaction is heavy. Other transactions need no permit. Fails if its stored
-    /// values do not fit into memory.
+    /// Waits for one of `permits` if the transaction is heavy, or if the caller sets `is_heavy`. Other transactions need
+    /// no permit. Fails if its stored values do not fit into memory.
     pub async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
+        is_heavy: bool,
         permits: &Permits,
         client: &Account,
     ) -> Result<Permit, ApiError> {
-        let is_heavy = self.machine().store.is_heavy(request);
+        let is_heavy = is_heavy || self.machine().store.is_heavy(request);
         let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, Some(client));
         if !is_heavy && !is_large.await? {
             return Ok(None);

@@ -724,7 +724,7 @@ async fn a_transaction_that_compares_large_values_needs_a_permit() {
         let Command::Txn(txn) = txn_if("k", "other", put_op("done", "yes")) else {
             panic!("not a transaction");
         };
-        let permit = node.acquire_heavy_permit(&txn, &limits.heavy_writes, &limits.memory);
+        let permit = node.acquire_heavy_permit(&txn, false, &limits.heavy_writes, &limits.memory);
         assert_eq!(
             permit.await.expect("in time").is_some(),
             is_heavy,
