@@ -21,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use super::Kind;
 use crate::net::ClientKey;
 use crate::net::Remote;
 
@@ -49,6 +50,10 @@ const RESERVED_SHARE: usize = 32;
 
 /// A connection with at most this weight in bytes is light. It is enough for 50 small calls.
 const LIGHT_BYTES: usize = 400 << 10;
+
+/// A connection with more unread request data is not light either. Each small frame is charged 256 bytes, but can keep a
+/// read buffer of 64 KiB.
+const LIGHT_UNREAD_BYTES: usize = IDLE_BYTES / 256;
 
 /// The most memory in bytes that the HTTP/2 library can keep for a light connection: its queues never shrink, and each
 /// entry of its header table can keep a read buffer.
@@ -195,7 +200,9 @@ impl State {
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
                 let weight = entry.remote.memory.total() + entry.buffer_bytes;
-                if weight > LIGHT_BYTES {
+                if weight > LIGHT_BYTES
+                    || entry.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
+                {
                     ranked.push((weight, *number, *source));
                 }
             }
@@ -466,7 +473,6 @@ mod tests {
 
     use super::*;
     use crate::net::memory::Charge;
-    use crate::net::memory::Kind;
     use crate::net::memory::tests::accounts;
 
     const LIMIT: usize = 50 * BUSY_BYTES;
@@ -666,5 +672,14 @@ mod tests {
             45,
             "the measured size includes served connections"
         );
+    }
+
+    #[test]
+    fn connection_with_many_unread_frames_is_not_light() {
+        let (connections, remote) = (Connections::new(), remote(FLOOD));
+        let mut unread = remote.memory.charge(Kind::Unread);
+        unread.set(100 << 10);
+        let _slot = connections.insert(&remote, false, usize::MAX, 0);
+        assert_eq!(measure(&connections, 95), [100]);
     }
 }
