@@ -320,7 +320,10 @@ impl Shared {
             return Ok(ControlFlow::Break(()));
         }
         self.flushes.fetch_add(1, Ordering::Relaxed);
-        let refreshed = self.with_larger_backlog(|| self.engine.refresh());
+        let refreshed = match self.engine.is_refresh_due() {
+            true => self.with_larger_backlog(|| self.engine.refresh()),
+            false => self.engine.refresh(),
+        };
         self.flushes.fetch_add(1, Ordering::Relaxed);
         refreshed?;
         for reply in step.settling {

@@ -257,6 +257,13 @@ impl Sled {
         if self.handles.read().is_none() {
             return Err(closed(&self.db));
         }
+        match self.needs_reopen(&mut writer, memory_limit) {
+            true => self.reopen(&mut writer),
+            false => Ok(()),
+        }
+    }
+
+    fn needs_reopen(&self, writer: &mut Writer, memory_limit: usize) -> bool {
         // Skip the pause between reopens while memory is short. Written leaves could otherwise fill the memory until
         // writes are rejected, and without a write, nothing would free them.
         // The growth of the process counts too, because `written` lacks the other pairs of the written leaves.
@@ -278,10 +285,7 @@ impl Sled {
             || (is_short && writer.written >= REOPEN_BYTES)
             || self.condition() == Condition::NeedsRefresh;
         // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
-        match due && !writer.dirty {
-            true => self.reopen(&mut writer),
-            false => Ok(()),
-        }
+        due && !writer.dirty
     }
 
     fn broken(&self, error: std::io::Error) -> Fault {
@@ -544,6 +548,10 @@ impl Engine for Sled {
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
         self.refresh_within(memory::BUDGET.limit())
+    }
+
+    fn is_refresh_due(&self) -> bool {
+        self.needs_reopen(&mut self.writer.lock(), memory::BUDGET.limit())
     }
 
     fn note_growth(&self, bytes: usize) {

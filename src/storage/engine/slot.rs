@@ -103,6 +103,12 @@ impl Upkeep for EngineSlot {
         self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |it| it.refresh()))
     }
 
+    fn is_refresh_due(&self) -> bool {
+        let current = self.current.read();
+        let upkeep = current.as_ref().and_then(|engine| engine.upkeep.as_ref());
+        upkeep.is_some_and(|upkeep| upkeep.is_refresh_due())
+    }
+
     fn note_growth(&self, bytes: usize) {
         let current = self.current.read();
         if let Some(upkeep) = current.as_ref().and_then(|engine| engine.upkeep.as_ref()) {

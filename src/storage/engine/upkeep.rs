@@ -10,6 +10,11 @@ pub trait Upkeep: Send + Sync {
     /// call this, between a flush and the next commit.
     fn refresh(&self) -> Result<()>;
 
+    /// Returns true if [`Upkeep::refresh`] would do its work now, which can take seconds.
+    fn is_refresh_due(&self) -> bool {
+        false
+    }
+
     /// Counts `bytes` as written, because the process has grown by that much during a commit.
     fn note_growth(&self, _bytes: usize) {}
 
