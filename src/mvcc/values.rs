@@ -181,6 +181,15 @@ impl Store {
         sizes
     }
 
+    /// Returns true if one of the current values in `ranges` was written after `revision`.
+    pub fn has_values_after(&self, ranges: &[(&[u8], &[u8])], revision: i64) -> bool {
+        let mut is_newer = false;
+        self.walk_values(ranges, |version, _| {
+            is_newer |= version.modified.main > revision
+        });
+        is_newer
+    }
+
     /// Counts the current values in `ranges`, up to a little more than a command may depend on.
     pub fn count_values(&self, ranges: &[(&[u8], &[u8])]) -> usize {
         let mut count = 0;

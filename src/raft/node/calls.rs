@@ -82,6 +82,8 @@ impl Node {
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
         self.check_value_count(&command)?;
+        let measured_at =
+            matches!(command, Command::Txn(_)).then(|| self.machine().store.revision());
         let is_heavy = self.is_heavy(&command, &caller);
         let permit = match &command {
             Command::Txn(txn) => {
@@ -92,7 +94,10 @@ impl Node {
             _ => None,
         };
         let submitted = match permit {
-            None => self.submit(command, caller, Some(client)).await,
+            None => {
+                self.submit(command, caller, Some(client), measured_at)
+                    .await
+            }
             permit => Box::pin(self.submit_with(permit, command, caller)).await,
         };
         let Unfilled { mut reply, ranges } = submitted?;
@@ -145,7 +150,7 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
         let submitted = self.tasks().spawn_for_call("heavy write", async move {
-            let submitted = node.submit(command, caller, None);
+            let submitted = node.submit(command, caller, None, None);
             let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);
             submitted
@@ -216,12 +221,13 @@ impl Node {
     }
 
     /// Proposes a command, and waits until it is applied. A heavy write passes no `client`: it holds the only permit, so
-    /// it must not wait for the other writes of its address.
+    /// it must not wait for the other writes of its address. `light_at` is the revision at which a transaction was light.
     async fn submit(
         &self,
         command: Command,
         caller: Caller,
         client: Option<&Account>,
+        light_at: Option<i64>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
@@ -252,8 +258,8 @@ impl Node {
             }
             let command = command::of(&proposal).expect("it was built from a command");
             if has_values
-                && let (Command::Txn(txn), Some(_)) = (command, client)
-                && let Err(error) = Box::pin(self.check_still_light(txn)).await
+                && let (Command::Txn(txn), Some(revision)) = (command, light_at)
+                && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
             {
                 return Some(Err(error.into()));
             }

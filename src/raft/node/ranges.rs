@@ -382,9 +382,20 @@ impl Node {
         Ok(Some(Arc::new(permit.map_err(|_| ApiError::Timeout)?)))
     }
 
-    /// Fails if the stored values of a light transaction have become large while it waited for admission. The loads
-    /// do not queue with those of its address, because other addresses may wait for it.
-    pub(super) async fn check_still_light(&self, request: &TxnRequest) -> Result<(), ApiError> {
+    /// Fails if the stored values of a transaction that was light at `revision` have become large. The loads do not
+    /// queue with those of its address, because other addresses may wait for its admission.
+    pub(super) async fn check_still_light(
+        &self,
+        request: &TxnRequest,
+        revision: i64,
+    ) -> Result<(), ApiError> {
+        if !self
+            .machine()
+            .store
+            .has_values_after(&txn::stored(request), revision)
+        {
+            return Ok(());
+        }
         let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, None);
         match Turns::exempt(pin!(is_large)).await? {
             true => Err(ApiError::TooManyRequests),
