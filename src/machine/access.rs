@@ -24,11 +24,17 @@ use crate::proto::etcdserverpb::request_op::Request;
 /// A command is heavy if its permission check visits more keys of leases than this. That takes half a millisecond.
 const LIGHT_VISITS: usize = 1000;
 
+/// A transaction whose check would visit more keys is rejected. All members must reject the same transactions.
+const MAX_VISITS: usize = 20_000;
+
 impl Machine {
     /// Returns the error that the permissions of `who`, or an alarm, would cause if the command were applied now.
     pub fn check_access(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
         self.check_caller(who, command)?;
         self.check_alarms(command)?;
+        if matches!(command, Command::Txn(_)) && self.visits(who, command) > MAX_VISITS {
+            return Err(ApiError::TooManyOps);
+        }
         self.check_keys(who, command)
     }
 
@@ -190,9 +196,13 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns true if the permission check of a put or a transaction may take long. It visits a key in each permitted
-    /// range for each lease, in all branches.
+    /// Returns true if the permission check of a put or a transaction may take long.
     pub fn has_heavy_check(&self, who: &Who, command: &Command) -> bool {
+        self.visits(who, command) > LIGHT_VISITS
+    }
+
+    /// An upper bound for the keys that this check visits: one in each permitted range for each lease, in all branches.
+    fn visits(&self, who: &Who, command: &Command) -> usize {
         let (most, mut leases) = (self.auth.most_visits(who), BTreeSet::new());
         match command {
             _ if most == 0 => {}
@@ -201,7 +211,7 @@ impl Machine {
             _ => {}
         }
         let visits = |id| self.lessor.key_count(LeaseId(id)).min(most);
-        leases.into_iter().map(visits).sum::<usize>() > LIGHT_VISITS
+        leases.into_iter().map(visits).sum()
     }
 
     /// Checks the permission for all keys of a lease. Passes if the lease does not exist.

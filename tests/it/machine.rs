@@ -1391,30 +1391,30 @@ fn puts_on_leases_with_keys_in_many_permitted_ranges_are_heavy() {
         })
     };
     commands.push(grant("wide", "0".into(), ":"));
-    for id in 1..=20 {
+    commands.extend(
+        (0..100).map(|prefix| grant("narrow", format!("{prefix}/"), &format!("{prefix}/~"))),
+    );
+    for id in 1..=201 {
         commands.push(Command::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }));
-        for key in (0..100).map(|number| format!("{id}/{number}")) {
-            commands.push(Command::Put(put(key.clone(), id)));
-            commands.push(grant("narrow", key, ""));
-        }
+        commands.extend((0..100).map(|prefix| Command::Put(put(format!("{prefix}/{id}"), id))));
     }
     commands.push(Command::AuthEnable(AuthEnableRequest {}));
     let mut member = Member::new(Options::default());
-    for command in commands {
-        assert!(member.apply(&[proposal(command)])[0].reply.is_ok());
-    }
-    let is_heavy = |user: &str, leases: i64| {
+    let proposals: Vec<_> = commands.into_iter().map(proposal).collect();
+    assert!(member.apply(&proposals).iter().all(|it| it.reply.is_ok()));
+    let txn = |leases: i64| {
         let op = |id| RequestOp {
-            request: Some(Request::RequestPut(put(format!("{id}/0"), id))),
+            request: Some(Request::RequestPut(put(format!("0/{id}"), id))),
         };
-        let txn = Command::Txn(TxnRequest {
+        Command::Txn(TxnRequest {
             failure: (1..=leases).map(op).collect(),
             ..TxnRequest::default()
-        });
-        member
-            .machine
-            .has_heavy_check(&Who::user(user, u64::MAX), &txn)
+        })
     };
+    let (machine, user) = (&member.machine, |name| Who::user(name, u64::MAX));
+    let is_heavy = |name, leases| machine.has_heavy_check(&user(name), &txn(leases));
     assert!(is_heavy("narrow", 11));
-    assert!(!is_heavy("narrow", 10) && !is_heavy("wide", 20) && !is_heavy("root", 20));
+    assert!(!is_heavy("narrow", 10) && !is_heavy("wide", 201) && !is_heavy("root", 201));
+    assert!(machine.check_access(&user("narrow"), &txn(200)).is_ok());
+    assert!(machine.check_access(&user("narrow"), &txn(201)).is_err());
 }
