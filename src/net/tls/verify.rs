@@ -20,7 +20,6 @@ use rustls::client::danger::ServerCertVerified;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::crypto::verify_tls12_signature;
 use rustls::crypto::verify_tls13_signature;
 use rustls::pki_types::CertificateDer;
@@ -245,7 +244,6 @@ pub struct ClientVerifier {
     trusted: Trusted,
     rules: Rules,
     provider: Arc<CryptoProvider>,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
@@ -254,7 +252,6 @@ impl ClientVerifier {
         rules: Rules,
         provider: Arc<CryptoProvider>,
     ) -> Result<ClientVerifier, String> {
-        let algorithms = provider.signature_verification_algorithms;
         let chains =
             WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
         let chains = match trusted.roots.is_empty() && !trusted.certificates.is_empty() {
@@ -266,7 +263,6 @@ impl ClientVerifier {
             trusted,
             rules,
             provider,
-            algorithms,
         })
     }
 }
@@ -307,7 +303,8 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &Certificate<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls12_signature(message, certificate, signed, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -316,11 +313,14 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &Certificate<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        verify_tls13_signature(message, certificate, signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 
@@ -440,6 +440,22 @@ mod tests {
         (params, KeyPair::generate().unwrap())
     }
 
+    /// Returns whether `leaf` is accepted from a client, and from a server.
+    fn accepted(
+        trusted: &[Certificate<'static>],
+        leaf: &Certificate<'_>,
+        others: &[Certificate<'_>],
+    ) -> (bool, bool) {
+        let trusted = || Trusted::new(trusted.to_vec(), &RootCertStore::empty());
+        let (provider, now) = (Settings::default().provider, UnixTime::now());
+        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
+        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
+        let host = ServerName::try_from("host").unwrap();
+        let client = clients.verify_client_cert(leaf, others, now);
+        let server = servers.verify_server_cert(leaf, others, &host, &[], now);
+        (client.is_ok(), server.is_ok())
+    }
+
     #[test]
     fn trusted_certificate_signs_others_only_if_it_is_a_ca() {
         let ca = || IsCa::Ca(BasicConstraints::Unconstrained);
@@ -457,16 +473,9 @@ mod tests {
             let (params, key) = named("root");
             let signed = params.signed_by(&key, &issuer).unwrap().der().clone();
 
-            let trusted = || Trusted::new(vec![own.clone()], &RootCertStore::empty());
-            let (provider, now) = (Settings::default().provider, UnixTime::now());
-            let clients =
-                ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
-            let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
-            let host = ServerName::try_from("host").unwrap();
+            let trusted = [own.clone()];
             for (leaf, expected) in [(&own, true), (&signed, is_accepted)] {
-                let client = clients.verify_client_cert(leaf, &[], now);
-                let server = servers.verify_server_cert(leaf, &[], &host, &[], now);
-                assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
+                assert_eq!(accepted(&trusted, leaf, &[]), (expected, expected));
             }
         }
     }
@@ -484,17 +493,11 @@ mod tests {
         let (params, key) = named("alice");
         let leaf = params.signed_by(&key, &issuer).unwrap().der().clone();
 
-        let trusted = || Trusted::new(vec![ca.clone()], &RootCertStore::empty());
-        let (provider, now) = (Settings::default().provider, UnixTime::now());
-        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
-        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
-        let host = ServerName::try_from("host").unwrap();
+        let trusted = [ca.clone()];
         for (position, expected) in [(MAX_INTERMEDIATES - 1, true), (MAX_INTERMEDIATES, false)] {
             let mut others = vec![ca.clone(); 2 * MAX_INTERMEDIATES];
             others[position] = intermediate.clone();
-            let client = clients.verify_client_cert(&leaf, &others, now);
-            let server = servers.verify_server_cert(&leaf, &others, &host, &[], now);
-            assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
+            assert_eq!(accepted(&trusted, &leaf, &others), (expected, expected));
         }
     }
 
@@ -509,20 +512,9 @@ mod tests {
             let (params, key) = named("alice");
             (ca, params.signed_by(&key, &issuer).unwrap().der().clone())
         });
-        let trusted = || {
-            Trusted::new(
-                vec![expired.clone(), valid.clone()],
-                &RootCertStore::empty(),
-            )
-        };
-        let (provider, now) = (Settings::default().provider, UnixTime::now());
-        let clients = ClientVerifier::new(trusted(), Rules::default(), provider.clone()).unwrap();
-        let servers = ServerVerifier::new(Some(trusted()), Rules::default(), provider).unwrap();
-        let host = ServerName::try_from("host").unwrap();
+        let trusted = [expired, valid];
         for (leaf, expected) in [(&old, false), (&new, true)] {
-            let client = clients.verify_client_cert(leaf, &[], now);
-            let server = servers.verify_server_cert(leaf, &[], &host, &[], now);
-            assert_eq!((client.is_ok(), server.is_ok()), (expected, expected));
+            assert_eq!(accepted(&trusted, leaf, &[]), (expected, expected));
         }
     }
 }
