@@ -203,15 +203,18 @@ impl Machine {
 
     /// An upper bound for the keys that this check visits: one in each permitted range for each lease, in all branches.
     fn visits(&self, who: &Who, command: &Command) -> usize {
-        let (most, mut leases) = (self.auth.most_visits(who), BTreeSet::new());
-        match command {
-            _ if most == 0 => {}
-            Command::Put(request) => leases.extend([request.lease]),
-            Command::Txn(request) => add_leases(request, &mut leases),
-            _ => {}
-        }
+        let most = self.auth.most_visits(who);
         let visits = |id| self.lessor.key_count(LeaseId(id)).min(most);
-        leases.into_iter().map(visits).sum()
+        match command {
+            _ if most == 0 => 0,
+            Command::Put(request) => visits(request.lease),
+            Command::Txn(request) => {
+                let mut leases = BTreeSet::new();
+                add_leases(request, &mut leases);
+                leases.into_iter().map(visits).sum()
+            }
+            _ => 0,
+        }
     }
 
     /// Checks the permission for all keys of a lease. Passes if the lease does not exist.
