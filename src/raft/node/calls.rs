@@ -13,6 +13,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::Node;
+use super::pacing::MAX_STORED_VALUES;
 use super::reads;
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -55,10 +56,6 @@ const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
-/// A write may depend on this many stored values. The other members load them while all later entries wait, and each
-/// value can need a page of 256 KiB.
-const MAX_STORED_VALUES: usize = 1000;
-
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
 
@@ -81,7 +78,7 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
-        self.check_value_count(&command)?;
+        self.count_values(&command)?;
         let measured_at =
             matches!(command, Command::Txn(_)).then(|| self.machine().store.revision());
         let is_heavy = self.is_heavy(&command, &caller);
@@ -114,14 +111,16 @@ impl Node {
         Ok(reply)
     }
 
-    fn check_value_count(&self, command: &Command) -> Result<(), ApiError> {
-        let Command::Txn(txn) = command else {
-            return Ok(());
-        };
-        let stored = mvcc::txn::stored(txn);
-        match !stored.is_empty() && self.machine().store.count_values(&stored) > MAX_STORED_VALUES {
-            true => Err(ApiError::TooManyOps),
-            false => Ok(()),
+    /// Counts the stored values that a command depends on, or fails if there are too many. Returns 0 only if it cannot
+    /// depend on any, because keys can be created before it is applied.
+    fn count_values(&self, command: &Command) -> Result<usize, ApiError> {
+        let stored = command::stored(command);
+        if stored.is_empty() {
+            return Ok(0);
+        }
+        match self.machine().store.count_values(&stored) {
+            count if count > MAX_STORED_VALUES => Err(ApiError::TooManyOps),
+            count => Ok(count.max(1)),
         }
     }
 
@@ -231,12 +230,8 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
-        let has_values =
-            matches!(&command, Command::Txn(txn) if !mvcc::txn::stored(txn).is_empty());
-        if has_values {
-            // Keys may have been added while a heavy write waited.
-            self.check_value_count(&command)?;
-        }
+        // Count again, because keys may have been added while a heavy write waited.
+        let values = self.count_values(&command)?;
         let loaded =
             tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
         loaded.await.map_err(|_| ApiError::Timeout)??;
@@ -250,18 +245,20 @@ impl Node {
         let done = tokio::time::timeout(inner.timing.request(), async {
             // The queue and this call share the admission, because a cancelled proposal stays in the queue.
             let mut admitted = None;
-            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || has_values {
+            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || values > 0 {
                 let client = client.unwrap_or(&inner.limits.memory);
                 // Box this future, so that the futures of small writes stay small.
                 let admission = Box::pin(inner.limits.writes.admit(client, written, weight));
                 admitted = Some(Arc::new(admission.await));
             }
             let command = command::of(&proposal).expect("it was built from a command");
-            if has_values
-                && let (Command::Txn(txn), Some(revision)) = (command, light_at)
-                && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
-            {
-                return Some(Err(error.into()));
+            if values > 0 {
+                Box::pin(inner.limits.pacing.admit(values)).await;
+                if let (Command::Txn(txn), Some(revision)) = (command, light_at)
+                    && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
+                {
+                    return Some(Err(error.into()));
+                }
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let checked = self.check_memory(command);

@@ -13,6 +13,7 @@ mod leases;
 mod local_writes;
 mod members;
 mod origins;
+mod pacing;
 mod pings;
 mod ranges;
 mod reads;
@@ -414,6 +415,7 @@ impl Node {
         }
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);
+        tasks.spawn("pace writes", self.clone().pace_writes());
         tasks.spawn("free space", self.clone().watch_free_space());
     }
 

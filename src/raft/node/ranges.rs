@@ -15,6 +15,7 @@ use prost::Message;
 use tokio::sync::Semaphore;
 
 use super::Node;
+use super::pacing::Pacing;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -95,6 +96,7 @@ pub struct Limits {
     pub heavy_writes: Permits,
     /// Limits the other expensive writes.
     pub writes: Admission,
+    pub(super) pacing: Pacing,
     /// Each heavy read can hold up to [`values::MAX_BYTES`] that are not charged. There are more permits than one only
     /// if these fit into a fifth of the memory limit.
     pub heavy_reads: Permits,
@@ -121,6 +123,7 @@ impl Limits {
         let memory = Arc::<Account>::default();
         Limits {
             writes: Admission::new(memory.clone()),
+            pacing: Pacing::default(),
             memory,
             heavy_writes: Permits::new(1),
             heavy_reads: Permits::new((memory_limit / 5 / values::MAX_BYTES).clamp(1, 4)),

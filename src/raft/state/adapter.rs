@@ -138,6 +138,7 @@ impl RaftStateMachine<Types> for Adapter {
                 match paused.map_err(|fault| self.stop(fault))? {
                     None => break,
                     Some(Pause::Load(missing)) => {
+                        state.is_loading.store(true, Ordering::Relaxed);
                         let tables = state.tables.clone();
                         values = Some(blocking(move || missing.load(&*tables)).await);
                     }
@@ -157,6 +158,8 @@ impl RaftStateMachine<Types> for Adapter {
                 }
             }
         }
+        let state = &self.applier.state;
+        state.is_loading.store(false, Ordering::Relaxed);
         Ok(())
     }
 

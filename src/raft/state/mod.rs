@@ -84,6 +84,8 @@ pub struct State {
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
     pub is_blocked: AtomicBool,
+    /// True from the first load of stored values for a group of committed entries until that group is applied.
+    pub is_loading: AtomicBool,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
 }
@@ -133,6 +135,7 @@ impl State {
             auth: watch::Sender::new(machine.auth.epoch()),
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
+            is_loading: AtomicBool::new(false),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),

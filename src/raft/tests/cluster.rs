@@ -53,18 +53,21 @@ async fn three_members_agree_and_one_may_fail() {
     }
 }
 
-/// The follower that forwards the transaction has the value cached, but the leader has to read it from disk.
-#[tokio::test]
-async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
-    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
+/// Starts a leader and a follower. The one at `cold` has the key `k` only on the disk `held`, whose reads block.
+async fn pair_with_a_cold_cache(
+    scratch: &Scratch,
+    net: &Net,
+    held: &Held,
+    cold: usize,
+) -> Vec<Node> {
     let mut nodes = Vec::new();
     for number in 1..=2 {
-        let mut options = founder(&scratch, number, 2);
-        // The leader waits for values for half an election timeout, and the other write must finish sooner.
+        let mut options = founder(scratch, number, 2);
+        // The leader waits for values for half an election timeout, and other writes must finish sooner.
         options.timing.election = Duration::from_secs(6);
-        let disk: Arc<dyn Disk> = match number {
-            1 => Arc::new(held.clone()),
-            _ => Arc::new(RealDisk),
+        let disk: Arc<dyn Disk> = match nodes.len() == cold {
+            true => Arc::new(held.clone()),
+            false => Arc::new(RealDisk),
         };
         nodes.push(net.start_on(disk, options).await);
     }
@@ -78,11 +81,20 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
             .expect("the member is reachable");
         until("the member leads", || leader.is_leader()).await;
     }
-    put_at(follower, "k", "v").await;
-    let tables = leader.tables().clone();
+    put_at(&nodes[1 - cold], "k", "v").await;
+    until_equal(&nodes).await;
+    let tables = nodes[cold].tables().clone();
     let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
     flushed.expect("no panic").expect("flushed");
     held.reads.store(true, Ordering::SeqCst);
+    nodes
+}
+
+#[tokio::test]
+async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
+    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
+    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 0).await;
+    let (leader, follower) = (&nodes[0], &nodes[1]);
 
     let txn = txn_if("k", "v", put_op("done", "yes"));
     let others = async {
@@ -98,6 +110,34 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     };
     let (done, ()) = tokio::join!(follower.propose(txn, Caller::default()), others);
     assert!(matches!(done, Ok(Reply::Txn(done)) if done.succeeded));
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
+async fn writes_with_stored_values_slow_down_for_a_member_that_loads_them() {
+    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
+    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
+    let (leader, follower) = (&nodes[0], nodes[1].identity().member_id);
+    until("it answers pings", || leader.peers().is_active(follower)).await;
+
+    let Command::Txn(mut txn) = txn_if("k", "v", put_op("done", "yes")) else {
+        unreachable!("it is a transaction");
+    };
+    txn.compare = vec![txn.compare[0].clone(); 100];
+    let write = || leader.propose(Command::Txn(txn.clone()), Caller::default());
+    write().await.expect("applied");
+    until("it loads", || held.has_reader.load(Ordering::SeqCst)).await;
+    let start = Instant::now();
+    // The 4000 values need the permits back three times, and each time takes 0.5 s.
+    for _ in 0..40 {
+        write().await.expect("the follower still appends entries");
+    }
+    let took = start.elapsed();
+    held.reads.store(false, Ordering::SeqCst);
+
+    assert!(took >= Duration::from_millis(1500), "{took:?}");
     for node in nodes {
         net.stop(node).await;
     }
