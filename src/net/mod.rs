@@ -33,6 +33,7 @@ pub use listen::connection_limit;
 pub use listen::raise_file_limit;
 pub use listen::serve;
 pub use permits::Permits;
+pub use permits::convert;
 pub use pool::Pool;
 pub use remote::ClientKey;
 pub use remote::Remote;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -10,6 +11,33 @@ use tokio::sync::Semaphore;
 
 use super::Turns;
 use super::memory::Account;
+use crate::runtime::blocking::blocking;
+use crate::runtime::task::spawn;
+
+/// Permits to encode or decode large messages. Hundreds of such threads would starve all others.
+static CONVERSIONS: LazyLock<Permits> = LazyLock::new(|| Permits::new(8));
+
+/// Runs `work`, which encodes or decodes a message of `client`. Uses a blocking thread if the message is large.
+pub async fn convert<T: Send + 'static>(
+    client: &Arc<Account>,
+    is_large: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if !is_large {
+        return work();
+    }
+    // Wait in a task. A stream is not polled while its client does not read, and would then keep its permit.
+    let client = client.clone();
+    let converted = spawn(
+        "convert",
+        async move { CONVERSIONS.run(&client, work).await },
+    );
+    match converted.await {
+        Ok(done) => done,
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}
 
 /// A group of addresses, and optionally one of its connections, identified by the pointer to its account.
 type Key = (usize, Option<usize>);
@@ -78,6 +106,20 @@ impl Permits {
         shared
     }
 
+    /// Waits for a permit, and runs `work` on a blocking thread. That thread keeps the permit if the call is cancelled.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        account: &Account,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let permit = self.acquire(account).await;
+        blocking(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
+    }
+
     #[cfg(test)]
     pub fn available_permits(&self) -> usize {
         self.all.available_permits()
@@ -86,10 +128,14 @@ impl Permits {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures_util::FutureExt;
+    use futures_util::future::join_all;
 
     use super::*;
     use crate::net::Remote;
+    use crate::runtime::wait::inject_delay;
 
     #[test]
     fn one_address_leaves_half_of_the_permits_to_the_others() {
@@ -125,5 +171,32 @@ mod tests {
         let [first, _second, last] = calls;
         assert!(first.now_or_never().is_some());
         assert!(last.now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn conversions_that_are_not_polled_do_not_block_others() {
+        let client = Arc::<Account>::default();
+        let mut unpolled = Vec::new();
+        for _ in 0..20 {
+            let mut conversion = Box::pin(convert(&client, true, || ()));
+            assert!(conversion.as_mut().now_or_never().is_none());
+            unpolled.push(conversion);
+        }
+        let next = tokio::time::timeout(Duration::from_secs(60), convert(&client, true, || 7));
+        assert_eq!(next.await, Ok(7));
+    }
+
+    #[tokio::test]
+    async fn one_address_converts_on_at_most_four_threads() {
+        let (client, running) = (Arc::<Account>::default(), Arc::new(Semaphore::new(4)));
+        let conversions = (0..100).map(|_| {
+            let running = running.clone();
+            convert(&client, true, move || {
+                let permit = running.try_acquire();
+                inject_delay(Duration::from_millis(1));
+                permit.is_ok()
+            })
+        });
+        assert!(!join_all(conversions).await.contains(&false));
     }
 }

@@ -43,7 +43,6 @@ use crate::proto::encoded::LONGEST_BYTES;
 use crate::proto::encoded::too_long;
 use crate::proto::txn;
 use crate::proto::txn::has_more_fields_than;
-use crate::runtime::blocking::blocking;
 use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
 use crate::runtime::task::spawn;
@@ -354,14 +353,8 @@ pub fn unpack_compressed(
         charge.resize(frame.len())?;
         let mut inflater = None;
         loop {
-            let (turn, data) = (
-                UNPACKING.acquire(charge.account()).await,
-                frame.slice(PREFIX..),
-            );
-            let step = blocking(move || {
-                // Move the decompression permit to the blocking thread, because that thread keeps working if the call
-                // is cancelled.
-                let _turn = turn;
+            let data = frame.slice(PREFIX..);
+            let step = UNPACKING.run(charge.account(), move || {
                 let mut inflater = inflater.unwrap_or_else(|| Inflater::new(data, limit));
                 (inflater.run(), inflater)
             });
@@ -537,12 +530,9 @@ pub async fn pack(
         let frame = run_inline(charge.account(), move || seal(encoded, encoding)).await?;
         return Ok((frame, charge));
     }
-    let permit = PACKING.acquire(charge.account()).await;
-    blocking(move || {
-        let _permit = permit;
-        seal(encoded, encoding).map(|frame| (frame, charge))
-    })
-    .await
+    let client = charge.account().clone();
+    let compress = move || seal(encoded, encoding).map(|frame| (frame, charge));
+    PACKING.run(&client, compress).await
 }
 
 /// Turns an encoded message into a frame: compresses it if needed, and adds the prefix.
@@ -586,6 +576,7 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::PutRequest;
     use crate::runtime::blocking::SimScheduler;
+    use crate::runtime::blocking::blocking;
     use futures_util::StreamExt;
     use futures_util::stream;
     use http_body::Frame;

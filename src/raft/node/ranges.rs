@@ -33,6 +33,7 @@ use crate::mvcc::txn::Fill;
 use crate::mvcc::values;
 use crate::net::Permits;
 use crate::net::Turns;
+use crate::net::convert;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -49,8 +50,6 @@ use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
 use crate::raft::propose::admission::Admission;
 use crate::runtime::blocking::Permit;
-use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::blocking_if;
 use crate::storage::buffer::SLOW_READ_RECORDS;
 
 /// If the response to a write may contain this many keys or more, its memory is reserved before the keys are read. Such
@@ -509,7 +508,7 @@ impl Node {
                 let response = range.into_response();
                 (response.encoded_len(), response)
             };
-            let (length, response) = blocking_if(is_long, decode).await;
+            let (length, response) = convert(memory.account(), is_long, decode).await;
             used += response_memory(response.kvs.len(), length);
             bytes += length + size_of_val(&response.kvs[..]);
             keys += response.kvs.len().max(1);
@@ -613,13 +612,12 @@ impl Node {
             }
             return done;
         };
-        let load = loads.acquire(client.unwrap_or(&limits.memory)).await;
-        let permits = (permit.clone(), load);
-        blocking(move || {
-            let _permits = permits;
+        let permit = permit.clone();
+        let work = move || {
+            let _permit = permit;
             work()
-        })
-        .await
+        };
+        loads.run(client.unwrap_or(&limits.memory), work).await
     }
 }
 

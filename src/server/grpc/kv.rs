@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::machine::Command;
 use crate::mvcc;
 use crate::mvcc::Found;
+use crate::net::convert;
 use crate::net::memory::Charge;
 use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::range_request::SortTarget;
@@ -26,7 +27,6 @@ use crate::proto::etcdserverpb::*;
 use crate::proto::txn::decoded_bytes;
 use crate::rpc::Method;
 use crate::rpc::message::decode;
-use crate::runtime::blocking::blocking_if;
 use crate::server::keep_history;
 use crate::server::session::Session;
 use crate::storage::buffer::Tables;
@@ -63,7 +63,7 @@ pub async fn range(session: &mut Session, request: RangeRequest) -> Result<Encod
     let found = read(session, &request).await?;
     let (header, count) = (session.member.header_at(found.revision()), found.count());
     let encode = move || found.into_encoded(&header);
-    let response = blocking_if(session.memory.is_large(), encode).await;
+    let response = convert(&session.remote.memory, session.memory.is_large(), encode).await;
     log_stats(session, Method::Range, start, || Sizes {
         requests: 0,
         request_bytes: request.encoded_len(),
@@ -97,7 +97,8 @@ pub async fn range_stream(
     if request.sort_target() != SortTarget::Key || request.limit < 0 {
         let found = read(&mut session, &request).await?;
         let header = session.member.header_at(found.revision());
-        let whole = blocking_if(session.memory.is_large(), move || found.into_chunk(&header)).await;
+        let encode = move || found.into_chunk(&header);
+        let whole = convert(&session.remote.memory, session.memory.is_large(), encode).await;
         return Ok(stream::iter([Ok((whole, session.memory))]).left_stream());
     }
     let member = session.member;

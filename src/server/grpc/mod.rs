@@ -47,6 +47,7 @@ use crate::machine::follow;
 use crate::net::Permits;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::convert;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
@@ -60,7 +61,6 @@ use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
-use crate::runtime::blocking::blocking_if;
 use crate::server::ids::Ids;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
@@ -254,7 +254,7 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
             let mut response = $service(session, decode(message)?).await?;
             fill_header(session, &mut response);
             let encode = move || message::write(&response);
-            blocking_if(session.memory.is_large(), encode).await
+            convert(&session.remote.memory, session.memory.is_large(), encode).await
         }};
         ($service:path) => {{
             let response = Box::pin($service(session, decode(message)?)).await?;

@@ -35,6 +35,7 @@ use crate::error::Unlisted;
 use crate::net;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::convert;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -48,7 +49,6 @@ use crate::rpc::Shape;
 use crate::rpc::message;
 use crate::rpc::paths;
 use crate::rpc::paths::Route;
-use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::grpc::Grpc;
 use crate::server::member::Member;
@@ -203,9 +203,13 @@ pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
 async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
     let text = values.first().await?.unwrap_or_default();
-    let (takes, account) = (route.takes, values.account().clone());
-    let is_large = text.len() >= LARGE_BYTES;
-    blocking_if(is_large, move || read(takes, &text, &account)).await
+    read_any(route.takes, text, values.account().clone()).await
+}
+
+/// Like [`read`], but converts a large message on a blocking thread.
+async fn read_any(of: &'static Type, text: Bytes, client: Arc<Account>) -> Result<Bytes, Status> {
+    let (is_large, account) = (text.len() >= LARGE_BYTES, client.clone());
+    convert(&client, is_large, move || read(of, &text, &account)).await
 }
 
 /// Estimates the memory to convert JSON to protobuf. An object or a negative number can need several times its text.
@@ -217,7 +221,7 @@ fn parsing_bytes(text: &[u8]) -> usize {
 
 /// Converts a JSON message to a gRPC frame. The frame is charged to `account`, because its call may not read it at once.
 fn read(of: &'static Type, text: &[u8], account: &Arc<Account>) -> Result<Bytes, Status> {
-    // Many large requests can be parsed at the same time, each on its own thread.
+    // Several large requests can be parsed at the same time.
     let is_large = text.len() >= LARGE_BYTES;
     let parsing = is_large.then(|| account.try_charge(Kind::Requests, parsing_bytes(text)));
     let _parsing = parsing.transpose()?;

@@ -33,6 +33,7 @@ use super::chunks::Texts;
 use super::chunks::streamed;
 use super::first;
 use super::read;
+use super::read_any;
 use super::reply;
 use super::shown;
 use super::status_code;
@@ -49,7 +50,6 @@ use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::message::BUFFERED_FRAME_BYTES;
 use crate::rpc::paths::Route;
-use crate::runtime::blocking::blocking;
 use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
@@ -182,8 +182,7 @@ impl Messages {
                 if text.len() < LARGE_BYTES {
                     return Poll::Ready(Some(read(of, &text, &account)));
                 }
-                let reading = blocking(move || read(of, &text, &account));
-                self.reading.insert(boxed(reading))
+                self.reading.insert(boxed(read_any(of, text, account)))
             }
         };
         let message = ready!(reading.as_mut().poll(cx));

@@ -1,11 +1,14 @@
 //! Parses parameters like Go's `ParseForm`: first from the body, then from the query.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use http::Method;
 use http::header;
 
 use super::BufferedRequest;
-use crate::runtime::blocking::blocking_if;
+use crate::net::convert;
+use crate::net::memory::Account;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::text::go;
 use crate::v2::Code;
@@ -20,7 +23,7 @@ pub struct Form(Vec<(String, String)>);
 
 impl Form {
     /// Reads the parameters from the query, and from the body if it is a form.
-    pub async fn read(request: &BufferedRequest) -> Result<Form, Refusal> {
+    pub async fn read(request: &BufferedRequest, client: &Arc<Account>) -> Result<Form, Refusal> {
         let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
         let query = request.uri().query().unwrap_or_default().to_string();
         let body = match has_form(request) {
@@ -29,7 +32,7 @@ impl Form {
         };
         let body = body.ok_or_else(|| invalid("http: POST too large".into()))?;
         let is_large = body.len() >= LARGE_BYTES;
-        let form = blocking_if(is_large, move || Form::parse(&body, &query)).await;
+        let form = convert(client, is_large, move || Form::parse(&body, &query)).await;
         form.map_err(invalid)
     }
 

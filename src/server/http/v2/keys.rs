@@ -32,6 +32,7 @@ use super::unavailable;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::convert;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -42,7 +43,6 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
 use crate::rpc::message::BUFFERED_FRAME_BYTES;
-use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::http::JSON;
@@ -137,7 +137,7 @@ async fn run(
     if member.config.serves_discovery && registry::is_list(&path) {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
-    let form = Form::read(&request).await?;
+    let form = Form::read(&request, account).await?;
     let (operation, recursive) = parse(method, &path, &form, account.group())?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
@@ -356,7 +356,8 @@ async fn serialize<T: Send + 'static>(
     charge: Charge,
     build: impl FnOnce() -> T + Send + 'static,
 ) -> (T, Charge) {
-    blocking_if(bytes >= LARGE_BYTES, move || (build(), charge)).await
+    let client = charge.account().clone();
+    convert(&client, bytes >= LARGE_BYTES, move || (build(), charge)).await
 }
 
 /// Builds a response body that sends each of `pieces` as soon as it is ready.

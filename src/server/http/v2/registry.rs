@@ -155,7 +155,9 @@ async fn create(
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
     let host = host.unwrap_or("localhost").to_string();
     let scheme = if remote.is_secure { "https" } else { "http" };
-    let form = Form::read(request).await.unwrap_or_default();
+    let form = Form::read(request, &remote.memory)
+        .await
+        .unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
     let size = size.ok().filter(|size| (1..=MAX_MEMBERS).contains(size));
     let Some(size) = size else {
