@@ -11,8 +11,6 @@ use http::Request;
 use http::Response;
 use http::StatusCode;
 use http::header;
-use http_body_util::BodyExt;
-use http_body_util::Limited;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde_json::Value;
@@ -26,9 +24,11 @@ use super::answer;
 use super::error;
 use super::method_not_allowed;
 use super::not_found;
+use super::read_body;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::without_prefix;
+use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::MemberPromoteRequest;
@@ -62,18 +62,23 @@ static ENTRANCE: Entrance = Entrance::new(64);
 pub async fn serve(
     member: Arc<Member>,
     request: Request<RequestBody>,
+    remote: Arc<Remote>,
     path: String,
 ) -> Response<Body> {
     if path == dial::PATH {
-        return route(&member, request, &path).await;
+        return route(&member, request, &remote, &path).await;
     }
     let main = member.node.threads().main.clone();
-    ENTRANCE
-        .run_on(&main, async move { route(&member, request, &path).await })
-        .await
+    let routed = async move { route(&member, request, &remote, &path).await };
+    ENTRANCE.run_on(&main, routed).await
 }
 
-async fn route(member: &Member, request: Request<RequestBody>, path: &str) -> Response<Body> {
+async fn route(
+    member: &Member,
+    request: Request<RequestBody>,
+    remote: &Remote,
+    path: &str,
+) -> Response<Body> {
     let allowed = match path {
         "/version"
         | "/members"
@@ -91,10 +96,10 @@ async fn route(member: &Member, request: Request<RequestBody>, path: &str) -> Re
     match path {
         "/version" => super::version(member),
         "/members" => members(member),
-        "/members/hashkv" => hash(member, request).await,
+        "/members/hashkv" => hash(member, request, remote).await,
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
-        "/leases" => lease(member, request).await,
+        "/leases" => lease(member, request, remote).await,
         dial::PATH => accept_peer(&member.node, &member.peer_connections, request),
         _ => {
             promote(
@@ -138,7 +143,7 @@ fn members(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), answer(StatusCode::OK, JSON, text))
 }
 
-async fn hash(member: &Member, request: Request<RequestBody>) -> Response<Body> {
+async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
     let own = format!("{:x}", member.identity().cluster_id);
     let asked = request.headers().get(CLUSTER_ID).cloned();
     if asked.is_some_and(|asked| asked != own.as_str()) {
@@ -147,10 +152,10 @@ async fn hash(member: &Member, request: Request<RequestBody>) -> Response<Body> 
             error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER),
         );
     }
-    let Ok(body) = Limited::new(request.into_body(), MAX_BODY).collect().await else {
+    let Some(body) = read_body(request.into_body(), MAX_BODY, remote).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
-    let revision = serde_json::from_slice::<Value>(&body.to_bytes())
+    let revision = serde_json::from_slice::<Value>(&body)
         .ok()
         .map(|value| value.get("revision").map_or(Some(0), Value::as_i64));
     let Some(Some(revision)) = revision else {
@@ -279,14 +284,14 @@ fn probe() -> Response<Body> {
 }
 
 /// Serves a lease renewal that another member forwarded.
-async fn lease(member: &Member, request: Request<RequestBody>) -> Response<Body> {
-    let Ok(body) = Limited::new(request.into_body(), MAX_BODY).collect().await else {
+async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
+    let Some(body) = read_body(request.into_body(), MAX_BODY, remote).await else {
         return error(
             StatusCode::PAYLOAD_TOO_LARGE,
             "error reading body: http: request body too large",
         );
     };
-    let Ok(request) = LeaseKeepAliveRequest::decode(body.to_bytes()) else {
+    let Ok(request) = LeaseKeepAliveRequest::decode(body) else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
     let renewal = Renewal {

@@ -17,22 +17,19 @@ pub mod registry;
 mod stats;
 
 use bytes::Bytes;
-use bytes::BytesMut;
 use http::HeaderName;
 use http::HeaderValue;
 use http::Method;
 use http::Request;
 use http::Response;
 use http::StatusCode;
-use http_body_util::BodyExt;
 use serde_json::json;
-use tonic::Status;
 
 use super::JSON;
 use super::answer;
-use super::gateway;
 use super::method_not_allowed;
 use super::not_found;
+use super::read_body;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -57,7 +54,7 @@ use std::sync::Arc;
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
 /// Go's size limit for a form body.
-const MAX_FORM_BYTES: usize = 10 << 20;
+pub const MAX_FORM_BYTES: usize = 10 << 20;
 
 /// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short
 /// strings takes many times its size when it is parsed.
@@ -71,7 +68,7 @@ pub async fn read_request(request: Request<RequestBody>, remote: &Remote) -> Buf
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
-        _ => read_body(body, remote).await,
+        _ => read_body(body, MAX_FORM_BYTES, remote).await,
     };
     let body = body.and_then(|body| charge_invalid_text(body, &remote.memory));
     Request::from_parts(head, body)
@@ -185,25 +182,6 @@ pub fn unavailable(error: ApiError) -> Response<Body> {
 
 fn no_credentials() -> Response<Body> {
     error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials")
-}
-
-/// Reads a whole body. Returns `None` if it exceeds the form limit, arrives too slowly, or the memory budget for requests
-/// is exhausted.
-pub async fn read_body(mut body: RequestBody, remote: &Remote) -> Option<Bytes> {
-    let (mut bytes, mut charge) = (BytesMut::new(), remote.memory.charge(Kind::Requests));
-    let read = async {
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-            charge.resize(bytes.len())?;
-            if bytes.len() > MAX_FORM_BYTES {
-                return Err(ApiError::RequestTooLarge.into());
-            }
-        }
-        Ok(())
-    };
-    gateway::within(read).await.ok()?;
-    Some(charge.attach(bytes.freeze()))
 }
 
 /// Like [`propose_for`], with the member's own account.
