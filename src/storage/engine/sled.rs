@@ -98,6 +98,9 @@ const READERS: usize = 4;
 /// each change. With [`FANOUT`], this bounds the size of a leaf.
 const CHUNK_BYTES: usize = 32 << 10;
 
+/// A longer v2 value is stored as a chunk too. v2 writes are scattered over the table, and each loads its whole leaf.
+const MAX_WHOLE_V2_BYTES: usize = 1 << 10;
+
 /// How many keys are removed in one step. Readers are blocked during a step, which takes a few milliseconds.
 const REMOVAL_BATCH: usize = 256;
 
@@ -625,7 +628,11 @@ impl Plan {
     /// Returns the number of chunks that hold the value.
     fn put(&mut self, key: &[u8], value: &[u8]) -> usize {
         self.bytes += key.len() + value.len();
-        if value.len() <= CHUNK_BYTES {
+        let most = match key[0] == Table::V2 as u8 {
+            true => MAX_WHOLE_V2_BYTES,
+            false => CHUNK_BYTES,
+        };
+        if value.len() <= most {
             self.puts.insert(key, [&[WHOLE], value].concat());
             return 0;
         }

@@ -181,3 +181,18 @@ fn reads_continue_while_a_reopen_waits() {
         drop(kept);
     });
 }
+
+#[test]
+fn long_v2_values_share_no_leaf_with_short_ones() {
+    let dir = TempDir::new();
+    let sled = Sled::open(dir.path()).unwrap();
+    let key = crate::storage::engine::full_key(Table::V2, b"k");
+    for (bytes, chunks) in [(MAX_WHOLE_V2_BYTES + 1, 1), (MAX_WHOLE_V2_BYTES, 0)] {
+        let mut batch = Batch::default();
+        batch.put(Table::V2, b"k".to_vec(), vec![7; bytes]);
+        sled.commit(&batch).unwrap();
+        assert_eq!(sled.get(Table::V2, b"k").unwrap().unwrap(), vec![7; bytes]);
+        let chunk = sled.read(|db| db.get(&chunk_key(&key, 0))).unwrap();
+        assert_eq!(chunk.iter().count(), chunks);
+    }
+}
