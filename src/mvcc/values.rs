@@ -103,22 +103,33 @@ impl Values {
     }
 
     /// Loads the missing values. Do not lock the store meanwhile.
-    pub fn load(mut self, view: &dyn View) -> Values {
+    pub fn load(self, view: &dyn View) -> Values {
+        self.load_observed(view, || {})
+    }
+
+    /// Like [`Values::load`], but calls `on_read` before each read.
+    pub fn load_observed(mut self, view: &dyn View, on_read: impl Fn()) -> Values {
         for (command, mut versions) in mem::take(&mut self.incomplete) {
             versions.sort_unstable();
-            if let Err(error) = self.load_versions(&versions, view) {
+            if let Err(error) = self.load_versions(&versions, view, &on_read) {
                 self.refused.insert(command, error);
             }
         }
         self
     }
 
-    fn load_versions(&mut self, versions: &[Revision], view: &dyn View) -> Result<(), Error> {
+    fn load_versions(
+        &mut self,
+        versions: &[Revision],
+        view: &dyn View,
+        on_read: &dyn Fn(),
+    ) -> Result<(), Error> {
         let mut bytes = 0;
         for at in versions {
             let kv = match self.kvs.entry(*at) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(vacant) => {
+                    on_read();
                     let kv = self.reader.load_kv(view, *at).map(without_key);
                     vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), fault))?)
                 }

@@ -81,6 +81,7 @@ use crate::runtime::supervisor::Group;
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::threads::Threads;
 use crate::runtime::wait::holds_within;
+use crate::runtime::wait::inject_delay;
 use crate::runtime::wait::inject_delay_async;
 use crate::runtime::wait::retry;
 use crate::runtime::wait::until;
@@ -244,6 +245,8 @@ pub struct Held {
     /// True if the last flush had to wait until the test released it.
     is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
+    /// While this flag is set, each read takes a millisecond.
+    slow_reads: Arc<AtomicBool>,
     /// While this flag is set, writes to files block, such as those of the log.
     writes: Arc<AtomicBool>,
     /// Set when a read from the engine blocks because of the flag `reads`.
@@ -332,6 +335,9 @@ fn wait_for_release(held: &AtomicBool) -> bool {
 
 impl HeldEngine {
     fn readable(&self) -> storage::Result<&Memory> {
+        if self.1.slow_reads.load(Ordering::SeqCst) {
+            inject_delay(Duration::from_millis(1));
+        }
         let waits = self.1.reads.load(Ordering::SeqCst);
         self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
         match wait_for_release(&self.1.reads) {

@@ -19,8 +19,11 @@ use crate::raft::peers::wire::Lane;
 /// A write may depend on this many stored values. Each value can need a page of 256 KiB.
 pub const MAX_STORED_VALUES: usize = 1000;
 
-/// The longest wait for the other members before permits are returned. So a member that hangs cannot stop these writes.
-const MAX_WAIT: Duration = Duration::from_millis(500);
+/// The longest wait for the other members before permits are returned, however slow their disks are.
+const MAX_WAIT: Duration = Duration::from_secs(3);
+
+/// A member that does not answer within this time is not waited for.
+const PING_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How often a member that is loading values is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -71,7 +74,7 @@ impl Node {
 
     async fn wait_while_loading(&self, id: u64) {
         let link = self.links().to(id, Lane::Control);
-        while let Ok(Answer::Pong(pong)) = link.ask(Ask::Ping(Ping {})).await
+        while let Ok(Answer::Pong(pong)) = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await
             && pong.loading
         {
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -24,6 +24,7 @@ use super::install::Installer;
 use super::snapshot;
 use super::snapshot::Content;
 use crate::error::Fault;
+use crate::mvcc::Values;
 use crate::raft::log::decoded_bytes;
 use crate::raft::log::entry;
 use crate::raft::log::entry::LogId;
@@ -43,6 +44,9 @@ const BYTES_PER_PROPOSAL: usize = 16 << 10;
 
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// If one value takes longer than this to load, other members no longer wait for this one: its disk may hang.
+const LOAD_PATIENCE: Duration = Duration::from_millis(200);
 
 /// The retry interval for an entry that depends on a damaged record.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
@@ -100,6 +104,16 @@ impl Adapter {
         })
     }
 
+    /// Loads the values for an entry, and reports the progress to the members that pace their writes by it.
+    async fn load(&self, missing: Values) -> Values {
+        let (state, clock) = (self.applier.state.clone(), self.applier.clock.clone());
+        blocking(move || {
+            let extend = || *state.loading_until.lock() = clock.uptime().0 + LOAD_PATIENCE;
+            missing.load_observed(&*state.tables, extend)
+        })
+        .await
+    }
+
     fn stop(&self, fault: Fault) -> io::Error {
         self.applier.fatal.stop(&fault);
         io::Error::other(fault.to_string())
@@ -137,11 +151,7 @@ impl RaftStateMachine<Types> for Adapter {
                 let state = &self.applier.state;
                 match paused.map_err(|fault| self.stop(fault))? {
                     None => break,
-                    Some(Pause::Load(missing)) => {
-                        state.is_loading.store(true, Ordering::Relaxed);
-                        let tables = state.tables.clone();
-                        values = Some(blocking(move || missing.load(&*tables)).await);
-                    }
+                    Some(Pause::Load(missing)) => values = Some(self.load(missing).await),
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
                     // Do not wait for the damaged record during startup, which would then never finish: see
                     // `Components::build`.
@@ -158,8 +168,7 @@ impl RaftStateMachine<Types> for Adapter {
                 }
             }
         }
-        let state = &self.applier.state;
-        state.is_loading.store(false, Ordering::Relaxed);
+        *self.applier.state.loading_until.lock() = Duration::ZERO;
         Ok(())
     }
 

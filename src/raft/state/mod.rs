@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use arc_swap::Guard;
+use parking_lot::Mutex;
 use parking_lot::RwLock;
 use parking_lot::RwLockReadGuard;
 use parking_lot::RwLockWriteGuard;
@@ -84,8 +85,8 @@ pub struct State {
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
     pub is_blocked: AtomicBool,
-    /// True from the first load of stored values for a group of committed entries until that group is applied.
-    pub is_loading: AtomicBool,
+    /// The uptime until which this member counts as loading stored values for committed entries. Each load extends it.
+    pub loading_until: Mutex<Duration>,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
 }
@@ -135,7 +136,7 @@ impl State {
             auth: watch::Sender::new(machine.auth.epoch()),
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
-            is_loading: AtomicBool::new(false),
+            loading_until: Mutex::default(),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),

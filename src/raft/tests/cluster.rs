@@ -53,7 +53,7 @@ async fn three_members_agree_and_one_may_fail() {
     }
 }
 
-/// Starts a leader and a follower. The one at `cold` has the key `k` only on the disk `held`, whose reads block.
+/// Starts a leader and a follower with the keys `k0` to `k2999`. The one at `cold` has them only on the disk `held`.
 async fn pair_with_a_cold_cache(
     scratch: &Scratch,
     net: &Net,
@@ -81,12 +81,16 @@ async fn pair_with_a_cold_cache(
             .expect("the member is reachable");
         until("the member leads", || leader.is_leader()).await;
     }
-    put_at(&nodes[1 - cold], "k", "v").await;
+    let txn = Command::Txn(TxnRequest {
+        success: (0..3000).map(|it| put_op(&format!("k{it}"), "v")).collect(),
+        ..Default::default()
+    });
+    let written = nodes[1 - cold].propose(txn, Caller::default()).await;
+    written.expect("applied");
     until_equal(&nodes).await;
     let tables = nodes[cold].tables().clone();
     let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
     flushed.expect("no panic").expect("flushed");
-    held.reads.store(true, Ordering::SeqCst);
     nodes
 }
 
@@ -95,8 +99,9 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
     let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 0).await;
     let (leader, follower) = (&nodes[0], &nodes[1]);
+    held.reads.store(true, Ordering::SeqCst);
 
-    let txn = txn_if("k", "v", put_op("done", "yes"));
+    let txn = txn_if("k0", "v", put_op("done", "yes"));
     let others = async {
         let loads = &leader.limits().loads;
         let most = loads.available_permits();
@@ -115,29 +120,49 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     }
 }
 
+/// Sends 30 transactions that compare 100 values each, and returns by how many entries the follower lags afterwards.
+async fn lag_after_comparisons(nodes: &[Node]) -> u64 {
+    let (leader, follower) = (&nodes[0], &nodes[1]);
+    let id = follower.identity().member_id;
+    until("it answers pings", || leader.peers().is_active(id)).await;
+    for first in (0..3000).step_by(100) {
+        let compare = |number| Compare {
+            key: format!("k{number}").into(),
+            target: CompareTarget::Value as i32,
+            target_union: Some(TargetUnion::Value("v".into())),
+            ..Default::default()
+        };
+        let txn = Command::Txn(TxnRequest {
+            compare: (first..first + 100).map(compare).collect(),
+            success: vec![put_op("done", "yes")],
+            ..Default::default()
+        });
+        let written = leader.propose(txn, Caller::default()).await;
+        written.expect("applied");
+    }
+    leader.state().index() - follower.state().index()
+}
+
 #[tokio::test]
-async fn writes_with_stored_values_slow_down_for_a_member_that_loads_them() {
+async fn writes_with_stored_values_wait_for_a_member_that_loads_them_slowly() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
     let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
-    let (leader, follower) = (&nodes[0], nodes[1].identity().member_id);
-    until("it answers pings", || leader.peers().is_active(follower)).await;
-
-    let Command::Txn(mut txn) = txn_if("k", "v", put_op("done", "yes")) else {
-        unreachable!("it is a transaction");
-    };
-    txn.compare = vec![txn.compare[0].clone(); 100];
-    let write = || leader.propose(Command::Txn(txn.clone()), Caller::default());
-    write().await.expect("applied");
-    until("it loads", || held.has_reader.load(Ordering::SeqCst)).await;
-    let start = Instant::now();
-    // The 4000 values need the permits back three times, and each time takes 0.5 s.
-    for _ in 0..40 {
-        write().await.expect("the follower still appends entries");
+    held.slow_reads.store(true, Ordering::SeqCst);
+    let lag = lag_after_comparisons(&nodes).await;
+    assert!(lag <= 20, "{lag}");
+    for node in nodes {
+        net.stop(node).await;
     }
-    let took = start.elapsed();
-    held.reads.store(false, Ordering::SeqCst);
+}
 
-    assert!(took >= Duration::from_millis(1500), "{took:?}");
+#[tokio::test]
+async fn writes_with_stored_values_do_not_wait_for_a_member_whose_disk_hangs() {
+    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
+    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
+    held.reads.store(true, Ordering::SeqCst);
+    let lag = tokio::time::timeout(Duration::from_secs(3), lag_after_comparisons(&nodes)).await;
+    held.reads.store(false, Ordering::SeqCst);
+    assert_eq!(lag, Ok(30));
     for node in nodes {
         net.stop(node).await;
     }
