@@ -120,10 +120,11 @@ pub(super) struct Compactor {
 }
 
 impl Compactor {
-    /// Returns true while a running read still needs the records that the compaction would remove next.
+    /// Returns true while a running read still needs the records that the compaction would remove next. A read at
+    /// `reclaimed` needs none of them. During a NOSPACE alarm, all reads can have that revision.
     fn is_pinned(&self) -> bool {
         let lowest = self.pins.lowest();
-        lowest.is_some_and(|lowest| lowest <= self.reclaimed.max(0))
+        lowest.is_some_and(|lowest| lowest < self.reclaimed.max(1))
     }
 
     pub(super) fn restore(view: &dyn View) -> storage::Result<Compactor> {
@@ -174,7 +175,7 @@ impl Compactor {
 
     /// Stops compactions from removing records until the returned pin is dropped.
     pub(super) fn pause(&self) -> Pin {
-        self.pins.pin(self.reclaimed.max(0))
+        self.pins.pin(0)
     }
 
     /// The records that are in the tables but not in the index, in no particular order.

@@ -122,6 +122,14 @@ fn range_pauses_among_keys_that_did_not_exist_at_its_revision() {
 }
 
 #[test]
+fn a_read_at_the_compacted_revision_does_not_delay_the_compaction() {
+    let mut bench = Bench::new(5000);
+    bench.put_all(5000, b"new");
+    let _pin = bench.store.pin(bench.store.revision());
+    assert_eq!(bench.compact(), Progress::Done);
+}
+
+#[test]
 fn a_pinned_previous_value_survives_a_compaction() {
     let mut bench = Bench::new(1);
     let before = bench.store.revision();
