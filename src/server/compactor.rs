@@ -351,7 +351,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
         return Ok(None);
     };
     loop {
-        let (next, fed) = match hash_page(node, scan).await {
+        let (next, fed) = match hash_page(node, scan, None).await {
             // The hash cannot be computed if a record is damaged. Continue the compaction without a hash.
             Err(fault) if fault.is_damage() => return Ok(None),
             page => page?,

@@ -34,6 +34,7 @@ use crate::net::memory::Account;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
+use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::task::Tracker;
 
@@ -69,7 +70,7 @@ pub struct Member {
     /// Revision of the last compaction whose records are all deleted.
     pub reclaimed: watch::Receiver<i64>,
     /// Permits to compute a hash for a request on the peer port.
-    pub peer_hashes: Semaphore,
+    pub peer_hashes: Arc<Semaphore>,
     /// One permit to measure the database. Any user can request the size, and must not occupy all blocking threads.
     pub size_checks: Permits,
 }
@@ -120,20 +121,24 @@ impl Member {
     }
 
     /// Computes the result of HashKV at `revision`.
-    pub async fn hash_kv(&self, revision: i64) -> Result<(HashKv, i64), Error> {
-        self.hash_from(|store| HashScan::start(store, revision).map_err(Error::from))
-            .await
+    pub async fn hash_kv(&self, revision: i64, permit: &Permit) -> Result<(HashKv, i64), Error> {
+        self.hash_from(permit, |store| {
+            HashScan::start(store, revision).map_err(Error::from)
+        })
+        .await
     }
 
     /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision
     /// 0.
     pub async fn hash_newest(&self) -> Result<(HashKv, i64), Fault> {
-        self.hash_from(|store| Ok(HashScan::newest(store))).await
+        self.hash_from(&None, |store| Ok(HashScan::newest(store)))
+            .await
     }
 
     /// Computes a hash page by page. Also returns the store's revision at the start of the scan.
     async fn hash_from<E: From<Fault>>(
         &self,
+        permit: &Permit,
         start: impl Fn(&Store) -> Result<HashScan, E>,
     ) -> Result<(HashKv, i64), E> {
         let timer = metrics::HASH_REV_DURATION.start_timer();
@@ -145,7 +150,7 @@ impl Member {
         };
         let (mut scan, mut current) = begin()?;
         let hash = loop {
-            let (next, fed) = hash_page(&self.node, scan).await?;
+            let (next, fed) = hash_page(&self.node, scan, permit.clone()).await?;
             scan = next;
             match fed {
                 Ok(Some(hash)) => break hash,
@@ -206,13 +211,15 @@ impl Member {
     }
 }
 
-/// Reads and hashes one page of history on a blocking thread.
+/// Reads and hashes one page of history on a blocking thread. That thread keeps `permit` if the call is cancelled.
 pub(super) async fn hash_page(
     node: &Node,
     mut scan: HashScan,
+    permit: Permit,
 ) -> Result<(HashScan, Result<Option<HashKv>, ApiError>), Fault> {
     let node = node.clone();
     let hashed = blocking(move || {
+        let _permit = permit;
         scan.read(&**node.tables())?;
         let hash = node.query_local(|it| scan.feed(&it.store));
         Ok((scan, hash))

@@ -109,7 +109,7 @@ impl Running {
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
             postponed: Default::default(),
-            peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
+            peer_hashes: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
             size_checks: Permits::new(1),
             reclaimed: finished,
         });

@@ -2,10 +2,10 @@
 //!
 //! Its other methods are in `snapshot.rs` and `downgrade.rs`. The only method of the Adopt service is here as well.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use tokio::sync::OwnedSemaphorePermit;
 use tracing::info;
 
 use super::Result;
@@ -20,6 +20,7 @@ use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb::FollowRequest;
 use crate::proto::kvpb::FollowResponse;
 use crate::release::VERSION;
+use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::server::session::Session;
 use crate::storage;
@@ -131,7 +132,7 @@ pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
         (Table::V2, b"v2"),
     ];
     let member = &session.member;
-    let _permit = hash_permit(session).await?;
+    let permit = hash_permit(session).await?;
     let _timer = metrics::HASH_DURATION.start_timer();
     let pin = member.node.query_local(|machine| machine.store.pin(0));
     let mut hash = 0;
@@ -139,8 +140,10 @@ pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
         hash = crc32c::crc32c_append(hash, name);
         let mut next = Some(Vec::new());
         while let Some(from) = next {
-            let tables = member.node.tables().clone();
-            let hashed = blocking(move || hash_page(&*tables, table, &from, hash)).await;
+            // The thread keeps the permit if the call is cancelled.
+            let (tables, permit) = (member.node.tables().clone(), permit.clone());
+            let read = move || (hash_page(&*tables, table, &from, hash), permit);
+            let (hashed, _) = blocking(read).await;
             pin.check()?;
             (hash, next) = hashed.map_err(Error::from)?;
         }
@@ -165,16 +168,16 @@ fn hash_page(
 }
 
 /// Waits for a permit to compute a hash. Then checks the root role again, because the user may have lost it.
-async fn hash_permit(session: &Session) -> Result<OwnedSemaphorePermit> {
+async fn hash_permit(session: &Session) -> Result<Permit> {
     let (node, hashes) = (&session.member.node, &session.member.services.hashes);
     let permit = hashes.acquire_shared(&session.remote.memory).await;
     node.query_local(|machine| machine.auth.check_root(&session.who))?;
-    Ok(permit)
+    Ok(Some(Arc::new(permit)))
 }
 
 pub async fn hash_kv(session: &Session, request: HashKvRequest) -> Result<HashKvResponse> {
-    let _permit = hash_permit(session).await?;
-    let (hash, current) = session.member.hash_kv(request.revision).await?;
+    let permit = hash_permit(session).await?;
+    let (hash, current) = session.member.hash_kv(request.revision, &permit).await?;
     Ok(HashKvResponse {
         header: Some(session.member.header_at(current)),
         hash: hash.hash,

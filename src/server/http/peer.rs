@@ -161,8 +161,8 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
     let Some(Some(revision)) = revision else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    let _permit = member.peer_hashes.acquire().await;
-    match member.hash_kv(revision).await {
+    let permit = member.peer_hashes.clone().acquire_owned().await;
+    match member.hash_kv(revision, &permit.ok().map(Arc::new)).await {
         Ok((hash, current)) => {
             let text = format!(
                 r#"{{"header":{{"revision":{current}}},"hash":{},"compact_revision":{},"hash_revision":{}}}"#,
