@@ -41,8 +41,13 @@ impl Node {
         if self.has_alarm(AlarmType::Nospace, member_id) {
             return true;
         }
-        let measured = self.measure_flushed().await;
-        if measured.is_ok() && !self.machine().is_over_quota(cost, self.size()) {
+        // Thousands of writes can reach the quota at once. They share one flush, and one blocking thread.
+        let permit = self.0.limits.quota_checks.clone().acquire_owned().await;
+        let fits = || !self.machine().is_over_quota(cost, self.size());
+        if self.has_alarm(AlarmType::Nospace, member_id) {
+            return true;
+        }
+        if fits() || self.measure_flushed(permit.ok()).await.is_ok() && fits() {
             return false;
         }
         warn!(

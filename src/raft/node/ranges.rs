@@ -114,6 +114,8 @@ pub struct Limits {
     pub forwarded: Permits,
     /// Permits to change the members. On a follower, each change opens its own connection to the leader.
     pub member_changes: Semaphore,
+    /// The permit to flush the storage engine and measure its size, before a NOSPACE alarm is raised.
+    pub quota_checks: Arc<Semaphore>,
 }
 
 impl Limits {
@@ -131,6 +133,7 @@ impl Limits {
             diverted_loads: Permits::new(8),
             origins: Permits::new(2),
             member_changes: Semaphore::new(8),
+            quota_checks: Arc::new(Semaphore::new(1)),
             forwarded: Permits::with_share(2048, 16),
         }
     }

@@ -10,6 +10,7 @@ use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLockReadGuard;
 use parking_lot::RwLockWriteGuard;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
@@ -243,9 +244,16 @@ impl Node {
     }
 
     /// Like [`Node::measure_size`], but flushes first, so that all writes and deletions so far count.
-    pub(super) async fn measure_flushed(&self) -> Result<(), Fault> {
+    pub(super) async fn measure_flushed(
+        &self,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Result<(), Fault> {
         let state = self.0.state.clone();
-        blocking(move || state.tables.flush().and_then(|()| state.measure())).await
+        blocking(move || {
+            let _permit = permit;
+            state.tables.flush().and_then(|()| state.measure())
+        })
+        .await
     }
 
     /// Returns the match index of each member. Empty unless this member leads.
