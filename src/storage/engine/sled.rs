@@ -10,11 +10,12 @@
 //!   committing thread does this when everything is flushed. Readers meanwhile use the files directly ([`Direct`]).
 //! - Single removals merge the leaves that they empty, but batches do not. So keys are deleted one by one, in groups of
 //!   [`REMOVAL_BATCH`], while readers are blocked.
-//! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys.
+//! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys ([`chunks`]).
 //! - Opening runs the program `sync` twice, which waits for every disk of the machine, even a slow or dead one. If
 //!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`].
 //! - After an error the handle is leaked: dropping it would flush, and abort the process if that fails.
 
+mod chunks;
 mod direct;
 mod files;
 mod metadata;
@@ -39,6 +40,9 @@ use parking_lot::MutexGuard;
 use parking_lot::RwLock;
 use sled::InlineArray;
 
+use self::chunks::CHUNK_TAG;
+use self::chunks::Chunks;
+use self::chunks::WHOLE;
 use self::direct::Direct;
 use self::direct::StoredPair;
 use self::watchdog::Watchdog;
@@ -94,13 +98,6 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many reads can run in sled at the same time. Each needs its own `Db` handle, which serves one thread at a time.
 const READERS: usize = 4;
 
-/// A value longer than this many bytes is split into chunks with their own keys, because sled rewrites a whole leaf on
-/// each change. With [`FANOUT`], this bounds the size of a leaf.
-const CHUNK_BYTES: usize = 32 << 10;
-
-/// A longer v2 value is stored as a chunk too. v2 writes are scattered over the table, and each loads its whole leaf.
-const MAX_WHOLE_V2_BYTES: usize = 1 << 10;
-
 /// How many keys are removed in one step. Readers are blocked during a step, which takes a few milliseconds.
 const REMOVAL_BATCH: usize = 256;
 
@@ -108,15 +105,8 @@ const REMOVAL_BATCH: usize = 256;
 /// files.
 const COMPACT_ROUNDS: usize = 64;
 
-/// The first byte of chunk keys. It sorts before every table's tag.
-const CHUNK_TAG: u8 = 1;
-
 /// The key that stores the number of the last flush.
 const SEQUENCE: &[u8] = &[0, 0];
-
-/// The first byte of a stored value. `WHOLE` is followed by the value; `CHUNKED` only by its length.
-const WHOLE: u8 = 0;
-const CHUNKED: u8 = 1;
 
 type Db = sled::Db<FANOUT>;
 
@@ -301,7 +291,7 @@ impl Sled {
         let mut changes = Vec::with_capacity(batch.writes.len());
         for write in &batch.writes {
             let value = match write {
-                Write::Put { value, .. } => Some(value),
+                Write::Put { table, value, .. } => Some((*table, value)),
                 Write::Delete { .. } => None,
             };
             changes.push((super::full_key(write.table(), write.key()), value));
@@ -321,13 +311,14 @@ impl Sled {
                 true => self.read(|db| db.get(&key))?,
                 false => None,
             };
-            let old_chunks = old.map_or(0, |stored| chunk_count(&stored));
-            let chunks = match value {
-                Some(value) => plan.put(&key, value),
+            let new = value.and_then(|(table, value)| Chunks::for_value(table, value.len()));
+            match value {
+                Some((_, value)) => plan.put(&key, value, new.as_ref()),
                 None => plan.remove(key.clone()),
-            };
-            for part in chunks..old_chunks {
-                plan.remove(chunk_key(&key, part));
+            }
+            if let Some(old) = old.and_then(|stored| Chunks::parse(&stored)) {
+                let unused = old.keys(&key).skip(old.overwritten_by(new));
+                unused.for_each(|chunk| plan.remove(chunk));
             }
         }
         Ok(plan)
@@ -625,30 +616,21 @@ struct Plan {
 }
 
 impl Plan {
-    /// Returns the number of chunks that hold the value.
-    fn put(&mut self, key: &[u8], value: &[u8]) -> usize {
+    fn put(&mut self, key: &[u8], value: &[u8], chunks: Option<&Chunks>) {
         self.bytes += key.len() + value.len();
-        let most = match key[0] == Table::V2 as u8 {
-            true => MAX_WHOLE_V2_BYTES,
-            false => CHUNK_BYTES,
+        let Some(chunks) = chunks else {
+            return self.puts.insert(key, [&[WHOLE], value].concat());
         };
-        if value.len() <= most {
-            self.puts.insert(key, [&[WHOLE], value].concat());
-            return 0;
-        }
         self.chunks = true;
-        let length = (value.len() as u32).to_le_bytes();
-        self.puts.insert(key, [&[CHUNKED][..], &length].concat());
-        let parts = value.chunks(CHUNK_BYTES).enumerate();
-        parts
-            .map(|(part, chunk)| self.puts.insert(chunk_key(key, part), chunk))
-            .count()
+        self.puts.insert(key, chunks.header());
+        for (key, chunk) in chunks.keys(key).zip(value.chunks(chunks.chunk_bytes())) {
+            self.puts.insert(key, chunk);
+        }
     }
 
-    fn remove(&mut self, key: Vec<u8>) -> usize {
+    fn remove(&mut self, key: Vec<u8>) {
         self.bytes += key.len();
         self.removals.push(key);
-        0
     }
 }
 
@@ -671,36 +653,15 @@ impl Handles {
     }
 }
 
-/// Returns the key of a chunk. The part number has a fixed length, so the chunks of different keys cannot collide.
-fn chunk_key(key: &[u8], part: usize) -> Vec<u8> {
-    let mut chunk = Vec::with_capacity(key.len() + 5);
-    chunk.push(CHUNK_TAG);
-    chunk.extend_from_slice(key);
-    chunk.extend_from_slice(&(part as u32).to_be_bytes());
-    chunk
-}
-
 /// Removes a key, and counts it in `removed` unless it is the key of a chunk.
 fn remove(db: &Db, key: &[u8], removed: &mut Removed) -> std::io::Result<()> {
     if let Some(stored) = db.remove(key)?
         && key[0] != CHUNK_TAG
     {
-        let length = chunked_length(&stored).unwrap_or(stored.len() - 1);
+        let length = Chunks::parse(&stored).map_or(stored.len() - 1, |it| it.length);
         removed.add(&key[PREFIX..], length);
     }
     Ok(())
-}
-
-/// Returns the total length of a value that is split into chunks. `None` if `stored` is not the header of such a value.
-fn chunked_length(stored: &[u8]) -> Option<usize> {
-    match stored {
-        [CHUNKED, a, b, c, d] => Some(u32::from_le_bytes([*a, *b, *c, *d]) as usize),
-        _ => None,
-    }
-}
-
-fn chunk_count(stored: &[u8]) -> usize {
-    chunked_length(stored).map_or(0, |length| length.div_ceil(CHUNK_BYTES))
 }
 
 /// Decodes `stored` and joins its chunks. `None` if the encoding is invalid or a chunk is missing.
@@ -708,17 +669,17 @@ fn assemble(db: Source<'_>, key: &[u8], stored: &InlineArray) -> std::io::Result
     if let [WHOLE, value @ ..] = &stored[..] {
         return Ok(Some(Bytes::copy_from_slice(value)));
     }
-    let Some(length) = chunked_length(stored) else {
+    let Some(chunks) = Chunks::parse(stored) else {
         return Ok(None);
     };
     let mut value = BytesMut::new();
-    for part in 0..chunk_count(stored) {
-        match db.get(&chunk_key(key, part))? {
+    for key in chunks.keys(key) {
+        match db.get(&key)? {
             Some(chunk) => value.extend_from_slice(&chunk),
             None => return Ok(None),
         }
     }
-    Ok((value.len() == length).then(|| value.freeze()))
+    Ok((value.len() == chunks.length).then(|| value.freeze()))
 }
 
 /// Changes `PATH` so that sled cannot find the program `sync`. The process then finds no program by name alone. Must be

@@ -1,5 +1,6 @@
 //! When sled is reopened, and how it is read meanwhile.
 
+use super::chunks::CHUNK_BYTES;
 use super::*;
 use crate::runtime::wait::block_until;
 use crate::storage::engine::tests::TempDir;
@@ -183,16 +184,28 @@ fn reads_continue_while_a_reopen_waits() {
 }
 
 #[test]
-fn long_v2_values_share_no_leaf_with_short_ones() {
+fn v2_values_are_stored_in_small_pairs_and_leave_none_behind() {
     let dir = TempDir::new();
     let sled = Sled::open(dir.path()).unwrap();
-    let key = crate::storage::engine::full_key(Table::V2, b"k");
-    for (bytes, chunks) in [(MAX_WHOLE_V2_BYTES + 1, 1), (MAX_WHOLE_V2_BYTES, 0)] {
+    let long = [vec![b'k'; 5000], [&[b'k'; 4999][..], b"l"].concat()];
+    let keys = [b"k".to_vec(), long[0].clone(), long[1].clone()];
+    let lengths = [(100_000, 98), (1025, 2), (3000, 3), (1024, 0)];
+    for (length, count) in lengths {
         let mut batch = Batch::default();
-        batch.put(Table::V2, b"k".to_vec(), vec![7; bytes]);
+        for (number, key) in keys.iter().enumerate() {
+            batch.put(Table::V2, key.clone(), vec![number as u8; length]);
+        }
         sled.commit(&batch).unwrap();
-        assert_eq!(sled.get(Table::V2, b"k").unwrap().unwrap(), vec![7; bytes]);
-        let chunk = sled.read(|db| db.get(&chunk_key(&key, 0))).unwrap();
-        assert_eq!(chunk.iter().count(), chunks);
+        for (number, key) in keys.iter().enumerate() {
+            let value = sled.get(Table::V2, key).unwrap().unwrap();
+            assert!(value == vec![number as u8; length]);
+        }
+        let handles = sled.handles.read();
+        let db = handles.as_ref().unwrap().writer.lock();
+        let pairs = db.iter().map(|pair| pair.unwrap());
+        let chunks: Vec<_> = pairs.filter(|(key, _)| key[0] == CHUNK_TAG).collect();
+        assert_eq!(chunks.len(), keys.len() * count);
+        let mut sizes = chunks.iter().map(|(key, value)| key.len() + value.len());
+        assert!(sizes.all(|size| size < 1200));
     }
 }

@@ -1,0 +1,86 @@
+//! Splits long values into chunks with their own keys, because sled loads and rewrites a whole leaf on each change.
+//!
+//! A stored value starts with a tag. [`WHOLE`] is followed by the value, and the other tags only by its length as a
+//! little-endian u32.
+
+use aws_lc_rs::digest;
+
+use crate::storage::Table;
+
+pub const WHOLE: u8 = 0;
+const LARGE_CHUNKS: u8 = 1;
+const SMALL_CHUNKS: u8 = 2;
+
+/// The size of a chunk in bytes. With 8 pairs in a leaf, this bounds the size of a leaf.
+pub const CHUNK_BYTES: usize = 32 << 10;
+
+/// The same for v2 values. Their writes are scattered over the table, so each one loads another leaf.
+const SMALL_CHUNK_BYTES: usize = 1 << 10;
+
+/// The key of a small chunk has this many bytes of its value's key, and a hash for the rest.
+const MAX_REPEATED_BYTES: usize = 128;
+
+/// The first byte of chunk keys. It sorts before every table's tag.
+pub const CHUNK_TAG: u8 = 1;
+
+/// The chunks of one value.
+pub struct Chunks {
+    tag: u8,
+    /// The length of the whole value.
+    pub length: usize,
+}
+
+impl Chunks {
+    /// Returns the chunks for a new value, or `None` if it is short.
+    pub fn for_value(table: Table, length: usize) -> Option<Chunks> {
+        let tag = match table {
+            Table::V2 => SMALL_CHUNKS,
+            _ => LARGE_CHUNKS,
+        };
+        Some(Chunks { tag, length }).filter(|it| it.count() > 1)
+    }
+
+    /// Parses a [header](Chunks::header). Returns `None` for any other stored value.
+    pub fn parse(stored: &[u8]) -> Option<Chunks> {
+        let &[tag @ (LARGE_CHUNKS | SMALL_CHUNKS), a, b, c, d] = stored else {
+            return None;
+        };
+        let length = u32::from_le_bytes([a, b, c, d]) as usize;
+        Some(Chunks { tag, length })
+    }
+
+    /// What is stored under the key of the value.
+    pub fn header(&self) -> Vec<u8> {
+        [&[self.tag][..], &(self.length as u32).to_le_bytes()].concat()
+    }
+
+    pub fn chunk_bytes(&self) -> usize {
+        match self.tag {
+            SMALL_CHUNKS => SMALL_CHUNK_BYTES,
+            _ => CHUNK_BYTES,
+        }
+    }
+
+    fn count(&self) -> usize {
+        self.length.div_ceil(self.chunk_bytes())
+    }
+
+    /// Returns the keys of the chunks. The part number has a fixed length, so the chunks of different keys cannot collide.
+    pub fn keys(&self, key: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
+        let prefix = match (self.tag, key.split_at_checked(MAX_REPEATED_BYTES)) {
+            (SMALL_CHUNKS, Some((start, rest))) => {
+                let hash = digest::digest(&digest::SHA256, rest);
+                [&[CHUNK_TAG, 0], start, hash.as_ref()].concat()
+            }
+            (SMALL_CHUNKS, None) => [&[CHUNK_TAG, 0], key].concat(),
+            _ => [&[CHUNK_TAG], key].concat(),
+        };
+        (0..self.count() as u32).map(move |part| [&prefix[..], &part.to_be_bytes()].concat())
+    }
+
+    /// Returns how many of these chunks are overwritten by the `new` ones.
+    pub fn overwritten_by(&self, new: Option<Chunks>) -> usize {
+        let new = new.filter(|it| it.tag == self.tag);
+        new.map_or(0, |it| it.count())
+    }
+}
