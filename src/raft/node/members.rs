@@ -17,7 +17,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use super::election::MAX_LAG_ENTRIES;
 use super::pings;
 use crate::cluster::Cluster;
 use crate::error::ApiError;
@@ -49,6 +48,9 @@ enum Failure {
     /// The change may or may not have been appended to the log.
     Unknown,
 }
+
+/// A joining member that lacks at most this many entries needs no catch-up round. Each entry can have megabytes.
+const CLOSE_ENTRIES: u64 = 16;
 
 /// The current catch-up round of each joining member: the leader's last index at the start of the round, and the start
 /// time. A round ends when the member has reached that index. Under load, a member may never have the whole log, so it
@@ -385,7 +387,7 @@ impl Node {
         // Allow extra time: the leader notices that a member has completed a catch-up round only after the next ping.
         let limit = self.timing().election.max(pings::INTERVAL) + pings::INTERVAL * 3 / 2;
         let now = self.clock().uptime();
-        last <= matched + MAX_LAG_ENTRIES || rounds.ended_within(limit, id, (matched, last), now)
+        last <= matched + CLOSE_ENTRIES || rounds.ended_within(limit, id, (matched, last), now)
     }
 
     /// Returns the member's match index (0 if unknown) and this leader's last index.
