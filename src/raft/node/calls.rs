@@ -243,22 +243,25 @@ impl Node {
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
+            let client = client.unwrap_or(&inner.limits.memory);
+            // Wait for the other members before the admission, for which large puts wait too. Box these futures, so that
+            // those of small writes stay small.
+            let _paced = match values {
+                0 => None,
+                _ => Some(Box::pin(inner.limits.pacing.admit(client, values)).await),
+            };
             // The queue and this call share the admission, because a cancelled proposal stays in the queue.
             let mut admitted = None;
             if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || values > 0 {
-                let client = client.unwrap_or(&inner.limits.memory);
-                // Box this future, so that the futures of small writes stay small.
                 let admission = Box::pin(inner.limits.writes.admit(client, written, weight));
                 admitted = Some(Arc::new(admission.await));
             }
             let command = command::of(&proposal).expect("it was built from a command");
-            if values > 0 {
-                Box::pin(inner.limits.pacing.admit(values)).await;
-                if let (Command::Txn(txn), Some(revision)) = (command, light_at)
-                    && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
-                {
-                    return Some(Err(error.into()));
-                }
+            if values > 0
+                && let (Command::Txn(txn), Some(revision)) = (command, light_at)
+                && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
+            {
+                return Some(Err(error.into()));
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let checked = self.check_memory(command);

@@ -3,14 +3,17 @@
 //! The member that proposes such a write has loaded its values before. The others load them while they apply it, and
 //! all later entries wait. Commits do not wait for that, so a member with a cold cache would fall behind without bound.
 
-use std::pin::pin;
+use std::mem;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::Node;
-use crate::net::Turns;
+use crate::net::Permits;
+use crate::net::memory::Account;
 use crate::proto::kvpb::Ping;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
@@ -28,47 +31,64 @@ const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often a member that is loading values is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Each stored value of a write takes a permit. Half of the permits are returned at a time, so writes do not wait while
-/// the other members keep up.
+/// Each stored value of a write takes a permit, until the other voters have loaded it.
 pub struct Pacing {
-    free: Semaphore,
-    used: Semaphore,
+    permits: Permits,
+    /// The permits of the writes that have ended on this member.
+    used: Mutex<Vec<Taken>>,
+    has_used: Notify,
+}
+
+type Taken = [OwnedSemaphorePermit; 3];
+
+/// The permits of a running write.
+pub struct Paced<'a> {
+    pacing: &'a Pacing,
+    taken: Option<Taken>,
 }
 
 impl Default for Pacing {
     fn default() -> Pacing {
         Pacing {
-            free: Semaphore::new(2 * MAX_STORED_VALUES),
-            used: Semaphore::new(0),
+            permits: Permits::new(2 * MAX_STORED_VALUES),
+            used: Mutex::default(),
+            has_used: Notify::new(),
         }
     }
 }
 
 impl Pacing {
-    /// Waits until a write with this many stored `values` may be proposed.
-    pub async fn admit(&self, values: usize) {
+    /// Waits until `client` may propose a write with this many stored `values`.
+    pub async fn admit(&self, client: &Account, values: usize) -> Paced<'_> {
         debug_assert!(values <= MAX_STORED_VALUES);
-        // The writes of other connections queue behind this one.
-        Turns::exempt(pin!(take(&self.free, values))).await;
-        self.used.add_permits(values);
+        Paced {
+            pacing: self,
+            taken: Some(self.permits.acquire_many(client, values as u32).await),
+        }
     }
 }
 
-async fn take(permits: &Semaphore, count: usize) {
-    let taken = permits.acquire_many(count as u32).await;
-    taken.expect("never closed").forget();
+impl Drop for Paced<'_> {
+    fn drop(&mut self) {
+        self.pacing.used.lock().extend(self.taken.take());
+        self.pacing.has_used.notify_one();
+    }
 }
 
 impl Node {
-    /// Returns used permits whenever no other member is loading values. Runs until this member stops.
+    /// Returns used permits whenever no other voter is loading values. Runs until this member stops.
     pub(super) async fn pace_writes(self) {
-        let pacing = &self.0.limits.pacing;
+        let (pacing, own) = (&self.0.limits.pacing, self.identity().member_id);
         loop {
-            take(&pacing.used, MAX_STORED_VALUES).await;
-            let others = self.peers().active().into_iter();
-            let loaded = join_all(others.map(|(id, _)| self.wait_while_loading(id)));
+            pacing.has_used.notified().await;
+            // Let further writes share the pings, and let the other members learn of the commit.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let used = mem::take(&mut *pacing.used.lock());
+            let voters = self.raft().voter_ids();
+            let others = voters.filter(|id| *id != own && self.peers().is_active(*id));
+            let loaded = join_all(others.map(|id| self.wait_while_loading(id)));
             tokio::time::timeout(MAX_WAIT, loaded).await.ok();
-            pacing.free.add_permits(MAX_STORED_VALUES);
+            drop(used);
         }
     }
 

@@ -149,7 +149,7 @@ async fn writes_with_stored_values_wait_for_a_member_that_loads_them_slowly() {
     let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
     held.slow_reads.store(true, Ordering::SeqCst);
     let lag = lag_after_comparisons(&nodes).await;
-    assert!(lag <= 20, "{lag}");
+    assert!(lag <= 10, "{lag}");
     for node in nodes {
         net.stop(node).await;
     }
