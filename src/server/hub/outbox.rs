@@ -49,6 +49,9 @@ const FEW_EVENTS: usize = 128;
 pub const SMALL_RESPONSE_BYTES: usize = 256 << 10;
 /// How often streams that wait for the memory budget are checked again.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Only this many of them are checked at once, which takes about 3 ms. The next ones follow after a pause.
+const RETRY_BATCH: usize = 1024;
+const RETRY_BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// The watch streams whose response queues were full and have drained, so that the hub can send them events again.
 #[derive(Default)]
@@ -64,6 +67,8 @@ struct Streams {
     drained: Vec<u64>,
     /// The IDs of the watch streams that wait for free memory in the budget.
     held: BTreeSet<u64>,
+    /// The streams that were taken from `held`, and are not checked yet.
+    due: VecDeque<u64>,
     /// The time at which the streams that wait for memory are checked again.
     retry: Option<Instant>,
 }
@@ -72,7 +77,16 @@ impl Drained {
     pub fn take(&self) -> Vec<u64> {
         let streams = &mut *self.streams.lock();
         if streams.retry.take_if(|at| *at <= Instant::now()).is_some() {
-            streams.drained.extend(std::mem::take(&mut streams.held));
+            if streams.due.is_empty() {
+                streams.due = std::mem::take(&mut streams.held).into_iter().collect();
+            }
+            let count = streams.due.len().min(RETRY_BATCH);
+            streams.drained.extend(streams.due.drain(..count));
+            let pause = match streams.due.is_empty() {
+                true => (!streams.held.is_empty()).then_some(RETRY_INTERVAL),
+                false => Some(RETRY_BATCH_PAUSE),
+            };
+            streams.retry = pause.map(|pause| Instant::now() + pause);
         }
         std::mem::take(&mut streams.drained)
     }
@@ -379,6 +393,19 @@ mod tests {
         drained.wait().await;
         assert_eq!(drained.take(), [0]);
         assert!(last.is_light());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_that_wait_for_memory_are_checked_in_batches() {
+        let drained = Drained::default();
+        let all: Vec<u64> = (0..3 * RETRY_BATCH as u64 + 1).collect();
+        all.iter().for_each(|stream| drained.hold(*stream));
+        for batch in all.chunks(RETRY_BATCH).cycle().take(8) {
+            drained.wait().await;
+            assert_eq!(drained.take(), batch);
+            assert!(drained.take().is_empty());
+            batch.iter().for_each(|stream| drained.hold(*stream));
+        }
     }
 
     #[test]
