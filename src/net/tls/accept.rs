@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::SystemTime;
 
@@ -190,13 +192,16 @@ impl Acceptor {
     ) -> io::Result<Accepted> {
         let remote = stream.remote();
         let own = self.clone();
-        let (sni, stream) = threads::run_for(client.memory.clone(), async move {
-            let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
-            let sni = hello.client_hello().server_name().map(str::to_string);
-            let config = own.loaded.get().config.clone();
-            Ok((sni, hello.into_stream(config).await))
-        })
-        .await?;
+        let is_signed = Arc::new(AtomicBool::new(false));
+        let (sni, stream) =
+            threads::run_for(client.memory.clone(), is_signed.clone(), async move {
+                let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
+                let sni = hello.client_hello().server_name().map(str::to_string);
+                let config = own.loaded.get().config.clone();
+                is_signed.store(true, Ordering::Relaxed);
+                Ok((sni, hello.into_stream(config).await))
+            })
+            .await?;
         *server_name = sni.unwrap_or_default();
         let stream = stream?;
         let session = stream.get_ref().1;

@@ -9,6 +9,8 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::LazyLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::thread;
 
@@ -53,20 +55,33 @@ pub async fn run<T: Send + 'static>(
 /// One permit for each step of a handshake that may be ready to run. One address can use all threads.
 static STEPS: LazyLock<Permits> = LazyLock::new(|| Permits::new(2 * MAX_THREADS));
 
+/// The same for handshakes that are signed. Behind a flood of new ones, they would time out and waste their signature.
+static LATER_STEPS: LazyLock<Permits> = LazyLock::new(|| Permits::new(2 * MAX_THREADS));
+
 /// Like [`run`], but the handshakes of `client` queue behind each other, so that a flood does not delay other clients.
+/// The handshake sets `is_signed` in the step that answers the client's hello.
 pub async fn run_for<T: Send + 'static>(
     client: Arc<Account>,
+    is_signed: Arc<AtomicBool>,
     handshake: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
-    run(in_steps(client, handshake)).await
+    run(in_steps(client, is_signed, handshake)).await
 }
 
 /// Takes a permit of `client` for each poll of `handshake`. A handshake that waits for the network holds no permit, so
 /// a slow client does not block others behind the same load balancer.
-async fn in_steps<T>(client: Arc<Account>, handshake: impl Future<Output = T>) -> T {
+async fn in_steps<T>(
+    client: Arc<Account>,
+    is_signed: Arc<AtomicBool>,
+    handshake: impl Future<Output = T>,
+) -> T {
     let mut handshake = pin!(handshake);
     loop {
-        let permit = STEPS.acquire(&client).await;
+        let steps = match is_signed.load(Ordering::Relaxed) {
+            true => &LATER_STEPS,
+            false => &STEPS,
+        };
+        let permit = steps.acquire(&client).await;
         // Yield with the permit, so that the client's other handshakes move from the run queue to the semaphore.
         tokio::task::yield_now().await;
         let polled = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
@@ -112,7 +127,7 @@ mod tests {
         let start = |from: &str| {
             let finished = finished.clone();
             let handshake = async move { finished.fetch_add(1, SeqCst) };
-            tokio::spawn(in_steps(client(from), handshake))
+            tokio::spawn(in_steps(client(from), Arc::default(), handshake))
         };
         let _flood: Vec<_> = (0..200).map(|_| start("10.0.0.1:1")).collect();
         assert!(start("10.0.0.2:1").await.unwrap() < 50);
@@ -123,13 +138,31 @@ mod tests {
         let client = || client("10.0.0.3:1");
         let start = |_| {
             let (sender, received) = oneshot::channel::<()>();
-            (sender, tokio::spawn(in_steps(client(), received)))
+            (
+                sender,
+                tokio::spawn(in_steps(client(), Arc::default(), received)),
+            )
         };
         let slow: Vec<_> = (0..2 * MAX_THREADS).map(start).collect();
-        tokio::spawn(in_steps(client(), async {})).await.unwrap();
+        tokio::spawn(in_steps(client(), Arc::default(), async {}))
+            .await
+            .unwrap();
         for (sender, handshake) in slow {
             sender.send(()).unwrap();
             handshake.await.unwrap().unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn signed_handshake_ends_before_a_flood_of_new_ones() {
+        let finished = Arc::new(AtomicUsize::new(0));
+        let start = |is_signed: bool| {
+            let finished = finished.clone();
+            let handshake = async move { finished.fetch_add(1, SeqCst) };
+            let is_signed = Arc::new(AtomicBool::new(is_signed));
+            tokio::spawn(in_steps(client("10.0.0.4:1"), is_signed, handshake))
+        };
+        let _flood: Vec<_> = (0..200).map(|_| start(false)).collect();
+        assert!(start(true).await.unwrap() < 50);
     }
 }
