@@ -17,6 +17,10 @@ impl Node {
     /// finished compaction.
     pub fn reclaim_slice(&self, records: usize) -> (Progress, i64) {
         let mut machine = self.machine_mut();
+        // Another thread may have filled the write buffer. Writing would then block with the lock held.
+        if !self.tables().has_capacity() {
+            return (Progress::More, machine.store.compaction_finished());
+        }
         let held = Instant::now();
         let (batch, progress) = machine
             .store
