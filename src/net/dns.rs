@@ -15,6 +15,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::UdpSocket;
 
+use crate::runtime::blocking::blocking;
+
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
 const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";
 
@@ -59,12 +61,19 @@ pub fn resolve(host: &str) -> Option<String> {
 
 /// Reverse lookup: the names of `address`.
 pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
-    let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
+    // The consensus thread calls this, and must not wait for a disk.
+    let read = || {
+        (
+            fs::read_to_string("/etc/hosts").unwrap_or_default(),
+            servers(),
+        )
+    };
+    let (hosts, servers) = blocking(read).await;
     let known = in_hosts(&hosts, address);
     if !known.is_empty() {
         return Ok(known);
     }
-    let answer = query_servers(&servers(), &reverse(address), PTR).await?;
+    let answer = query_servers(&servers, &reverse(address), PTR).await?;
     let names = read(&answer).into_iter().flatten();
     let names = names.filter(|record| record.kind == PTR);
     Ok(names
