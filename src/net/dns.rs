@@ -62,13 +62,13 @@ pub fn resolve(host: &str) -> Option<String> {
 /// Reverse lookup: the names of `address`.
 pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     // The consensus thread calls this, and must not wait for a disk.
-    let read = || {
+    let read_files = || {
         (
             fs::read_to_string("/etc/hosts").unwrap_or_default(),
             servers(),
         )
     };
-    let (hosts, servers) = blocking(read).await;
+    let (hosts, servers) = blocking(read_files).await;
     let known = in_hosts(&hosts, address);
     if !known.is_empty() {
         return Ok(known);
