@@ -288,11 +288,13 @@ impl Node {
         false
     }
 
-    /// Counts the voters with a higher rank than this member. `None` if a voter is still connected to the leader.
-    async fn voters_before(&self, gone: u64) -> Option<u32> {
+    /// Counts the voters with a higher rank than this member. `None` unless a majority has lost the leader, and no voter
+    /// that answers is still connected to it. An isolated member would otherwise depose a healthy leader on its return.
+    pub(in crate::raft) async fn voters_before(&self, gone: u64) -> Option<u32> {
         let own = self.identity().member_id;
-        let voters = self.raft().voter_ids();
-        let others: Vec<u64> = voters.filter(|id| *id != own && *id != gone).collect();
+        let mut others: Vec<u64> = self.raft().voter_ids().collect();
+        let majority = others.len() / 2 + 1;
+        others.retain(|id| *id != own && *id != gone);
         for _ in 0..CHECKS {
             let asked = others.iter().map(|id| {
                 let link = self.links().to(*id, Lane::Control);
@@ -304,7 +306,7 @@ impl Node {
                 _ => None,
             });
             let pongs: Vec<_> = pongs.collect();
-            if pongs.iter().all(|(_, pong)| pong.leader != gone) {
+            if pongs.len() + 1 >= majority && pongs.iter().all(|(_, pong)| pong.leader != gone) {
                 let mine = rank(own, self.log_end());
                 let before = pongs
                     .iter()

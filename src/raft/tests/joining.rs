@@ -668,6 +668,21 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
 }
 
 #[tokio::test]
+async fn follower_that_reaches_no_other_voter_does_not_replace_the_leader() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    let first = leader(&nodes).await;
+    nodes.swap(0, first);
+    net.stop(nodes.remove(2)).await;
+    let id = nodes[0].identity().member_id;
+    net.1.lock().values().for_each(CancellationToken::cancel);
+    assert_eq!(nodes[1].voters_before(id).await, None);
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
 async fn member_without_a_vote_does_not_take_over_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 1).await;
