@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::net::Permits;
@@ -31,7 +32,8 @@ const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often a member that is loading values is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Each stored value of a write takes a permit, until the other voters have loaded it.
+/// Each stored value of a write takes a permit of its address, until the other voters have loaded it. Addresses share no
+/// permits: a write holds them while it waits for its admission, and must not block other addresses meanwhile.
 pub struct Pacing {
     permits: Permits,
     /// The permits of the writes that have ended on this member.
@@ -50,7 +52,7 @@ pub struct Paced<'a> {
 impl Default for Pacing {
     fn default() -> Pacing {
         Pacing {
-            permits: Permits::new(2 * MAX_STORED_VALUES),
+            permits: Permits::with_share(Semaphore::MAX_PERMITS, MAX_STORED_VALUES),
             used: Mutex::default(),
             has_used: Notify::new(),
         }
@@ -99,5 +101,24 @@ impl Node {
         {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::net::Remote;
+
+    #[test]
+    fn an_address_waits_only_for_its_own_writes() {
+        let pacing = Pacing::default();
+        let clients = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(|it| Remote::new(it.into()));
+        let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();
+        assert!((0..3).all(|at| admit(at, MAX_STORED_VALUES).is_some()));
+        assert!(admit(0, 1).is_none(), "the values are not loaded yet");
+        pacing.used.lock().clear();
+        assert!(admit(0, 1).is_some());
     }
 }
