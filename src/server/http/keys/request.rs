@@ -88,7 +88,7 @@ impl KeyRequest {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             // A write must not ignore what was meant to restrict it.
             let is_ignored = match name {
-                "limit" | "after" | "revision" => {
+                "limit" | "after" | "revision" | "watch" => {
                     matches!(parts.method, Method::PUT | Method::DELETE)
                 }
                 _ => name == "lease" && parts.method == Method::DELETE,
@@ -285,5 +285,6 @@ mod tests {
         };
         assert!(KeyRequest::of("a", &request("/?prefix")).is_ok());
         assert!(KeyRequest::of("a", &request("/?prefix&limit=1")).is_err());
+        assert!(KeyRequest::of("a", &request("/?prefix&watch")).is_err());
     }
 }
