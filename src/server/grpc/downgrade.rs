@@ -43,7 +43,7 @@ pub async fn downgrade(
 /// Reads `M.m` or a full semantic version.
 fn parse_target(version: &str) -> Option<(u64, u64)> {
     let plain = version.split(['-', '+']).next()?;
-    let parts: Vec<&str> = plain.split('.').collect();
+    let parts: Vec<&str> = plain.splitn(4, '.').collect();
     let suffixed = plain.len() < version.len();
     let good = matches!((parts.len(), suffixed), (2, false) | (3, _));
     let numeric = |part: &&str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
