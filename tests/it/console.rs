@@ -405,6 +405,10 @@ fn the_certificate_of_the_browser_names_the_user_and_that_of_the_member_is_never
         1
     );
     alice.fails("denied", "get", json!({ "key": "/secret" }));
+    // The v2 proxy marks requests like this, because the certificate is then its own.
+    let (mark, params) = ([("grpcgateway-accept", "")], Some("{}".into()));
+    let forwarded = alice.send("/console/api/tree", &mark, params).text();
+    assert!(forwarded.contains(r#""login""#), "{forwarded}");
     let is_settled = |it: &Value| {
         it["members"][0]["version"].is_string() && it["members"][1]["role"] == "unknown"
     };

@@ -38,6 +38,7 @@ use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
+use super::session::VIA_GATEWAY;
 use crate::console::Console;
 use crate::error::ApiError;
 use crate::net::Remote;
@@ -137,6 +138,12 @@ impl Http {
                 let response = match (refusal, console) {
                     (Some(refusal), _) => refusal,
                     (None, Some(console)) => {
+                        // The console makes new calls, which lack the mark of a proxy. So hide the proxy's certificate.
+                        let is_forwarded = request.headers().contains_key(VIA_GATEWAY);
+                        let remote = match is_forwarded && remote.is_secure {
+                            true => remote.secure(None),
+                            false => remote,
+                        };
                         let response = Box::pin(console.answer(request, remote)).await;
                         response.map(Body::text)
                     }
