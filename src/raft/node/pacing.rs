@@ -2,6 +2,7 @@
 //!
 //! The member that proposes such a write has loaded its values before. The others load them while they apply it, and
 //! all later entries wait. Commits do not wait for that, so a member with a cold cache would fall behind without bound.
+//! A member with a backlog, for example after a restart, only has to load its values faster than new ones are proposed.
 
 use std::mem;
 use std::time::Duration;
@@ -10,7 +11,6 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::net::Permits;
@@ -32,27 +32,24 @@ const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// How often a member that is loading values is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Each stored value of a write takes a permit of its address, until the other voters have loaded it. Addresses share no
-/// permits: a write holds them while it waits for its admission, and must not block other addresses meanwhile.
+/// Each stored value of a write takes a permit, until the other voters have loaded it.
 pub struct Pacing {
     permits: Permits,
-    /// The permits of the writes that have ended on this member.
-    used: Mutex<Vec<Taken>>,
+    /// The permits that are returned after the next wait for the other voters.
+    used: Mutex<Vec<OwnedSemaphorePermit>>,
     has_used: Notify,
 }
 
-type Taken = [OwnedSemaphorePermit; 3];
-
-/// The permits of a running write.
+/// The permits of the connection and the address of a running write.
 pub struct Paced<'a> {
     pacing: &'a Pacing,
-    taken: Option<Taken>,
+    taken: Option<[OwnedSemaphorePermit; 2]>,
 }
 
 impl Default for Pacing {
     fn default() -> Pacing {
         Pacing {
-            permits: Permits::with_share(Semaphore::MAX_PERMITS, MAX_STORED_VALUES),
+            permits: Permits::new(2 * MAX_STORED_VALUES),
             used: Mutex::default(),
             has_used: Notify::new(),
         }
@@ -63,22 +60,30 @@ impl Pacing {
     /// Waits until `client` may propose a write with this many stored `values`.
     pub async fn admit(&self, client: &Account, values: usize) -> Paced<'_> {
         debug_assert!(values <= MAX_STORED_VALUES);
+        let [connection, address, shared] = self.permits.acquire_many(client, values as u32).await;
+        // The write may still wait for others of its address, and must not block all addresses meanwhile.
+        self.mark_used([shared]);
         Paced {
             pacing: self,
-            taken: Some(self.permits.acquire_many(client, values as u32).await),
+            taken: Some([connection, address]),
         }
+    }
+
+    fn mark_used(&self, permits: impl IntoIterator<Item = OwnedSemaphorePermit>) {
+        self.used.lock().extend(permits);
+        self.has_used.notify_one();
     }
 }
 
 impl Drop for Paced<'_> {
     fn drop(&mut self) {
-        self.pacing.used.lock().extend(self.taken.take());
-        self.pacing.has_used.notify_one();
+        self.pacing
+            .mark_used(self.taken.take().into_iter().flatten());
     }
 }
 
 impl Node {
-    /// Returns used permits whenever no other voter is loading values. Runs until this member stops.
+    /// Returns used permits whenever the other voters have loaded their values. Runs until this member stops.
     pub(super) async fn pace_writes(self) {
         let (pacing, own) = (&self.0.limits.pacing, self.identity().member_id);
         loop {
@@ -86,18 +91,23 @@ impl Node {
             // Let further writes share the pings, and let the other members learn of the commit.
             tokio::time::sleep(POLL_INTERVAL).await;
             let used = mem::take(&mut *pacing.used.lock());
-            let voters = self.raft().voter_ids();
+            // Each value has taken three permits. So a member with a backlog loads three values for two new ones.
+            let values = used.iter().map(|it| it.num_permits() as u64).sum::<u64>() / 2;
+            let (voters, index) = (self.raft().voter_ids(), self.state().index());
             let others = voters.filter(|id| *id != own && self.peers().is_active(*id));
-            let loaded = join_all(others.map(|id| self.wait_while_loading(id)));
+            let loaded = join_all(others.map(|id| self.wait_while_loading(id, index, values)));
             tokio::time::timeout(MAX_WAIT, loaded).await.ok();
             drop(used);
         }
     }
 
-    async fn wait_while_loading(&self, id: u64) {
-        let link = self.links().to(id, Lane::Control);
+    /// Waits until a member has applied the entry at `index`, has loaded this many more `values`, or loads none.
+    pub(in crate::raft) async fn wait_while_loading(&self, id: u64, index: u64, values: u64) {
+        let (link, mut goal) = (self.links().to(id, Lane::Control), None);
         while let Ok(Answer::Pong(pong)) = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await
             && pong.loading
+            && pong.applied.is_none_or(|last| last.index < index)
+            && pong.loaded < *goal.get_or_insert(pong.loaded.saturating_add(values))
         {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -112,13 +122,14 @@ mod tests {
     use crate::net::Remote;
 
     #[test]
-    fn an_address_waits_only_for_its_own_writes() {
+    fn running_writes_block_only_their_own_address() {
         let pacing = Pacing::default();
         let clients = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(|it| Remote::new(it.into()));
         let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();
-        assert!((0..3).all(|at| admit(at, MAX_STORED_VALUES).is_some()));
-        assert!(admit(0, 1).is_none(), "the values are not loaded yet");
+        let _running = [0, 1].map(|at| admit(at, MAX_STORED_VALUES).expect("free permits"));
+        assert!(admit(2, 1).is_none(), "the other voters may be loading");
         pacing.used.lock().clear();
-        assert!(admit(0, 1).is_some());
+        assert!(admit(2, 1).is_some());
+        assert!(admit(0, 1).is_none());
     }
 }

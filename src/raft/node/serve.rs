@@ -187,6 +187,7 @@ impl Node {
             disk_low: self.is_disk_low(),
             slow: self.is_slow() || self.lags(),
             loading: self.0.clock.uptime().0 < *self.0.state.loading_until.lock(),
+            loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }
     }
 

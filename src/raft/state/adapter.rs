@@ -108,8 +108,10 @@ impl Adapter {
     async fn load(&self, missing: Values) -> Values {
         let (state, clock) = (self.applier.state.clone(), self.applier.clock.clone());
         blocking(move || {
-            let extend = || *state.loading_until.lock() = clock.uptime().0 + LOAD_PATIENCE;
-            missing.load_observed(&*state.tables, extend)
+            missing.load_observed(&*state.tables, || {
+                *state.loading_until.lock() = clock.uptime().0 + LOAD_PATIENCE;
+                state.loaded.fetch_add(1, Ordering::Relaxed);
+            })
         })
         .await
     }
@@ -168,7 +170,6 @@ impl RaftStateMachine<Types> for Adapter {
                 }
             }
         }
-        *self.applier.state.loading_until.lock() = Duration::ZERO;
         Ok(())
     }
 

@@ -87,6 +87,8 @@ pub struct State {
     pub is_blocked: AtomicBool,
     /// The uptime until which this member counts as loading stored values for committed entries. Each load extends it.
     pub loading_until: Mutex<Duration>,
+    /// The number of these loads.
+    pub loaded: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
 }
@@ -137,6 +139,7 @@ impl State {
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
             loading_until: Mutex::default(),
+            loaded: AtomicU64::new(0),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),

@@ -156,6 +156,26 @@ async fn writes_with_stored_values_wait_for_a_member_that_loads_them_slowly() {
 }
 
 #[tokio::test]
+async fn writes_do_not_wait_for_the_whole_backlog_of_a_member() {
+    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
+    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
+    let (leader, follower) = (&nodes[0], &nodes[1]);
+    held.reads.store(true, Ordering::SeqCst);
+    lag_after_comparisons(&nodes).await;
+    held.slow_reads.store(true, Ordering::SeqCst);
+    held.reads.store(false, Ordering::SeqCst);
+    let loaded = || follower.state().loaded.load(Ordering::Relaxed);
+    until("it loads values", || loaded() > 10).await;
+    let (id, index) = (follower.identity().member_id, leader.state().index());
+    leader.wait_while_loading(id, index, 10).await;
+    assert!(follower.state().index() < index);
+    held.slow_reads.store(false, Ordering::SeqCst);
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
 async fn writes_with_stored_values_do_not_wait_for_a_member_whose_disk_hangs() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
     let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
