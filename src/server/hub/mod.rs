@@ -68,6 +68,9 @@ const SLICE_REVISIONS: usize = 1000;
 const WATCHERS_PER_LENGTH: usize = 8192;
 /// Maximum bytes of events in one slice of history. Their previous values can take the same amount in addition.
 const SLICE_BYTES: usize = 16 << 20;
+
+/// All watchers wait this long at most for previous values from the disk. Watchers that need more catch up separately.
+const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
@@ -459,9 +462,9 @@ impl HubTask {
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
             let wanted = self.core.with_previous(events).await;
-            let loading = Previous::load(self.node.clone(), wanted, self.slice_bytes, |events| {
-                previous::free_bytes(events).min(SLICE_BYTES)
-            });
+            let (node, bytes) = (self.node.clone(), self.slice_bytes);
+            let per_revision = |events| previous::free_bytes(events).min(SLICE_BYTES);
+            let loading = Previous::load(node, wanted, bytes, per_revision, SYNCED_LOAD_TIME);
             let Some(previous) = loading.await? else {
                 self.jump().await;
                 return Ok(true);
@@ -546,7 +549,13 @@ impl HubTask {
             true => |_| 0,
             false => previous::free_bytes,
         };
-        let loading = Previous::load(self.node.clone(), wanted, bytes, per_revision);
+        let loading = Previous::load(
+            self.node.clone(),
+            wanted,
+            bytes,
+            per_revision,
+            Duration::MAX,
+        );
         let previous = self.serve_during(loading).await??;
         self.recheck_if_auth_changed().await;
         match previous {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
@@ -34,7 +35,7 @@ pub struct Previous {
     encoded: HashMap<usize, Bytes, FixedState>,
     /// The first revision that was left out, or `i64::MAX`.
     pub to: i64,
-    /// The revisions that lack some previous values, because they exceed their limit.
+    /// The revisions that lack some previous values, because they exceed their limit or took too long.
     pub incomplete: Vec<i64>,
 }
 
@@ -48,11 +49,13 @@ impl Previous {
     ///
     /// A revision cannot be split. Once its previous values are no longer small, `revision_bytes` is called with the
     /// number of remaining events. Beyond its result, the other events of the revision are sent without previous values.
+    /// So are all further events once it has read from the disk for `max_time`.
     pub async fn load(
         node: Node,
         events: Vec<Arc<Event>>,
         max_bytes: usize,
         revision_bytes: fn(usize) -> usize,
+        max_time: Duration,
     ) -> Result<Option<Previous>, Fault> {
         let previous = Previous {
             encoded: HashMap::with_capacity_and_hasher(events.len(), FixedState::default()),
@@ -73,6 +76,7 @@ impl Previous {
             compacted,
             max_bytes,
             revision_bytes,
+            time_left: max_time,
             revision: 0,
             limit: None,
             earlier_bytes: 0,
@@ -100,6 +104,7 @@ struct Loader {
     compacted: i64,
     max_bytes: usize,
     revision_bytes: fn(usize) -> usize,
+    time_left: Duration,
     /// The current revision, and the result of `revision_bytes` for it.
     revision: i64,
     limit: Option<usize>,
@@ -122,10 +127,17 @@ impl Loader {
                 self.earlier_bytes = self.bytes;
             }
             if let Some(found) = self.find(&event) {
-                if !may_block && (self.bytes > INLINE_BYTES || matches!(found, Lookup::Stored(_))) {
+                let is_stored = matches!(found, Lookup::Stored(_));
+                if !may_block && (self.bytes > INLINE_BYTES || is_stored) {
                     return Ok(false);
                 }
-                match found.load(&**self.node.tables()) {
+                let start = is_stored.then(|| self.node.clock().uptime());
+                let loaded = found.load(&**self.node.tables());
+                if let Some(start) = start {
+                    let took = self.node.clock().uptime().saturating_sub(start);
+                    self.time_left = self.time_left.saturating_sub(took);
+                }
+                match loaded {
                     _ if self.pin.is_void() => break,
                     Ok(kv) => {
                         let encoded = event.encoded_with(&kv);
@@ -148,7 +160,9 @@ impl Loader {
         }
         let bytes = self.bytes - self.earlier_bytes;
         let limit = || (self.revision_bytes)(self.events.len());
-        if bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit) {
+        if self.time_left.is_zero()
+            || bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit)
+        {
             if self.previous.incomplete.last() != Some(&self.revision) {
                 self.previous.incomplete.push(self.revision);
             }

@@ -448,13 +448,16 @@ async fn previous_values_of_one_revision_are_bounded() {
         let (mut tail, _) = node.tail();
         delete_names(node).await;
         let events = tail.read(1).expect("a short history")[0].events.clone();
-        let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, |_| 0).await;
-        let previous = loading.expect("readable").expect("no snapshot");
-        let has_value: Vec<bool> = events
-            .iter()
-            .map(|it| previous.encode(it) != it.encoded())
-            .collect();
-        assert_eq!(has_value, [true, false, false]);
+        for (time, is_first_loaded) in [(Duration::MAX, true), (Duration::ZERO, false)] {
+            let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, |_| 0, time);
+            let previous = loading.await.expect("readable").expect("no snapshot");
+            let has_value: Vec<bool> = events
+                .iter()
+                .map(|it| previous.encode(it) != it.encoded())
+                .collect();
+            assert_eq!(has_value, [is_first_loaded, false, false]);
+            assert_eq!(previous.incomplete, [events[0].revision()]);
+        }
     })
     .await;
 }
