@@ -29,6 +29,9 @@ use crate::net::Remote;
 /// every connection is always granted.
 const BUSY_BYTES: usize = 400 << 10;
 
+/// The memory in bytes of an HTTP/2 connection that has made one small call.
+const MIN_BYTES: usize = 32 << 10;
+
 /// Even at the memory limit, this many connections are admitted between two measurements of the process's size, so that
 /// operators and probes can connect.
 const MIN_ADMISSIONS: usize = 16;
@@ -354,6 +357,15 @@ impl Connections {
         std::mem::take(&mut state.closed)
     }
 
+    /// Evicts some connections of a client if even their smallest buffers take more than a quarter of `limit`. Call this
+    /// while the budget is too small for other clients, because these buffers count as data.
+    pub(super) fn reduce_largest(&self, limit: usize) {
+        let mut state = self.state.lock();
+        let largest = state.ranks.last().map_or(0, |rank| rank.0);
+        let excess = largest.saturating_sub(limit / 4 / MIN_BYTES);
+        (0..excess.div_ceil(8)).for_each(|_| state.evict());
+    }
+
     /// Closes connections if a process of `size` bytes is too large: first by weight, then by their number. Returns the
     /// clients of those that were closed by weight, heaviest first.
     pub(super) fn close_heaviest(&self, size: usize, limit: usize) -> Vec<Arc<Remote>> {
@@ -510,6 +522,19 @@ mod tests {
         let close = |_| connections.close_heaviest(LIMIT / 100 * percent, LIMIT);
         let closed = (0..PAUSE_MEASUREMENTS).flat_map(close);
         closed.map(|it| it.memory.total() >> 10).collect()
+    }
+
+    #[test]
+    fn a_small_budget_costs_only_clients_with_very_many_connections() {
+        let connections = Connections::new();
+        let connect = |from| connections.insert(&remote(from), false, usize::MAX, 0);
+        let mut slots = [(FLOOD, 1000), (OPERATOR, 150)]
+            .map(|(from, count)| (0..count).map(|_| connect(from)).collect::<Vec<_>>());
+        (0..100).for_each(|_| connections.reduce_largest(LIMIT));
+        for (slots, left) in slots.iter_mut().zip([LIMIT / 4 / MIN_BYTES, 150]) {
+            slots.retain_mut(|slot| !is_evicted(slot));
+            assert_eq!(slots.len(), left);
+        }
     }
 
     #[test]

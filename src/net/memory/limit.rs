@@ -111,11 +111,15 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
     let (mut data, mut cache_percent) = (0_usize, 100);
     loop {
         let mut size = resident();
-        let mut is_short = size > limit / 5 * 4;
+        let mut was_refused = false;
         for (pool, gauge) in BUDGET.pools.iter().zip(&gauges) {
-            is_short |= pool.was_short.swap(false, SeqCst);
+            was_refused |= pool.was_short.swap(false, SeqCst);
             gauge.set(used(pool) as f64);
         }
+        if was_refused && cache_percent == 0 && capacity(limit, data) < limit / 4 {
+            CONNECTIONS.reduce_largest(limit);
+        }
+        let is_short = was_refused || size > limit / 5 * 4;
         if is_short || cache_percent < 100 {
             // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
             // within ten seconds.
