@@ -1,5 +1,6 @@
 //! Forwards plain HTTP requests for the proxy: health pages and JSON gateway calls.
 
+use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,7 +24,6 @@ use tonic::Status;
 
 use crate::client::Client;
 use crate::client::Endpoint;
-use crate::net::RequestBody;
 use crate::rpc::RetryPolicy;
 use crate::rpc::paths;
 
@@ -35,7 +35,10 @@ impl Client {
     }
 
     /// Forwards a request to the best server that accepts it. The response may begin before the request body has ended.
-    pub async fn forward(&self, request: Request<RequestBody>) -> io::Result<Response<Forwarded>> {
+    pub async fn forward(
+        &self,
+        request: Request<impl ForwardedBody>,
+    ) -> io::Result<Response<Forwarded>> {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
@@ -52,7 +55,10 @@ impl Client {
         headers.remove(header::TRANSFER_ENCODING);
         let mut failed = io::Error::other("the cluster has no members");
         for (endpoint, ranking) in self.channel.by_rank() {
-            let mut request = Request::new(body.clone());
+            let mut request = Request::new(SharedBody {
+                body: body.body.clone(),
+                is_started: body.is_started.clone(),
+            });
             *request.method_mut() = head.method.clone();
             // Send only the path. The endpoint sets the Host header.
             *request.uri_mut() = path.clone().map_or_else(Uri::default, Uri::from);
@@ -101,23 +107,33 @@ fn relayed(
     answer
 }
 
+/// The body of a request that can be forwarded.
+pub trait ForwardedBody:
+    http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static
+{
+}
+
+impl<B: http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static>
+    ForwardedBody for B
+{
+}
+
 /// A request body that can be offered to several servers in sequence.
-#[derive(Clone)]
-struct SharedBody {
+struct SharedBody<B> {
     /// The body, shared by all attempts. Only the attempt that reaches a server reads it.
-    body: Arc<Mutex<RequestBody>>,
+    body: Arc<Mutex<B>>,
     /// True if a server may have received part of the request.
     is_started: Arc<AtomicBool>,
 }
 
-impl http_body::Body for SharedBody {
+impl<B: ForwardedBody> http_body::Body for SharedBody<B> {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = B::Error;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         self.is_started.store(true, Ordering::Relaxed);
         Pin::new(&mut *self.body.lock()).poll_frame(cx)
     }

@@ -46,6 +46,7 @@ pub use endpoint::Keepalive;
 pub use endpoint::ResponseBody;
 pub use error::Error;
 pub use forward::Forwarded;
+pub use forward::ForwardedBody;
 pub use kv::Kv;
 pub use lease::KeepAlive;
 pub use lease::Lease;

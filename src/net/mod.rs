@@ -41,6 +41,7 @@ pub use remote::Remote;
 pub use remote::client_key;
 pub use stream::Stream;
 pub use turns::Turns;
+pub use unread::RECEIVE_TIMEOUT;
 pub use unread::RequestBody;
 pub use url::Address;
 pub use url::Scheme;

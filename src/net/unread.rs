@@ -30,10 +30,12 @@ use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
+use bytes::BytesMut;
 use futures_util::task::AtomicWaker;
 use http_body::Body;
 use http_body::Frame;
 use http_body::SizeHint;
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
@@ -49,6 +51,9 @@ use super::memory::Kind;
 use super::memory::SMALL_BYTES;
 use super::remote::Remote;
 use crate::runtime::task;
+
+/// The timeout for receiving one gRPC message, or the body of another request.
+pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the HTTP/2 library needs for each buffered frame, in addition to its payload.
 pub const FRAME_OVERHEAD: usize = 256;
@@ -178,6 +183,24 @@ impl Drop for Arrival {
 type Polled = Poll<Option<Result<Frame<Bytes>, hyper::Error>>>;
 
 impl RequestBody {
+    /// Reads the whole body. Returns `None` if it exceeds `most` bytes, arrives too slowly, or the memory budget for
+    /// requests is exhausted.
+    pub async fn read(mut self, most: usize, remote: &Remote) -> Option<Bytes> {
+        let (mut bytes, mut charge) = (BytesMut::new(), remote.memory.charge(Kind::Requests));
+        let read = async {
+            while let Some(frame) = self.frame().await {
+                bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+                charge
+                    .resize(bytes.len())
+                    .ok()
+                    .filter(|_| bytes.len() <= most)?;
+            }
+            Some(())
+        };
+        tokio::time::timeout(RECEIVE_TIMEOUT, read).await.ok()??;
+        Some(charge.attach(bytes.freeze()))
+    }
+
     pub(super) fn new(body: Incoming, unread: Option<Arc<Unread>>) -> RequestBody {
         let mut body = RequestBody {
             body,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::Request;
 use http::Response;
+use http_body_util::Full;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::info;
@@ -17,6 +18,7 @@ use super::caller;
 use super::caller::Caller;
 use super::caller::MAX_REQUEST_BYTES;
 use super::namespaced;
+use super::pages;
 use super::pages::Pages;
 use super::registry::Registry;
 use super::renewals::Renewals;
@@ -73,7 +75,7 @@ impl Service for Front {
         match is_grpc && request.version() == http::Version::HTTP_2 {
             true => self.answer(request, &remote).await,
             // Box the future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            false => Box::pin(self.pages.answer(request)).await,
+            false => Box::pin(self.answer_http(request, &remote)).await,
         }
     }
 }
@@ -91,6 +93,21 @@ impl Service for MetricsService {
 }
 
 impl Front {
+    async fn answer_http(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
+        if request.uri().path() != "/v3/auth/authenticate" || !self.pages.has_gateway {
+            return self.pages.answer(request).await;
+        }
+        // Read the body first, so that a request that never ends holds no permit.
+        let (head, body) = request.into_parts();
+        let Some(body) = body.read(self.max_send, remote).await else {
+            return pages::unreadable();
+        };
+        let _permit = self.logins.acquire(&remote.memory).await;
+        self.pages
+            .forward(Request::from_parts(head, Full::new(body)))
+            .await
+    }
+
     async fn answer(&self, request: Request<RequestBody>, remote: &Arc<Remote>) -> Response<Body> {
         let timeout = match head::check(&request) {
             Ok(timeout) => timeout,

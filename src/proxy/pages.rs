@@ -17,6 +17,7 @@ use super::body::Body;
 use crate::client;
 use crate::client::Client;
 use crate::client::Config;
+use crate::client::ForwardedBody;
 use crate::error::ApiError;
 use crate::metrics;
 use crate::net::RequestBody;
@@ -74,7 +75,7 @@ impl Pages {
     }
 
     /// Forwards the request to a member. Each request uses its own connection.
-    async fn forward(&self, request: Request<RequestBody>) -> Response<Body> {
+    pub async fn forward(&self, request: Request<impl ForwardedBody>) -> Response<Body> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return page(
@@ -117,6 +118,14 @@ impl Pages {
             Err(_) => Err("WATCH TIMEOUT".into()),
         }
     }
+}
+
+pub fn unreadable() -> Response<Body> {
+    page(
+        StatusCode::BAD_REQUEST,
+        TEXT,
+        "cannot read the request body\n",
+    )
 }
 
 fn is_below(path: &str, page: &str) -> bool {

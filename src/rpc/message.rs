@@ -33,6 +33,7 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Permits;
+use crate::net::RECEIVE_TIMEOUT;
 use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
@@ -93,9 +94,6 @@ impl Encoding {
         }
     }
 }
-
-/// The timeout for receiving one gRPC message.
-pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads and decompresses the first message of a body. Does not read the rest.
 pub async fn receive<B>(

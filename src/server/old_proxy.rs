@@ -38,7 +38,6 @@ use super::config::proxy::Options;
 use super::discovery;
 use super::http::EXPOSITION;
 use super::http::MAX_FORM_BYTES;
-use super::http::read_body;
 use super::router::settings;
 use super::session::VIA_GATEWAY;
 use super::tls::Tls;
@@ -323,7 +322,7 @@ impl Proxy {
         }
         let (mut head, body) = request.into_parts();
         // Buffer the body, because it may have to be sent to another member.
-        let Some(body) = read_body(body, MAX_FORM_BYTES, remote).await else {
+        let Some(body) = body.read(MAX_FORM_BYTES, remote).await else {
             return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "failed to read request body",

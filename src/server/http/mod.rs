@@ -14,8 +14,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Buf;
-use bytes::Bytes;
-use bytes::BytesMut;
 use http::HeaderName;
 use http::HeaderValue;
 use http::Method;
@@ -24,9 +22,7 @@ use http::Response;
 use http::StatusCode;
 use http::Version;
 use http::header;
-use http_body_util::BodyExt;
 use hyper::ext::ReasonPhrase;
-use tonic::Status;
 
 use self::checks::Root;
 use self::gateway::Gateway;
@@ -442,25 +438,6 @@ fn parameters<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         (key == name).then_some(value)
     })
-}
-
-/// Reads a whole body. Returns `None` if it exceeds `most` bytes, arrives too slowly, or the memory budget for requests
-/// is exhausted.
-pub async fn read_body(mut body: RequestBody, most: usize, remote: &Remote) -> Option<Bytes> {
-    let (mut bytes, mut charge) = (BytesMut::new(), remote.memory.charge(Kind::Requests));
-    let read = async {
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-            charge.resize(bytes.len())?;
-            if bytes.len() > most {
-                return Err(ApiError::RequestTooLarge.into());
-            }
-        }
-        Ok(())
-    };
-    gateway::within(read).await.ok()?;
-    Some(charge.attach(bytes.freeze()))
 }
 
 #[cfg(test)]

@@ -24,7 +24,6 @@ use super::answer;
 use super::error;
 use super::method_not_allowed;
 use super::not_found;
-use super::read_body;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::without_prefix;
@@ -152,7 +151,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
             error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER),
         );
     }
-    let Some(body) = read_body(request.into_body(), MAX_BODY, remote).await else {
+    let Some(body) = request.into_body().read(MAX_BODY, remote).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
     let revision = serde_json::from_slice::<Value>(&body)
@@ -285,7 +284,7 @@ fn probe() -> Response<Body> {
 
 /// Serves a lease renewal that another member forwarded.
 async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
-    let Some(body) = read_body(request.into_body(), MAX_BODY, remote).await else {
+    let Some(body) = request.into_body().read(MAX_BODY, remote).await else {
         return error(
             StatusCode::PAYLOAD_TOO_LARGE,
             "error reading body: http: request body too large",

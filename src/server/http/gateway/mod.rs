@@ -33,6 +33,7 @@ use super::answer;
 use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net;
+use crate::net::RECEIVE_TIMEOUT;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::convert;
@@ -195,7 +196,7 @@ fn frame(request: impl prost::Message, account: &Arc<Account>) -> Result<Bytes, 
 
 /// Waits for data from the client, with the timeout for incomplete requests.
 pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    tokio::time::timeout(message::RECEIVE_TIMEOUT, sent)
+    tokio::time::timeout(RECEIVE_TIMEOUT, sent)
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }

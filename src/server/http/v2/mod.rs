@@ -29,7 +29,6 @@ use super::JSON;
 use super::answer;
 use super::method_not_allowed;
 use super::not_found;
-use super::read_body;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -68,7 +67,7 @@ pub async fn read_request(request: Request<RequestBody>, remote: &Remote) -> Buf
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
-        _ => read_body(body, MAX_FORM_BYTES, remote).await,
+        _ => body.read(MAX_FORM_BYTES, remote).await,
     };
     let body = body.and_then(|body| charge_invalid_text(body, &remote.memory));
     Request::from_parts(head, body)
