@@ -39,6 +39,8 @@ pub struct Threads {
     pub main: Handle,
     pub consensus: Handle,
     pub monitor: Handle,
+    /// Serves no connection, so that none can delay the measurements of the process's size.
+    pub memory: Handle,
     /// The threads that serve client connections. Never empty.
     pub connections: Arc<[Handle]>,
 }
@@ -64,6 +66,7 @@ impl Threads {
             main,
             consensus: start(CONSENSUS.into())?,
             monitor,
+            memory: start("memory".into())?,
             connections: connections.into(),
         })
     }
@@ -75,6 +78,7 @@ impl Threads {
             main: current.clone(),
             consensus: current.clone(),
             monitor: current.clone(),
+            memory: current.clone(),
             connections: Arc::new([current]),
         }
     }
