@@ -357,13 +357,26 @@ impl Connections {
         std::mem::take(&mut state.closed)
     }
 
-    /// Evicts some connections of a client if even their smallest buffers take more than a quarter of `limit`. Call this
-    /// while the budget is too small for other clients, because these buffers count as data.
+    /// Evicts some connections of the client with the most, because their buffers count as data. Call this while the
+    /// budget is too small for other clients. Connections with calls are evicted only if closing them is sure to help.
     pub(super) fn reduce_largest(&self, limit: usize) {
         let mut state = self.state.lock();
-        let largest = state.ranks.last().map_or(0, |rank| rank.0);
-        let excess = largest.saturating_sub(limit / 4 / MIN_BYTES);
-        (0..excess.div_ceil(8)).for_each(|_| state.evict());
+        let Some(&(.., source)) = state.ranks.last() else {
+            return;
+        };
+        let (idle, count) = state.update(source, |client| {
+            let is_idle = |entry: &Entry| entry.remote.memory.total() == 0;
+            let idle = client.admitted.values().filter(|it| is_idle(it)).count();
+            let excess = idle.saturating_sub(limit / 5 / BUSY_BYTES).div_ceil(8);
+            // Take the oldest, because a new connection is about to make its first call.
+            let evicted = client.admitted.extract_if(.., |_, it| is_idle(it));
+            (evicted.take(excess).count(), client.count())
+        });
+        state.closed += idle;
+        if idle == 0 {
+            let excess = count.saturating_sub(limit / 4 / MIN_BYTES);
+            (0..excess.div_ceil(8)).for_each(|_| state.evict());
+        }
     }
 
     /// Closes connections if a process of `size` bytes is too large: first by weight, then by their number. Returns the
@@ -525,15 +538,17 @@ mod tests {
     }
 
     #[test]
-    fn a_small_budget_costs_only_clients_with_very_many_connections() {
-        let connections = Connections::new();
-        let connect = |from| connections.insert(&remote(from), false, usize::MAX, 0);
-        let mut slots = [(FLOOD, 1000), (OPERATOR, 150)]
-            .map(|(from, count)| (0..count).map(|_| connect(from)).collect::<Vec<_>>());
-        (0..100).for_each(|_| connections.reduce_largest(LIMIT));
-        for (slots, left) in slots.iter_mut().zip([LIMIT / 4 / MIN_BYTES, 150]) {
-            slots.retain_mut(|slot| !is_evicted(slot));
-            assert_eq!(slots.len(), left);
+    fn a_small_budget_closes_idle_connections_before_those_with_calls() {
+        let (most_idle, most) = (LIMIT / 5 / BUSY_BYTES, LIMIT / 4 / MIN_BYTES);
+        for (with_calls, left) in [(100, 100), (1000, most - most_idle)] {
+            let connections = Connections::new();
+            let connect = |_| connections.insert(&remote(FLOOD), false, usize::MAX, 0);
+            let mut idle: Vec<_> = (0..100).map(connect).collect();
+            let mut busy: Vec<_> = (0..with_calls).map(|_| charged(&connections, 8)).collect();
+            (0..200).for_each(|_| connections.reduce_largest(LIMIT));
+            idle.retain_mut(|slot| !is_evicted(slot));
+            busy.retain_mut(|(slot, _)| !is_evicted(slot));
+            assert_eq!((idle.len(), busy.len()), (most_idle, left));
         }
     }
 

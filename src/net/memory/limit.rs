@@ -179,7 +179,7 @@ pub async fn guard() {
                     "resident-bytes" = size,
                     "memory-limit" = limit,
                     closed,
-                    "too many connections for the memory limit or the limit of open files: closing the newest; use fewer connections or less data, or raise --memory-limit or ulimit -n"
+                    "too many connections for the memory limit or the limit of open files: closing some; use fewer connections or less data, or raise --memory-limit or ulimit -n"
                 );
             }
             let is_full = size > limit / 20 * 19;
