@@ -108,10 +108,10 @@ impl Values {
     }
 
     /// Like [`Values::load`], but calls `on_read` before each read.
-    pub fn load_observed(mut self, view: &dyn View, on_read: impl Fn()) -> Values {
+    pub fn load_observed(mut self, view: &dyn View, mut on_read: impl FnMut()) -> Values {
         for (command, mut versions) in mem::take(&mut self.incomplete) {
             versions.sort_unstable();
-            if let Err(error) = self.load_versions(&versions, view, &on_read) {
+            if let Err(error) = self.load_versions(&versions, view, &mut on_read) {
                 self.refused.insert(command, error);
             }
         }
@@ -122,15 +122,15 @@ impl Values {
         &mut self,
         versions: &[Revision],
         view: &dyn View,
-        on_read: &dyn Fn(),
+        on_read: &mut dyn FnMut(),
     ) -> Result<(), Error> {
         let mut bytes = 0;
         for at in versions {
             let kv = match self.kvs.entry(*at) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(vacant) => {
-                    on_read();
                     let kv = self.reader.load_kv(view, *at).map(without_key);
+                    on_read();
                     vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), fault))?)
                 }
             };

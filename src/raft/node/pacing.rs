@@ -29,6 +29,9 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 /// A member that does not answer within this time is not waited for.
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// How long a member may take to begin loading values.
+const PATIENCE: Duration = Duration::from_millis(30);
+
 /// How often a member that is loading values is asked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -91,24 +94,34 @@ impl Node {
             // Let further writes share the pings, and let the other members learn of the commit.
             tokio::time::sleep(POLL_INTERVAL).await;
             let used = mem::take(&mut *pacing.used.lock());
-            // Each value has taken three permits. So a member with a backlog loads three values for two new ones.
-            let values = used.iter().map(|it| it.num_permits() as u64).sum::<u64>() / 2;
             let (voters, index) = (self.raft().voter_ids(), self.state().index());
-            let others = voters.filter(|id| *id != own && self.peers().is_active(*id));
+            let others: Vec<u64> = voters.filter(|id| *id != own).collect();
+            // Each value has taken three permits. A member with a backlog has to load an eighth more, also for each other
+            // member that may propose as many.
+            let permits: usize = used.iter().map(|it| it.num_permits()).sum();
+            let values = (permits * others.len() * 3 / 8) as u64;
+            let others = others.into_iter().filter(|id| self.peers().is_active(*id));
             let loaded = join_all(others.map(|id| self.wait_while_loading(id, index, values)));
             tokio::time::timeout(MAX_WAIT, loaded).await.ok();
             drop(used);
         }
     }
 
-    /// Waits until a member has applied the entry at `index`, has loaded this many more `values`, or loads none.
+    /// Waits until a member has applied the entry at `index`, or has loaded this many more `values`. Waits only while it
+    /// spends half of its time on loads that complete: a member that lags for another reason must not delay writes.
     pub(in crate::raft) async fn wait_while_loading(&self, id: u64, index: u64, values: u64) {
-        let (link, mut goal) = (self.links().to(id, Lane::Control), None);
-        while let Ok(Answer::Pong(pong)) = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await
-            && pong.loading
-            && pong.applied.is_none_or(|last| last.index < index)
-            && pong.loaded < *goal.get_or_insert(pong.loaded.saturating_add(values))
-        {
+        let (link, mut first) = (self.links().to(id, Lane::Control), None);
+        while let Ok(Answer::Pong(pong)) = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await {
+            let now = self.clock().uptime();
+            let (start, loaded, micros) =
+                *first.get_or_insert((now, pong.loaded, pong.load_micros));
+            let load_time = Duration::from_micros(pong.load_micros.saturating_sub(micros));
+            if pong.applied.is_some_and(|last| last.index >= index)
+                || pong.loaded.saturating_sub(loaded) > values
+                || now.saturating_sub(start) > 2 * load_time + PATIENCE
+            {
+                return;
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -124,7 +137,9 @@ mod tests {
     #[test]
     fn running_writes_block_only_their_own_address() {
         let pacing = Pacing::default();
-        let clients = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(|it| Remote::new(it.into()));
+        let mut clients = Vec::from_iter((1..9).map(|it| Remote::new(format!("10.0.0.{it}:1"))));
+        clients.sort_by_key(|it| it.memory.group());
+        clients.dedup_by_key(|it| it.memory.group());
         let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();
         let _running = [0, 1].map(|at| admit(at, MAX_STORED_VALUES).expect("free permits"));
         assert!(admit(2, 1).is_none(), "the other voters may be loading");

@@ -186,7 +186,7 @@ impl Node {
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
             slow: self.is_slow() || self.lags(),
-            loading: self.0.clock.uptime().0 < *self.0.state.loading_until.lock(),
+            load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
             loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }
     }

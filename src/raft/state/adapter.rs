@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
@@ -44,9 +45,6 @@ const BYTES_PER_PROPOSAL: usize = 16 << 10;
 
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
-
-/// If one value takes longer than this to load, other members no longer wait for this one: its disk may hang.
-const LOAD_PATIENCE: Duration = Duration::from_millis(200);
 
 /// The retry interval for an entry that depends on a damaged record.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
@@ -107,10 +105,16 @@ impl Adapter {
     /// Loads the values for an entry, and reports the progress to the members that pace their writes by it.
     async fn load(&self, missing: Values) -> Values {
         let (state, clock) = (self.applier.state.clone(), self.applier.clock.clone());
+        // Count the hand-over to the other thread too, because it takes as long as a read from a fast disk.
+        let mut last = clock.uptime();
         blocking(move || {
             missing.load_observed(&*state.tables, || {
-                *state.loading_until.lock() = clock.uptime().0 + LOAD_PATIENCE;
+                let now = clock.uptime();
+                let took = now.saturating_sub(mem::replace(&mut last, now));
                 state.loaded.fetch_add(1, Ordering::Relaxed);
+                state
+                    .load_micros
+                    .fetch_add(took.as_micros() as u64, Ordering::Relaxed);
             })
         })
         .await

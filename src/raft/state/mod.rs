@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use arc_swap::Guard;
-use parking_lot::Mutex;
 use parking_lot::RwLock;
 use parking_lot::RwLockReadGuard;
 use parking_lot::RwLockWriteGuard;
@@ -85,10 +84,9 @@ pub struct State {
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
     pub is_blocked: AtomicBool,
-    /// The uptime until which this member counts as loading stored values for committed entries. Each load extends it.
-    pub loading_until: Mutex<Duration>,
-    /// The number of these loads.
+    /// The stored values that this process has loaded to apply entries, and the time that this has taken.
     pub loaded: AtomicU64,
+    pub load_micros: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
 }
@@ -138,8 +136,8 @@ impl State {
             auth: watch::Sender::new(machine.auth.epoch()),
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
-            loading_until: Mutex::default(),
             loaded: AtomicU64::new(0),
+            load_micros: AtomicU64::new(0),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),
