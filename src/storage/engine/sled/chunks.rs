@@ -14,8 +14,12 @@ const SMALL_CHUNKS: u8 = 2;
 /// The size of a chunk in bytes. With 8 pairs in a leaf, this bounds the size of a leaf.
 pub const CHUNK_BYTES: usize = 32 << 10;
 
-/// The same for v2 values. Their writes are scattered over the table, so each one loads another leaf.
+/// The chunks of a v2 value grow with its length, from this size. v2 writes are scattered over the table, so each one loads
+/// other leaves, which must not be much larger than the value.
 const SMALL_CHUNK_BYTES: usize = 1 << 10;
+
+/// A v2 value has at most this many chunks, unless they have [`CHUNK_BYTES`]. Each one is written and removed separately.
+const MAX_SMALL_CHUNKS: usize = 16;
 
 /// The key of a small chunk has this many bytes of its value's key, and a hash for the rest.
 const MAX_REPEATED_BYTES: usize = 128;
@@ -56,7 +60,11 @@ impl Chunks {
 
     pub fn chunk_bytes(&self) -> usize {
         match self.tag {
-            SMALL_CHUNKS => SMALL_CHUNK_BYTES,
+            SMALL_CHUNKS => self
+                .length
+                .div_ceil(MAX_SMALL_CHUNKS)
+                .next_power_of_two()
+                .clamp(SMALL_CHUNK_BYTES, CHUNK_BYTES),
             _ => CHUNK_BYTES,
         }
     }
@@ -67,12 +75,14 @@ impl Chunks {
 
     /// Returns the keys of the chunks. The part number has a fixed length, so the chunks of different keys cannot collide.
     pub fn keys(&self, key: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
+        // Chunks of different sizes do not share leaves.
+        let class = [CHUNK_TAG, 0, self.chunk_bytes().ilog2() as u8];
         let prefix = match (self.tag, key.split_at_checked(MAX_REPEATED_BYTES)) {
             (SMALL_CHUNKS, Some((start, rest))) => {
                 let hash = digest::digest(&digest::SHA256, rest);
-                [&[CHUNK_TAG, 0], start, hash.as_ref()].concat()
+                [&class, start, hash.as_ref()].concat()
             }
-            (SMALL_CHUNKS, None) => [&[CHUNK_TAG, 0], key].concat(),
+            (SMALL_CHUNKS, None) => [&class, key].concat(),
             _ => [&[CHUNK_TAG], key].concat(),
         };
         (0..self.count() as u32).map(move |part| [&prefix[..], &part.to_be_bytes()].concat())
@@ -80,7 +90,7 @@ impl Chunks {
 
     /// Returns how many of these chunks are overwritten by the `new` ones.
     pub fn overwritten_by(&self, new: Option<Chunks>) -> usize {
-        let new = new.filter(|it| it.tag == self.tag);
+        let new = new.filter(|it| (it.tag, it.chunk_bytes()) == (self.tag, self.chunk_bytes()));
         new.map_or(0, |it| it.count())
     }
 }

@@ -189,7 +189,15 @@ fn v2_values_are_stored_in_small_pairs_and_leave_none_behind() {
     let sled = Sled::open(dir.path()).unwrap();
     let long = [vec![b'k'; 5000], [&[b'k'; 4999][..], b"l"].concat()];
     let keys = [b"k".to_vec(), long[0].clone(), long[1].clone()];
-    let lengths = [(100_000, 98), (1025, 2), (3000, 3), (1024, 0)];
+    let lengths = [
+        (1 << 20, 32),
+        (100_000, 13),
+        (16_385, 9),
+        (16_384, 16),
+        (1025, 2),
+        (3000, 3),
+        (1024, 0),
+    ];
     for (length, count) in lengths {
         let mut batch = Batch::default();
         for (number, key) in keys.iter().enumerate() {
@@ -206,6 +214,6 @@ fn v2_values_are_stored_in_small_pairs_and_leave_none_behind() {
         let chunks: Vec<_> = pairs.filter(|(key, _)| key[0] == CHUNK_TAG).collect();
         assert_eq!(chunks.len(), keys.len() * count);
         let mut sizes = chunks.iter().map(|(key, value)| key.len() + value.len());
-        assert!(sizes.all(|size| size < 1200));
+        assert!(sizes.all(|size| size < 200 + 1024.max(length / 8)));
     }
 }
