@@ -2,8 +2,8 @@
 //!
 //! The applier appends changes to a linked list, and readers follow the list with cursors, without a lock. A cursor is
 //! a weak reference, so a slow reader keeps no memory alive. If the cursor's link was evicted, the reader is behind and
-//! reads from the store. The list is limited in bytes. The two newest changes always stay, so that one large change
-//! does not put an up-to-date reader behind.
+//! reads from the store. The list is limited in bytes. The two newest changes always stay, and a change that exceeds
+//! the limit is at first not counted. So one large change does not put an up-to-date reader behind.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -18,6 +18,10 @@ use crate::runtime::sync::Notify;
 
 /// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;
+
+/// A change that exceeds the limit is not counted in this many calls of [`History::push`]. Other changes can follow it before
+/// readers run.
+const UNCOUNTED_PUSHES: usize = 4;
 
 /// What one proposal changed.
 #[derive(Debug)]
@@ -77,6 +81,8 @@ pub struct History {
 struct Chain {
     links: VecDeque<Arc<Link>>,
     bytes: usize,
+    /// The bytes of the last change that has exceeded the limit, and for how many more pushes they are not counted.
+    uncounted: (usize, usize),
 }
 
 impl Chain {
@@ -89,6 +95,7 @@ impl Chain {
         Chain {
             links: VecDeque::from([root]),
             bytes: 0,
+            uncounted: (0, 0),
         }
     }
 }
@@ -137,11 +144,17 @@ impl History {
                 "a change out of order"
             );
             assert!(tip.next.set(link.clone()).is_ok(), "two links after one");
+            if link.bytes > self.limit {
+                chain.uncounted = (link.bytes, UNCOUNTED_PUSHES);
+            }
             chain.bytes += link.bytes;
             chain.links.push_back(link);
         }
+        let (bytes, pushes) = chain.uncounted;
+        chain.uncounted.1 = pushes.saturating_sub(1);
+        let limit = self.limit + if pushes > 0 { bytes } else { 0 };
         let mut dropped = Vec::new();
-        while chain.bytes > self.limit && chain.links.len() > 2 {
+        while chain.bytes > limit && chain.links.len() > 2 {
             let oldest = chain.links.pop_front().expect("more than two");
             chain.bytes -= oldest.bytes;
             dropped.push(oldest);
@@ -272,6 +285,22 @@ mod tests {
     }
 
     #[test]
+    fn changes_after_a_large_one_do_not_evict_it_at_once() {
+        let history = History::new(start(1), 10_000);
+        let mut cursor = history.tip();
+        history.push([change(2, 100_000), change(3, 1), change(4, 1)]);
+        history.push([change(5, 1)]);
+        assert_eq!(
+            revisions(&history.read(&mut cursor, 9).unwrap()),
+            [2, 3, 4, 5]
+        );
+        for revision in (6..).take(UNCOUNTED_PUSHES) {
+            history.push([change(revision, 1)]);
+        }
+        assert!(history.after(2).is_none() && history.after(3).is_some());
+    }
+
+    #[test]
     fn revision_has_a_cursor_until_it_is_evicted() {
         let history = History::new(start(1), 1000);
         history.push([change(2, 1), change(4, 1), change(5, 1)]);
@@ -293,7 +322,7 @@ mod tests {
             [0, 1, 3, 9].map(applied_by),
             [None, Some(1), Some(2), Some(5)]
         );
-        history.push([change(6, 900)]);
+        history.push([change(6, 800)]);
         assert!(history.after(1).is_none());
         assert!(history.after(6).is_some());
     }
