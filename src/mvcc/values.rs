@@ -107,7 +107,7 @@ impl Values {
         self.load_observed(view, || {})
     }
 
-    /// Like [`Values::load`], but calls `on_read` before each read.
+    /// Like [`Values::load`], but calls `on_read` after each read.
     pub fn load_observed(mut self, view: &dyn View, mut on_read: impl FnMut()) -> Values {
         for (command, mut versions) in mem::take(&mut self.incomplete) {
             versions.sort_unstable();

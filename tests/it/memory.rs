@@ -368,7 +368,10 @@ async fn idle_connections_that_keep_read_buffers_are_closed() {
     };
     let _flood: Vec<_> = (0..member.limit / bytes.len() * 3 / 2).map(send).collect();
     eventually("connections are closed", async || {
-        member.server.log().contains("closing the newest")
+        member
+            .server
+            .log()
+            .contains("too many connections for the memory")
     })
     .await;
     // On a busy machine, the process can grow for a while between two measurements.

@@ -110,6 +110,13 @@ struct Served {
     found: Vec<usize>,
 }
 
+/// A slice of history that is still being read while another one is sent.
+pub struct Interrupted {
+    queue: usize,
+    served: Option<Vec<Served>>,
+    lacks_memory: bool,
+}
+
 /// Returns the events before `revision`.
 pub fn before(events: &[Arc<Event>], revision: i64) -> &[Arc<Event>] {
     &events[..events.partition_point(|event| event.revision() < revision)]
@@ -551,6 +558,9 @@ impl Core {
     }
 
     async fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
+        if events.len() > MAX_SYNCED_PREVIOUS {
+            self.large = self.tip;
+        }
         let mut hits: Vec<(usize, usize)> = Vec::new();
         let mut pairs = 0;
         for (at, event) in events.iter().enumerate() {
@@ -662,20 +672,71 @@ impl Core {
             let is_alone = self.behind.iter().filter(|it| !it.is_empty()).count() <= 1;
             let rest = &mut self.rests[self.current_queue];
             rest.take_if(|end| is_alone || *end <= Instant::now());
-            if rest.is_some() {
-                continue;
-            }
-            let behind = &mut self.behind[self.current_queue];
-            while let Some((next, stream)) = behind.select() {
-                let of = self.streams.get(&stream);
-                if let Some(of) = of.filter(|of| of.outbox.is_light()) {
-                    self.lacks_memory = !of.outbox.has_memory();
-                    return Some(next);
-                }
-                behind.park(stream);
+            if rest.is_none()
+                && let Some(next) = self.select()
+            {
+                return Some(next);
             }
         }
         None
+    }
+
+    /// Selects a stream of the current queue, and returns the first revision that it needs.
+    pub fn select(&mut self) -> Option<i64> {
+        let behind = &mut self.behind[self.current_queue];
+        while let Some((next, stream)) = behind.select() {
+            let of = self.streams.get(&stream);
+            if let Some(of) = of.filter(|of| of.outbox.is_light()) {
+                self.lacks_memory = !of.outbox.has_memory();
+                return Some(next);
+            }
+            behind.park(stream);
+        }
+        None
+    }
+
+    /// Sets the current slice aside if watchers with a short history wait for it, and makes their queue the current one.
+    /// Their slice must be complete before [`Core::restore`].
+    pub fn interrupt(&mut self) -> Option<Interrupted> {
+        if self.current_queue == SHORT_HISTORY || self.behind[SHORT_HISTORY].is_empty() {
+            return None;
+        }
+        Some(Interrupted {
+            queue: std::mem::replace(&mut self.current_queue, SHORT_HISTORY),
+            served: self.served.take(),
+            lacks_memory: self.lacks_memory,
+        })
+    }
+
+    pub fn restore(&mut self, slice: Interrupted) {
+        (self.current_queue, self.served) = (slice.queue, slice.served);
+        self.lacks_memory = slice.lacks_memory;
+    }
+
+    /// Moves the watchers that need `previous` values out of the queue for short histories, if these take long to load.
+    /// Returns true if the others can get the `events` before revision `to` without any.
+    pub async fn defer_previous(
+        &mut self,
+        events: &[Arc<Event>],
+        to: i64,
+        previous: usize,
+    ) -> bool {
+        if self.current_queue != SHORT_HISTORY || previous <= MAX_SYNCED_PREVIOUS {
+            return false;
+        }
+        self.large = self.large.max(to - 1);
+        let mut others = Vec::new();
+        for served in self.served.take().unwrap_or_default() {
+            let watcher = &self.watchers[served.id];
+            let is_wanted = |at: &usize| !events[*at].is_creation();
+            match watcher.prev_kv && served.found.iter().any(is_wanted) {
+                true => self.place(served.id),
+                false => others.push(served),
+            }
+            self.yield_if_due().await;
+        }
+        self.served = Some(others);
+        true
     }
 
     /// Records the time that the last slice has taken. If it was slow, the other queues get as much time.
@@ -792,6 +853,7 @@ impl Core {
     /// Skips the first revision of the current slice, which does not fit into memory. Its keys are within `keys`. The
     /// watchers of these keys are cancelled, as after a compaction.
     pub async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
+        self.large = self.large.max(revision);
         let mut cancelled = 0;
         while let Some((_, id)) = self.behind[self.current_queue].pop(revision + 1) {
             let watcher = &mut self.watchers[id];

@@ -23,6 +23,7 @@ use std::task::Context;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
@@ -310,15 +311,34 @@ impl HubTask {
         }
     }
 
-    /// Serves the synced watchers and handles requests until `read` is done.
+    /// Serves the synced watchers and those with a short history, and handles requests, until `read` is done.
     async fn serve_during<T>(&mut self, read: impl Future<Output = T>) -> Result<T, Fault> {
-        let (mut read, mut busy) = (pin!(read), false);
+        let (mut read, mut busy) = (pin!(read), self.core.has_backlog());
         loop {
             if let Some(done) = self.wait(busy, read.as_mut()).await? {
                 return Ok(done);
             }
             busy = self.step().await?;
+            if (!busy || Instant::now() >= self.next_slice)
+                && let Some(interrupted) = self.core.interrupt()
+            {
+                busy |= self.send_short_history().await?;
+                self.core.restore(interrupted);
+            }
         }
+    }
+
+    /// Sends one slice while another one is interrupted. Returns true if a watcher could receive it. The future is boxed,
+    /// because the call is recursive.
+    fn send_short_history(&mut self) -> BoxFuture<'_, Result<bool, Fault>> {
+        Box::pin(async {
+            let (Some(from), start) = (self.core.select(), Instant::now()) else {
+                return Ok(false);
+            };
+            self.send_slice(from).await?;
+            self.next_slice = start + 2 * start.elapsed();
+            Ok(true)
+        })
     }
 
     /// Waits until there is work for a step, or returns the result of `until`. A `busy` hub only yields.
@@ -502,6 +522,11 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
+        self.send_slice(from).await?;
+        Ok(true)
+    }
+
+    async fn send_slice(&mut self, from: i64) -> Result<(), Fault> {
         let lacks_memory = self.core.lacks_memory();
         let available = match lacks_memory {
             true => 0,
@@ -527,7 +552,7 @@ impl HubTask {
         let slice = match slice {
             Err(fault) if fault.is_damage() => {
                 self.core.end_before(from + 1).await;
-                return Ok(true);
+                return Ok(());
             }
             slice => slice?,
         };
@@ -535,15 +560,18 @@ impl HubTask {
             Slice::Events(events, next) => (events, next),
             Slice::Compacted(compacted) => {
                 self.core.end_before(compacted).await;
-                return Ok(true);
+                return Ok(());
             }
             Slice::TooLarge(keys) => {
                 self.core.skip_revision(from, &keys).await;
-                return Ok(true);
+                return Ok(());
             }
-            Slice::Replaced => return Ok(true),
+            Slice::Replaced => return Ok(()),
         };
-        let wanted = self.core.with_previous_behind(&events, next).await;
+        let mut wanted = self.core.with_previous_behind(&events, next).await;
+        if self.core.defer_previous(&events, next, wanted.len()).await {
+            wanted.clear();
+        }
         let per_revision = match lacks_memory {
             // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
             true => |_| 0,
@@ -568,7 +596,7 @@ impl HubTask {
             // Queue the watchers again, without sending anything.
             None => self.core.catch_up(&events, from, &mut Event::encoded).await,
         }
-        Ok(true)
+        Ok(())
     }
 }
 

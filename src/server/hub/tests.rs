@@ -284,6 +284,49 @@ async fn synced_watchers_are_served_while_history_is_read() {
     .await;
 }
 
+#[tokio::test]
+async fn short_histories_are_sent_while_many_previous_values_are_read() {
+    const KEYS: usize = MAX_SYNCED_PREVIOUS + 1;
+    let held = Held::default();
+    with_member_on(held.clone(), 0, "held-replay", async |node, _| {
+        put_names(node, KEYS).await;
+        delete_names(node).await;
+        let deletion = node.query_local(|it| it.store.revision());
+        let (hub, task) = Hub::new(node, 1 << 20, false);
+        let stop = CancellationToken::new();
+        let watch_from = async |revision| {
+            let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+            let created = watch.create(in_full(revision), Ok(Who::Anonymous), revision);
+            created.await.expect("a hub");
+            stream
+        };
+        let clients = async {
+            held.reads.store(true, Ordering::SeqCst);
+            let slow = watch_from(deletion).await;
+            until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
+            let put = Command::Put(PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            });
+            node.propose(put, Caller::default()).await.expect("applied");
+            let recent = watch_from(deletion + 1).await;
+            // The first frame confirms the watch.
+            let mut count = 0;
+            while count < 2 {
+                let frames = std::future::poll_fn(|cx| recent.poll(cx, usize::MAX)).await;
+                count += frames.expect("open").expect("no error").len();
+            }
+            assert_eq!(deletions_received(&slow), 0);
+            held.reads.store(false, Ordering::SeqCst);
+            std::future::poll_fn(|cx| slow.poll(cx, usize::MAX)).await;
+            stop.cancel();
+        };
+        let (ended, ()) = tokio::join!(task.run(stop.clone()), clients);
+        ended.expect("the store is readable");
+    })
+    .await;
+}
+
 /// The test unblocks the engine from the runtime thread, so the hub must not block that thread.
 #[tokio::test]
 async fn a_blocked_engine_does_not_block_the_runtime() {

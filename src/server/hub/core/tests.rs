@@ -477,7 +477,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     let deleted = &bench.history[1..=KEYS];
     run(bench.core.catch_up(deleted, LAST + 2, encode));
     let wanted = [(); 3].map(|()| bench.core.wanted());
-    assert_eq!(wanted, [2, LAST + 1, LAST + 2].map(Some));
+    assert_eq!(wanted, [LAST + 2, 2, LAST + 1].map(Some));
 }
 
 #[test]
