@@ -1,6 +1,6 @@
 //! Limits the expensive writes that are proposed and not yet applied. Each write waits for all earlier ones in the log.
 //!
-//! A write needs permits in proportion to its bytes or its weight, whichever needs more. One address can hold three
+//! A write needs permits in proportion to its bytes, its part of a log entry or its weight, whichever needs most. One address can hold three
 //! quarters of the permits. Waiting writes get them in order, so small ones cannot starve a large one. Each address has
 //! only its own share waiting, so it cannot delay the others for long.
 
@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::queue::ENTRY_BYTES;
 use crate::mvcc::txn::ENTRY_WEIGHT;
 use crate::net::Permits;
 use crate::net::memory::Account;
@@ -20,6 +21,9 @@ const SHARE: usize = 1 << 20;
 
 /// The bytes that these permits stand for, if memory allows. The storage engine takes them in about 0.3 s.
 const SHARE_BYTES: usize = 48 << 20;
+
+/// The log entries that these permits stand for. Each takes a commit, even if it has few bytes.
+const SHARE_ENTRIES: usize = 32;
 
 /// The weight that these permits stand for. It fills all log entries that can be in flight.
 const SHARE_WEIGHT: usize = super::ENTRIES_IN_FLIGHT * ENTRY_WEIGHT;
@@ -53,8 +57,9 @@ impl Admission {
     pub async fn admit(&self, client: &Account, bytes: usize, weight: usize) -> Admitted {
         let share_bytes = share_bytes();
         let bytes = bytes.min(share_bytes);
-        let count =
-            (bytes * SHARE / share_bytes).max(weight.min(SHARE_WEIGHT) * SHARE / SHARE_WEIGHT);
+        let count = (bytes * SHARE / share_bytes)
+            .max(bytes.min(ENTRY_BYTES) * SHARE / (SHARE_ENTRIES * ENTRY_BYTES))
+            .max(weight.min(SHARE_WEIGHT) * SHARE / SHARE_WEIGHT);
         let permits = self.permits.acquire_many(client, count as u32).await;
         let mut memory = self.memory.charge(Kind::Proposals);
         memory.set(bytes);
@@ -96,6 +101,14 @@ mod tests {
         let mut next = pin!(admission.admit(&busy, usize::MAX, 0));
         assert!(next.as_mut().now_or_never().is_none());
         assert_eq!(fill(&admission, &other, 1).len(), SHARE_WEIGHT / 3);
+    }
+
+    #[test]
+    fn one_address_fills_a_limited_number_of_log_entries() {
+        let (admission, [client]) = (Admission::new(Arc::default()), clients(["10.0.0.1:1"]));
+        let admit = || unconstrained(admission.admit(&client, ENTRY_BYTES / 2, 0)).now_or_never();
+        let admitted: Vec<_> = std::iter::from_fn(admit).collect();
+        assert_eq!(admitted.len(), 2 * SHARE_ENTRIES);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::raft::role::Route;
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
 const ENTRY_PROPOSALS: usize = 256;
-const ENTRY_BYTES: usize = 256 * 1024;
+pub const ENTRY_BYTES: usize = 256 * 1024;
 
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
 pub const MAX_FORWARDED: usize = 64;
