@@ -616,11 +616,10 @@ impl Charge {
         let siblings = group.map_or(0, |group| pool.used_by[group].load(SeqCst) - before);
         let is_within =
             |part: usize| group.is_some() && siblings.saturating_add(after) <= share / part;
+        let extra = usize::from(is_within(LIGHT_ADDRESS_SHARE)) * (share / 4);
         match self.kind {
-            Kind::Requests | Kind::Responses | Kind::Watches if is_within(LIGHT_ADDRESS_SHARE) => {
-                share + share / 4
-            }
-            Kind::Requests | Kind::Responses if self.account.lacks_user() => share / 2,
+            Kind::Requests | Kind::Responses if self.account.lacks_user() => share / 2 + extra,
+            Kind::Requests | Kind::Responses | Kind::Watches if extra > 0 => share + extra,
             // Another address may leave less memory free than a large charge must leave.
             Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
             _ => usable(share, bytes)

@@ -304,6 +304,21 @@ fn one_address_does_not_crowd_out_the_events_of_another() {
 }
 
 #[test]
+fn many_addresses_without_a_user_leave_a_quarter_of_the_requests() {
+    let [any] = accounts(1000 * MIB);
+    any.budget.set_needs_users(true);
+    let mut charges = Vec::new();
+    for number in 0..=255 {
+        let key = crate::net::client_key(&format!("10.0.0.{number}:1"));
+        let client = Arc::new(Account::of(key, any.budget));
+        charges.extend(std::iter::from_fn(|| {
+            client.try_charge(Kind::Requests, MIB).ok()
+        }));
+    }
+    assert!(any.budget.available(Kind::Requests) >= any.budget.share(Kind::Requests) / 4);
+}
+
+#[test]
 fn connections_without_a_user_leave_half_of_the_requests() {
     let [any] = accounts(1000 * MIB);
     any.budget.set_needs_users(true);
