@@ -63,6 +63,8 @@ pub struct FreeSpace {
     reserve: Option<Arc<dyn File>>,
     /// Free bytes on the disk of the data directory, when last measured.
     free: AtomicU64,
+    /// The bytes that could still be buffered and written, with the reserve, when last measured.
+    room: AtomicU64,
     is_low: AtomicBool,
     is_full: AtomicBool,
     /// False until this process has allocated the disk blocks of the reserve file. In a copy of a data directory, that
@@ -86,6 +88,7 @@ impl FreeSpace {
             log: log.into(),
             reserve: reserve.flatten(),
             free: AtomicU64::new(0),
+            room: AtomicU64::new(u64::MAX),
             is_low: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             is_allocated: AtomicBool::new(false),
@@ -111,6 +114,8 @@ impl FreeSpace {
                 free += self.release();
             }
             let reserved = self.reserved();
+            let room = (free + reserved).saturating_sub(full(size));
+            self.room.store(room, Ordering::Relaxed);
             is_low = free + reserved < needed(size) + reserve(size);
             is_full = (free < full(size)).then_some(&*self.data);
             let is_allocated =
@@ -186,6 +191,11 @@ impl FreeSpace {
             true => self.free.load(Ordering::Relaxed),
             false => u64::MAX,
         }
+    }
+
+    /// Returns true if this many more buffered bytes could be written, by the last measurement.
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        bytes.min(MAX_BUFFERED_BYTES) <= self.room.load(Ordering::Relaxed)
     }
 
     /// Returns true if the storage engine can write this many bytes. This is checked in advance, because an engine
@@ -288,5 +298,17 @@ mod tests {
             assert_eq!(space.is_full(), is_full, "case {case}");
             assert_eq!(space.reserved(), reserved, "case {case}");
         }
+    }
+
+    #[test]
+    fn room_includes_the_reserve_and_excludes_buffered_bytes() {
+        let disk = empty_disk();
+        let space = space_on(&disk);
+        space.measure(0);
+        assert!(space.has_room_for(u64::MAX));
+        leave(&disk, LOW_BYTES);
+        space.measure(LOW_BYTES / 2);
+        assert!(space.has_room_for(RESERVED + LOW_BYTES / 4));
+        assert!(!space.has_room_for(RESERVED + LOW_BYTES / 4 + 1));
     }
 }
