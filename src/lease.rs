@@ -415,6 +415,16 @@ impl Lessor {
     /// Returns up to `limit` leases that have expired at `now`, oldest first. Revokes nothing. Together they have at
     /// most [`KEYS_AT_ONCE`] keys, unless a single lease has more.
     pub fn expired(&self, now: Uptime, limit: usize) -> Vec<LeaseId> {
+        self.expired_if(now, limit, |_| true)
+    }
+
+    /// Like [`Lessor::expired`], but skips the leases for whose number of keys `may_delete` is false.
+    pub fn expired_if(
+        &self,
+        now: Uptime,
+        limit: usize,
+        may_delete: impl Fn(usize) -> bool,
+    ) -> Vec<LeaseId> {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         let mut keys = 0;
         let fits = |id: &LeaseId| {
@@ -422,8 +432,10 @@ impl Lessor {
             keys += own;
             keys == own || keys <= KEYS_AT_ONCE
         };
-        let ids = due.map(|(_, id)| *id).take_while(fits);
-        ids.take(limit).collect()
+        let ids = due
+            .map(|(_, id)| *id)
+            .filter(|id| may_delete(self.key_count(*id)));
+        ids.take_while(fits).take(limit).collect()
     }
 
     /// Takes up to `limit` checkpoints that are due, for the leader to propose. A lease with more than

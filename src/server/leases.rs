@@ -67,13 +67,17 @@ fn term(member: &Member) -> Option<u64> {
 }
 
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
-/// command.
+/// command. A lease with many keys waits until the disks have space for their deletion.
 fn expired(node: &Node, now: Uptime) -> LeaseExpireRequest {
     node.query_local(|machine| {
         if machine.cluster.has_alarm(AlarmType::Corrupt) {
             return LeaseExpireRequest::default();
         }
-        let ids = machine.lessor.expired(now, LEASES_PER_ENTRY).into_iter();
+        let has_space = |keys| node.has_space_to_delete(machine.store.deletion_bytes(keys));
+        let ids = machine
+            .lessor
+            .expired_if(now, LEASES_PER_ENTRY, has_space)
+            .into_iter();
         let found = ids.filter_map(|id| Some((id.0, machine.lessor.generation(id)?)));
         let (leases, generations) = found.unzip();
         LeaseExpireRequest {

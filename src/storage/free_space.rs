@@ -30,6 +30,9 @@ const PROBE: &str = ".kv-probe";
 /// the storage engine.
 const LOW_BYTES: u64 = 64 << 20;
 
+/// The [room](FreeSpace::room) on a large disk that has only the reserve left.
+pub const RESERVE_ROOM: u64 = LOW_BYTES / 4;
+
 /// Buffered changes are assumed to need at most this much disk space. Their size in memory can be far larger, for
 /// example after one request has deleted millions of keys.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
@@ -193,9 +196,9 @@ impl FreeSpace {
         }
     }
 
-    /// Returns true if this many more buffered bytes could be written, by the last measurement.
-    pub fn has_room_for(&self, bytes: u64) -> bool {
-        bytes.min(MAX_BUFFERED_BYTES) <= self.room.load(Ordering::Relaxed)
+    /// How many more buffered bytes could be written, when last measured.
+    pub fn room(&self) -> u64 {
+        self.room.load(Ordering::Relaxed)
     }
 
     /// Returns true if the storage engine can write this many bytes. This is checked in advance, because an engine
@@ -305,10 +308,11 @@ mod tests {
         let disk = empty_disk();
         let space = space_on(&disk);
         space.measure(0);
-        assert!(space.has_room_for(u64::MAX));
         leave(&disk, LOW_BYTES);
         space.measure(LOW_BYTES / 2);
-        assert!(space.has_room_for(RESERVED + LOW_BYTES / 4));
-        assert!(!space.has_room_for(RESERVED + LOW_BYTES / 4 + 1));
+        assert_eq!(space.room(), RESERVED + LOW_BYTES / 4);
+        leave(&disk, 0);
+        space.measure(0);
+        assert_eq!(space.room(), RESERVE_ROOM);
     }
 }

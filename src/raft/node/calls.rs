@@ -53,9 +53,6 @@ const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 /// A smaller proposal needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 
-/// A deletion of at most these bytes, or 2048 keys, is accepted even on a full disk.
-const SMALL_DELETION_BYTES: usize = 1 << 20;
-
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
@@ -302,8 +299,7 @@ impl Node {
     /// also after a restart. Returns how many keys must be left when it is applied: other members may accept deletions
     /// for the same memory.
     fn admit_deletion(&self, bytes: usize) -> Result<u64, Unlisted> {
-        // Half of the bytes are buffered for the disk. If they cannot be flushed, no later compaction can be applied.
-        if bytes > SMALL_DELETION_BYTES && !self.0.free_space.has_room_for(bytes as u64 / 2) {
+        if !self.has_space_to_delete(bytes) {
             return Err(Unlisted::DeletionLacksSpace);
         }
         if bytes <= BUDGET.limit() / 16 {

@@ -16,7 +16,11 @@ use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::kvpb::LogId;
 use crate::runtime::blocking::blocking;
 use crate::storage::free_space::FreeSpace;
+use crate::storage::free_space::RESERVE_ROOM;
 use crate::telemetry::raw;
+
+/// A deletion of at most these bytes, or 2048 keys, is accepted even on a full disk.
+const SMALL_DELETION_BYTES: usize = 1 << 20;
 
 /// How often free disk space is measured. A fast disk writes 20 MB in this time, less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
@@ -79,6 +83,16 @@ impl Node {
     /// Returns true while the cluster cannot write because of full disks.
     pub fn lacks_space(&self) -> bool {
         !self.0.disk_alarms.read().is_empty()
+    }
+
+    /// Returns true if the disks can take a deletion that needs `bytes` of memory. If it could not be flushed, no later
+    /// compaction could be applied.
+    pub fn has_space_to_delete(&self, bytes: usize) -> bool {
+        // Half of the bytes are buffered for the disk. During an alarm, other members may have only their reserve.
+        let buffered = bytes as u64 / 2;
+        bytes <= SMALL_DELETION_BYTES
+            || buffered <= self.0.free_space.room()
+                && (buffered <= RESERVE_ROOM || !self.lacks_space())
     }
 
     /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.
