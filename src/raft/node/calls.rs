@@ -50,6 +50,9 @@ const MAX_BACKLOG: u64 = 5000;
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
+/// The maximum bytes of all v2 paths. One deletion can copy and compare them all while it locks the store.
+const MAX_V2_PATH_BYTES: usize = 256 << 20;
+
 /// A smaller proposal needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 
@@ -322,7 +325,7 @@ impl Node {
     fn check_memory(&self, command: &Command) -> Result<(), Unlisted> {
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
-            let most = BUDGET.limit() / 8;
+            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 8);
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
             }
