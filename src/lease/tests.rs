@@ -363,3 +363,11 @@ fn random_operations_keep_the_lessor_consistent() {
         );
     }
 }
+
+#[test]
+fn a_lease_that_may_not_be_deleted_does_not_delay_later_ones() {
+    let mut lessor = granted(&[(1, 5), (2, 6)]);
+    lessor.attach(b"key", LeaseId(1));
+    lessor.promote(at(0), Duration::ZERO);
+    assert_eq!(lessor.expired_if(at(10), 9, |keys| keys == 0), [LeaseId(2)]);
+}

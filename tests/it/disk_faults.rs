@@ -20,9 +20,12 @@ use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::DeleteRangeResponse;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
+use kv::proto::etcdserverpb::RequestOp;
 use kv::proto::etcdserverpb::StatusRequest;
+use kv::proto::etcdserverpb::TxnRequest;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv::proto::etcdserverpb::request_op::Request;
 use tonic::Status;
 
 use crate::cluster::corrupt_files;
@@ -414,6 +417,49 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         fs::remove_file(&filler).expect("space again");
         put_until(&server, true);
     }
+}
+
+#[test]
+fn a_full_disk_refuses_a_large_deletion_and_takes_small_ones() {
+    let dir = TempDir::new("full-deletion");
+    let (_disk, filler, mut server) = on_small_disk(dir.path(), "sled", 128);
+    server.restart();
+    let key = |number: usize| format!("key-{number:06}").into_bytes();
+    let put = |number| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: key(number),
+            ..Default::default()
+        })),
+    };
+    block_on(async {
+        let mut kv = KvClient::new(server.channel());
+        for first in (0..70_000).step_by(100) {
+            let txn = TxnRequest {
+                success: (first..first + 100).map(put).collect(),
+                ..Default::default()
+            };
+            kv.txn(txn).await.expect("written");
+        }
+        defragment(&server).await.expect("flushed");
+    });
+    fill_disk(&filler);
+    wait_for_space_alarm(&server);
+    block_on(async {
+        let all = DeleteRangeRequest {
+            key: vec![0],
+            range_end: vec![0],
+            ..Default::default()
+        };
+        let refused = KvClient::new(server.channel()).delete_range(all).await;
+        let refusal = refused.expect_err("too many keys");
+        assert!(
+            refusal.message().contains("not enough disk space"),
+            "{refusal}"
+        );
+        let deleted = delete(&server, key(0), key(2000)).await;
+        compact(&server, deleted.header.expect("a header").revision).await;
+    });
+    assert_eq!(count(&server), 68_000);
 }
 
 #[test]
