@@ -182,6 +182,7 @@ refusals! {
     DeletionLacksSpace ResourceExhausted "etcdserver: not enough disk space to delete this many keys at once; delete fewer keys and compact, or free disk space",
     LeaseTooLarge ResourceExhausted "etcdserver: the lease has too many keys to delete them at once; use several leases, or raise --memory-limit",
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
+    OnlyV2Auth FailedPrecondition "etcdserver: this request could expose the v2 keys; disable v2 authentication, enable v3 authentication, then enable v2 authentication again",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",
     TooManyHeaders ResourceExhausted "too many header fields",

@@ -13,6 +13,7 @@ use http::HeaderValue;
 use tokio::time::Instant;
 use tracing::warn;
 
+use super::http::has_v2_auth;
 use super::logins::Tokens;
 use super::member::Member;
 use crate::auth::Caller;
@@ -191,6 +192,10 @@ impl Member {
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
         if is_open || !self.needs_user(credentials) {
+            // A snapshot contains the v2 keys. Whoever enables authentication can make a root user, and take one.
+            if matches!(method, Snapshot | AuthEnable) && has_v2_auth(self) {
+                return Err(Unlisted::OnlyV2Auth.into());
+            }
             return Ok(Who::Anonymous);
         }
         let who = Box::pin(self.identify(credentials)).await?;

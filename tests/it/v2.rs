@@ -320,3 +320,17 @@ fn roles_and_their_lists_have_size_limits() {
     expect(ask(&server, "GET /v2/auth/roles", ""), "500");
     expect(ask(&server, "GET /v2/auth/roles/r", ""), "200");
 }
+
+#[test]
+fn a_snapshot_does_not_bypass_v2_authentication() {
+    let dir = TempDir::new("v2-snapshot");
+    let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
+    let snapshot = || ask(&server, "POST /v3/maintenance/snapshot", "{}");
+    assert!(snapshot().contains("blob"));
+    let root = r#"{"user":"root","password":"x"}"#;
+    assert!(ask(&server, "PUT /v2/auth/users/root", root).starts_with("HTTP/1.1 201"));
+    assert!(ask(&server, "PUT /v2/auth/enable", "").starts_with("HTTP/1.1 200"));
+    for answer in [snapshot(), ask(&server, "POST /v3/auth/enable", "{}")] {
+        assert!(answer.contains("could expose the v2 keys"), "{answer:.300}");
+    }
+}

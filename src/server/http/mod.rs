@@ -30,6 +30,7 @@ use self::origins::allow_origin;
 use self::origins::host_allowed;
 use self::origins::without_port;
 pub use self::v2::MAX_FORM_BYTES;
+pub use self::v2::has_v2_auth;
 use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;
