@@ -78,15 +78,17 @@ impl Login {
                 password,
                 client,
             } => {
-                let user = User::find(member, user)?;
+                let hash = User::find(member, user)?.password;
                 let secret = Secret {
-                    hash: user.password.clone().into_bytes(),
+                    hash: hash.clone().into_bytes(),
                     is_real: true,
                     ..Secret::default()
                 };
                 let passwords = &member.logins.passwords;
                 let checked = passwords.check(client, password.clone(), secret).await;
-                Some(user).filter(|_| checked.unwrap_or(false))?
+                // The check can wait for a long time. The user may have been changed or deleted meanwhile.
+                let user = User::find(member, user).filter(|it| it.password == hash);
+                user.filter(|_| checked.unwrap_or(false))?
             }
         };
         Some(user.roles.unwrap_or_default())
