@@ -56,6 +56,9 @@ const MAX_V2_PATH_BYTES: usize = 256 << 20;
 /// A smaller proposal needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 
+/// With more proposals in flight, small ones need admission too, so that one address cannot fill the queue.
+const MAX_UNADMITTED: usize = 2048;
+
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
@@ -242,7 +245,8 @@ impl Node {
         let (mut proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
         let (written, weight) = (written + deletion, command::weight(&proposal));
-        let _in_flight = inner.log.sole_voter.in_flight();
+        let in_flight = inner.log.sole_voter.in_flight();
+        let is_crowded = in_flight.count() > MAX_UNADMITTED;
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
@@ -255,7 +259,8 @@ impl Node {
             };
             // The queue and this call share the admission, because a cancelled proposal stays in the queue.
             let mut admitted = None;
-            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || values > 0 {
+            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || values > 0 || is_crowded
+            {
                 let admission = Box::pin(inner.limits.writes.admit(client, written, weight));
                 admitted = Some(Arc::new(admission.await));
             }

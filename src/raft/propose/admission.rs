@@ -1,14 +1,15 @@
 //! Limits the expensive writes that are proposed and not yet applied. Each write waits for all earlier ones in the log.
 //!
-//! A write needs permits in proportion to its bytes, its part of a log entry or its weight, whichever needs most. One address can hold three
-//! quarters of the permits. Waiting writes get them in order, so small ones cannot starve a large one. Each address has
-//! only its own share waiting, so it cannot delay the others for long.
+//! A write needs permits in proportion to its bytes, its part of a log entry or its weight, whichever needs most. One
+//! address can hold three quarters of the permits. Waiting writes get them in order, so small ones cannot starve a large
+//! one. Each address has only its own share waiting, so it cannot delay the others for long.
 
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::queue::ENTRY_BYTES;
+use super::queue::ENTRY_PROPOSALS;
 use crate::mvcc::txn::ENTRY_WEIGHT;
 use crate::net::Permits;
 use crate::net::memory::Account;
@@ -57,8 +58,9 @@ impl Admission {
     pub async fn admit(&self, client: &Account, bytes: usize, weight: usize) -> Admitted {
         let share_bytes = share_bytes();
         let bytes = bytes.min(share_bytes);
+        let entry_bytes = bytes.clamp(ENTRY_BYTES / ENTRY_PROPOSALS, ENTRY_BYTES);
         let count = (bytes * SHARE / share_bytes)
-            .max(bytes.min(ENTRY_BYTES) * SHARE / (SHARE_ENTRIES * ENTRY_BYTES))
+            .max(entry_bytes * SHARE / (SHARE_ENTRIES * ENTRY_BYTES))
             .max(weight.min(SHARE_WEIGHT) * SHARE / SHARE_WEIGHT);
         let permits = self.permits.acquire_many(client, count as u32).await;
         let mut memory = self.memory.charge(Kind::Proposals);

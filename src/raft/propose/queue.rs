@@ -19,7 +19,7 @@ use crate::raft::role::Route;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
-const ENTRY_PROPOSALS: usize = 256;
+pub const ENTRY_PROPOSALS: usize = 256;
 pub const ENTRY_BYTES: usize = 256 * 1024;
 
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
