@@ -196,11 +196,11 @@ pub fn is_read_only(request: &TxnRequest) -> bool {
     branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Returns true if the transaction or a nested one contains a deletion.
-pub fn has_deletion(request: &TxnRequest) -> bool {
+/// Returns true if the transaction or a nested one contains a deletion that `matches`.
+pub fn has_deletion(request: &TxnRequest, matches: fn(&DeleteRangeRequest) -> bool) -> bool {
     branches(request).any(|op| match &op.request {
-        Some(Request::RequestDeleteRange(_)) => true,
-        Some(Request::RequestTxn(txn)) => has_deletion(txn),
+        Some(Request::RequestDeleteRange(deletion)) => matches(deletion),
+        Some(Request::RequestTxn(txn)) => has_deletion(txn, matches),
         _ => false,
     })
 }

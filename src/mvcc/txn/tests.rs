@@ -446,6 +446,6 @@ fn deleted_keys_are_counted_in_the_larger_branch() {
         ..nested(vec![delete("000005", "1"), delete("000000", "")], 2)
     };
     assert_eq!(Bench::new(10).store.deleted_by_txn(&request), 6);
-    assert!(has_deletion(&nested(vec![delete("k", "")], 2)));
-    assert!(!has_deletion(&nested(vec![put("k")], 2)));
+    assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
+    assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
 }

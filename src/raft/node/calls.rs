@@ -35,6 +35,7 @@ use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::kvpb::Proposal;
 use crate::raft::log::entry;
@@ -53,7 +54,7 @@ const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 /// The maximum bytes of all v2 paths. One deletion can copy and compare them all while it locks the store.
 const MAX_V2_PATH_BYTES: usize = 256 << 20;
 
-/// A smaller proposal needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
+/// A smaller proposal usually needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
 
 /// With more proposals in flight, small ones need admission too, so that one address cannot fill the queue.
@@ -68,6 +69,15 @@ const LIMIT_PER_LEASE: usize = 512;
 /// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
+
+fn deletes_range(command: &Command) -> bool {
+    let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
+    match command {
+        Command::DeleteRange(request) => is_range(request),
+        Command::Txn(request) => mvcc::txn::has_deletion(request, is_range),
+        _ => false,
+    }
+}
 
 impl Node {
     /// Proposes a command and returns its result once this member has applied it.
@@ -84,6 +94,10 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
+        // The limits for deletions depend on their keys, which a follower that lags does not know yet.
+        if deletes_range(&command) && !self.is_leader() {
+            Box::pin(self.read_index()).await?;
+        }
         self.count_values(&command)?;
         let measured_at =
             matches!(command, Command::Txn(_)).then(|| self.machine().store.revision());
@@ -303,9 +317,9 @@ impl Node {
         Err(result)
     }
 
-    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory. Such a deletion kills every member,
-    /// also after a restart. Returns how many keys must be left when it is applied: other members may accept deletions
-    /// for the same memory.
+    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory or on the disk. Such a deletion stops
+    /// every member, also after a restart. Returns how many keys must be left when it is applied: other members may accept
+    /// deletions for the same memory.
     fn admit_deletion(&self, bytes: usize) -> Result<u64, Unlisted> {
         if !self.has_space_to_delete(bytes) {
             return Err(Unlisted::DeletionLacksSpace);
@@ -368,7 +382,7 @@ impl Node {
         let keys = match command {
             Command::DeleteRange(request) => self.machine().store.deleted_by(request) as usize,
             // Transactions without a deletion do not take the store's lock.
-            Command::Txn(request) if mvcc::txn::has_deletion(request) => {
+            Command::Txn(request) if mvcc::txn::has_deletion(request, |_| true) => {
                 self.machine().store.deleted_by_txn(request) as usize
             }
             Command::LeaseRevoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
