@@ -396,7 +396,8 @@ impl HubTask {
             let Ok(command) = self.commands.try_recv() else {
                 break;
             };
-            self.read_history().await?;
+            // While more changes wait, they get one batch for each step, so that requests are not starved.
+            busy = busy || self.read_history().await?;
             self.handle(command);
             busy |= handled + 1 == ITEMS_PER_STEP;
             self.core.yield_if_due().await;
