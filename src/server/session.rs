@@ -186,16 +186,21 @@ impl Member {
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
+        // Snapshots and new members get the v2 keys. Whoever enables authentication can make a root user for that.
+        if matches!(
+            method,
+            Snapshot | MemberAdd | MemberUpdate | AuthEnable | Follow
+        ) && has_v2_auth(self)
+            && !self.node.query_local(|it| it.auth.is_enabled())
+        {
+            return Err(Unlisted::OnlyV2Auth.into());
+        }
         // Logins and health checks also work with an invalid token.
         let is_open = matches!(
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
         if is_open || !self.needs_user(credentials) {
-            // A snapshot contains the v2 keys. Whoever enables authentication can make a root user, and take one.
-            if matches!(method, Snapshot | AuthEnable) && has_v2_auth(self) {
-                return Err(Unlisted::OnlyV2Auth.into());
-            }
             return Ok(Who::Anonymous);
         }
         let who = Box::pin(self.identify(credentials)).await?;

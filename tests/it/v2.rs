@@ -330,7 +330,15 @@ fn a_snapshot_does_not_bypass_v2_authentication() {
     let root = r#"{"user":"root","password":"x"}"#;
     assert!(ask(&server, "PUT /v2/auth/users/root", root).starts_with("HTTP/1.1 201"));
     assert!(ask(&server, "PUT /v2/auth/enable", "").starts_with("HTTP/1.1 200"));
-    for answer in [snapshot(), ask(&server, "POST /v3/auth/enable", "{}")] {
+    // This token names a log entry that is not applied yet.
+    let forged = "POST /v3/maintenance/snapshot HTTP/1.1\r\nAuthorization: aaaaaaaaaaaaaaaa.99999999999\r\nX-Ignored:";
+    for head in [
+        "POST /v3/maintenance/snapshot",
+        forged,
+        "POST /v3/auth/enable",
+        "POST /v3/cluster/member/add",
+    ] {
+        let answer = ask(&server, head, "{}");
         assert!(answer.contains("could expose the v2 keys"), "{answer:.300}");
     }
 }
