@@ -13,7 +13,7 @@ use http::HeaderValue;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::http::has_v2_auth;
+use super::http::is_v2_root;
 use super::logins::Tokens;
 use super::member::Member;
 use crate::auth::Caller;
@@ -27,6 +27,7 @@ use crate::machine::Command;
 use crate::machine::Machine;
 use crate::machine::Reply;
 use crate::net::Remote;
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
@@ -165,6 +166,11 @@ impl Credentials {
         remote.common_name.as_deref()
     }
 
+    /// The header with the token, and the account of the connection.
+    pub fn header(&self) -> Option<(&HeaderValue, Arc<Account>)> {
+        Some((self.token.as_ref()?, self.remote.as_ref()?.memory.clone()))
+    }
+
     /// The size of the token in bytes.
     pub fn bytes(&self) -> usize {
         self.token.as_ref().map_or(0, HeaderValue::len)
@@ -190,10 +196,10 @@ impl Member {
         if matches!(
             method,
             Snapshot | MemberAdd | MemberUpdate | AuthEnable | Follow
-        ) && has_v2_auth(self)
-            && !self.node.query_local(|it| it.auth.is_enabled())
+        ) && !self.node.query_local(|it| it.auth.is_enabled())
+            && !Box::pin(is_v2_root(self, credentials)).await
         {
-            return Err(Unlisted::OnlyV2Auth.into());
+            return Err(Unlisted::NeedsV2Root.into());
         }
         // Logins and health checks also work with an invalid token.
         let is_open = matches!(

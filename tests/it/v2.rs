@@ -330,15 +330,20 @@ fn a_snapshot_does_not_bypass_v2_authentication() {
     let root = r#"{"user":"root","password":"x"}"#;
     assert!(ask(&server, "PUT /v2/auth/users/root", root).starts_with("HTTP/1.1 201"));
     assert!(ask(&server, "PUT /v2/auth/enable", "").starts_with("HTTP/1.1 200"));
+    let with = |value| {
+        format!("POST /v3/maintenance/snapshot HTTP/1.1\r\nAuthorization: {value}\r\nX-Ignored:")
+    };
+    assert!(ask(&server, &with("Basic cm9vdDp4"), "{}").contains("blob"));
     // This token names a log entry that is not applied yet.
-    let forged = "POST /v3/maintenance/snapshot HTTP/1.1\r\nAuthorization: aaaaaaaaaaaaaaaa.99999999999\r\nX-Ignored:";
+    let forged = with("aaaaaaaaaaaaaaaa.99999999999");
     for head in [
         "POST /v3/maintenance/snapshot",
-        forged,
+        &forged,
+        &with("Basic cm9vdDp5"),
         "POST /v3/auth/enable",
         "POST /v3/cluster/member/add",
     ] {
-        let answer = ask(&server, head, "{}");
+        let answer = ask(&server, head, r#"{"peerURLs":["http://127.0.0.1:1"]}"#);
         assert!(answer.contains("could expose the v2 keys"), "{answer:.300}");
     }
 }

@@ -30,7 +30,7 @@ use self::origins::allow_origin;
 use self::origins::host_allowed;
 use self::origins::without_port;
 pub use self::v2::MAX_FORM_BYTES;
-pub use self::v2::has_v2_auth;
+pub use self::v2::is_v2_root;
 use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;

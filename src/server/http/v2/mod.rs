@@ -25,7 +25,7 @@ use http::Response;
 use http::StatusCode;
 use serde_json::json;
 
-pub use self::auth::is_enabled as has_v2_auth;
+pub use self::auth::is_v2_root;
 use super::JSON;
 use super::answer;
 use super::method_not_allowed;

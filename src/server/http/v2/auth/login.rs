@@ -134,6 +134,16 @@ pub async fn is_root(member: &Member, login: &Login) -> bool {
     roles.is_some_and(|roles| roles.contains(ROOT))
 }
 
+/// Like [`is_root`], for a call of the v3 API.
+pub async fn is_v2_root(member: &Member, credentials: &Credentials) -> bool {
+    let login = match (credentials.header(), credentials.certificate()) {
+        (Some((value, client)), _) => Login::basic(value, client).unwrap_or(Login::Malformed),
+        (None, Some(name)) => Login::Certificate(name.into()),
+        (None, None) => Login::Anonymous,
+    };
+    is_root(member, &login).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

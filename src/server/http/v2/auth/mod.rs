@@ -28,6 +28,7 @@ use self::files::write;
 pub use self::login::Login;
 use self::login::account;
 pub use self::login::is_root;
+pub use self::login::is_v2_root;
 pub use self::login::may_use;
 use self::roles::Permissions;
 use self::roles::Role;
