@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use http::HeaderMap;
+use http::HeaderName;
 use http::HeaderValue;
 use http::Request;
 use http::Response;
@@ -23,6 +24,14 @@ const MAX_HEADER_FIELDS: usize = 128;
 /// 4 KiB, and escaping can make it nine times as long.
 const EXCERPT_BYTES: usize = 128;
 
+// The headers that every call looks up. A name that is given as text is parsed for each lookup.
+pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub const TOKEN: HeaderName = HeaderName::from_static("token");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Returns the start of a header's value, for an error message.
@@ -36,7 +45,7 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
         let value: Option<&HeaderValue> = request.headers().get(name);
         value.map(|value| excerpt(value.as_bytes()))
     };
-    let kind = text("content-type").unwrap_or_default();
+    let kind = text(header::CONTENT_TYPE).unwrap_or_default();
     if !matches!(
         kind.strip_prefix("application/grpc").map(str::as_bytes),
         Some([] | [b'+' | b';', ..])
@@ -60,7 +69,7 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
             &Detailed::WrongHttpMethod { method }.into(),
         ));
     }
-    let timeout = text("grpc-timeout").map(|value| timeout(&value));
+    let timeout = text(TIMEOUT).map(|value| timeout(&value));
     timeout.transpose().map_err(|reason| {
         let status = Detailed::MalformedTimeout { reason }.into();
         refuse_with(StatusCode::BAD_REQUEST, &status)
@@ -99,7 +108,7 @@ pub fn reply(encoding: Encoding) -> Response<()> {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, GRPC);
     if encoding == Encoding::Gzip {
-        headers.insert("grpc-encoding", HeaderValue::from_static("gzip"));
+        headers.insert(ENCODING, HeaderValue::from_static("gzip"));
     }
     response
 }
@@ -119,7 +128,7 @@ fn refuse_with(code: StatusCode, status: &Status) -> Response<()> {
 
 /// Adds the status of a call to headers or trailers.
 pub fn put_status(headers: &mut HeaderMap, status: &Status) {
-    headers.insert("grpc-status", HeaderValue::from(status.code() as i32));
+    headers.insert(STATUS, HeaderValue::from(status.code() as i32));
     let text = HeaderValue::try_from(escape(status.message()));
     headers.insert(
         "grpc-message",

@@ -28,6 +28,7 @@ use tokio::time::Sleep;
 use tonic::Code;
 use tonic::Status;
 
+use super::head::ENCODING;
 use super::head::excerpt;
 use crate::error::ApiError;
 use crate::error::Detailed;
@@ -84,7 +85,7 @@ pub enum Encoding {
 
 impl Encoding {
     pub fn of(headers: &HeaderMap) -> Result<Encoding, Status> {
-        match headers.get("grpc-encoding").map(|name| name.as_bytes()) {
+        match headers.get(ENCODING).map(|name| name.as_bytes()) {
             None | Some(b"" | b"identity") => Ok(Encoding::Identity),
             Some(b"gzip") => Ok(Encoding::Gzip),
             Some(name) => {

@@ -20,6 +20,7 @@ use super::grpc::counted::CountedResponse;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::rpc::head;
 
 pub enum Body {
     Text(Option<Data>),
@@ -52,7 +53,7 @@ impl Unary {
 /// Returns the trailers of a successful gRPC call.
 pub fn trailers() -> Frame<Data> {
     let mut trailers = HeaderMap::with_capacity(1);
-    trailers.insert("grpc-status", HeaderValue::from_static("0"));
+    trailers.insert(head::STATUS, HeaderValue::from_static("0"));
     Frame::trailers(trailers)
 }
 

@@ -32,6 +32,7 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
 use crate::rpc::Method;
+use crate::rpc::head;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
 pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
@@ -150,8 +151,8 @@ pub struct Credentials {
 impl Credentials {
     pub fn new(headers: &HeaderMap, remote: Option<&Arc<Remote>>) -> Credentials {
         let token = headers
-            .get("token")
-            .or_else(|| headers.get("authorization"));
+            .get(head::TOKEN)
+            .or_else(|| headers.get(http::header::AUTHORIZATION));
         let has_name = remote.is_some_and(|it| it.common_name.is_some());
         Credentials {
             token: token.cloned(),

@@ -35,6 +35,7 @@ use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Method;
 use crate::rpc::Shape;
+use crate::rpc::head;
 use crate::server::member::Member;
 use crate::server::session::Session;
 use crate::text;
@@ -171,7 +172,7 @@ static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 /// Validates and counts the `client-api-version` header.
 pub fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
-    let given = match headers.get("client-api-version") {
+    let given = match headers.get(head::API_VERSION) {
         Some(value) => {
             let text = std::str::from_utf8(value.as_bytes());
             Some(text.map_err(|_| ApiError::InvalidClientAPIVersion)?)
