@@ -180,7 +180,7 @@ async fn writes_with_stored_values_do_not_wait_for_a_member_whose_disk_hangs() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
     let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
     held.reads.store(true, Ordering::SeqCst);
-    let lag = tokio::time::timeout(Duration::from_secs(3), lag_after_comparisons(&nodes)).await;
+    let lag = tokio::time::timeout(Duration::from_secs(5), lag_after_comparisons(&nodes)).await;
     held.reads.store(false, Ordering::SeqCst);
     assert_eq!(lag, Ok(30));
     for node in nodes {

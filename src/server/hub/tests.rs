@@ -147,7 +147,7 @@ async fn watched(node: &Node) -> (HubTask, Responses) {
 
 /// Puts keys that have their names as values, and flushes them to the storage engine.
 async fn put_names(node: &Node, keys: usize) {
-    let puts = (0..keys).map(|key| {
+    let mut puts = (0..keys).map(|key| {
         let put = Command::Put(PutRequest {
             key: format!("k{key}").into(),
             value: format!("k{key}").into(),
@@ -155,7 +155,10 @@ async fn put_names(node: &Node, keys: usize) {
         });
         node.propose(put, Caller::default())
     });
-    assert!(join_all(puts).await.iter().all(Result::is_ok));
+    while puts.len() > 0 {
+        let done = join_all(puts.by_ref().take(1024)).await;
+        assert!(done.iter().all(Result::is_ok));
+    }
     let tables = node.tables().clone();
     let flushed = blocking(move || tables.flush()).await;
     flushed.expect("the flush succeeds");
