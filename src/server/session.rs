@@ -193,7 +193,7 @@ impl Member {
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
-        // Snapshots and new members get the v2 keys. Whoever enables authentication can make a root user for that.
+        // Snapshots and new members get the v2 keys. A client that enables v3 authentication can get them as its root.
         if matches!(
             method,
             Snapshot | MemberAdd | MemberUpdate | AuthEnable | Follow

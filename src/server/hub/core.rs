@@ -695,7 +695,7 @@ impl Core {
         None
     }
 
-    /// Sets the current slice aside if watchers with a short history wait for it, and makes their queue the current one.
+    /// Interrupts the current slice if watchers with a short history wait for it, and makes their queue the current one.
     /// Their slice must be complete before [`Core::restore`].
     pub fn interrupt(&mut self) -> Option<Interrupted> {
         if self.current_queue == SHORT_HISTORY || self.behind[SHORT_HISTORY].is_empty() {

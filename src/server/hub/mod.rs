@@ -69,12 +69,12 @@ const SLICE_REVISIONS: usize = 1000;
 const WATCHERS_PER_LENGTH: usize = 8192;
 /// Maximum bytes of events in one slice of history. Their previous values can take the same amount in addition.
 const SLICE_BYTES: usize = 16 << 20;
-
-/// All watchers wait this long at most for previous values from the disk. Watchers that need more catch up separately.
-const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 /// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
+
+/// All watchers wait this long at most for previous values from the disk. Watchers that need more catch up separately.
+const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 
 /// The longest time for which a large change is kept for unsynced watchers.
 const KEPT_TIME: Duration = Duration::from_secs(30);
