@@ -189,18 +189,40 @@ impl Member {
     /// Identifies the user of a call, and checks the permission that its method requires.
     pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
         use Method::*;
-        // Box the futures that few calls need, so that they do not enlarge the future of every anonymous call.
-        if method.access() == Access::RootUpToDate {
-            Box::pin(self.update_permissions(method)).await?;
-        }
+        let who = self.authorize_v3(method, credentials).await?;
         // Snapshots and new members get the v2 keys. A client that enables v3 authentication can get them as its root.
         if matches!(
             method,
             Snapshot | MemberAdd | MemberUpdate | AuthEnable | Follow
-        ) && !self.node.query_local(|it| it.auth.is_enabled())
-            && !Box::pin(is_v2_root(self, credentials)).await
-        {
-            return Err(Unlisted::NeedsV2Root.into());
+        ) {
+            Box::pin(self.allow_v2_keys(method, credentials, &who)).await?;
+        }
+        Ok(who)
+    }
+
+    /// Requires a root user of the v3 API if that has authentication. Otherwise requires one of the v2 API, if that has.
+    async fn allow_v2_keys(
+        &self,
+        method: Method,
+        credentials: &Credentials,
+        who: &Who,
+    ) -> Result<(), Error> {
+        // The other methods have caught up already. No v2 user is checked when an entry is applied.
+        if method.access() != Access::RootUpToDate {
+            self.node.read_index().await?;
+        }
+        let is_v3_root = |it: &Machine| it.auth.check_root(who).map(|()| it.auth.is_enabled());
+        match self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
+            true => Ok(()),
+            false => Err(Unlisted::NeedsV2Root.into()),
+        }
+    }
+
+    async fn authorize_v3(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
+        use Method::*;
+        // Box the futures that few calls need, so that they do not enlarge the future of every anonymous call.
+        if method.access() == Access::RootUpToDate {
+            Box::pin(self.update_permissions(method)).await?;
         }
         // Logins and health checks also work with an invalid token.
         let is_open = matches!(

@@ -31,6 +31,7 @@ use crate::server::get;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
+use crate::v2;
 
 const PASSWORD: &str = "secret";
 
@@ -231,6 +232,33 @@ async fn lagging_member_rejects_anonymous_clients_after_auth_enable() {
         cluster
             .change_at(other, Method::AuthDisable, AuthDisableRequest {})
             .await;
+    }
+}
+
+#[tokio::test]
+async fn lagging_member_protects_v2_keys_after_v2_auth_enable() {
+    let cluster = Cluster::new("lagging-v2", &LONG_ELECTION_TIMEOUT).await;
+    let (paused, other) = cluster.follower().await;
+    let as_root = |request: &str, body| {
+        let head = format!("{request} HTTP/1.1\r\nAuthorization: Basic cm9vdDp4\r\nX-Ignored:");
+        let answer = v2::ask(&cluster.servers[other], &head, body);
+        assert!(answer.starts_with("HTTP/1.1 20"), "{answer:.300}");
+    };
+    as_root(
+        "PUT /v2/auth/users/root",
+        r#"{"user":"root","password":"x"}"#,
+    );
+    for _ in 0..5 {
+        cluster.servers[paused].signal("-STOP");
+        as_root("PUT /v2/auth/enable", "");
+        let resume = async {
+            tokio::task::yield_now().await;
+            cluster.servers[paused].signal("-CONT");
+        };
+        let enable = cluster.ask(paused, None, Method::AuthEnable, Vec::new());
+        let refusal = tokio::join!(enable, resume).0.expect_err("no v2 root");
+        assert!(refusal.message().contains("v2 keys"), "{refusal}");
+        as_root("DELETE /v2/auth/enable", "");
     }
 }
 
