@@ -67,7 +67,7 @@ struct Cached {
     valid: [u8; 32],
     /// The last wrong password. Repeating it does not count as a guess, because a client may have an old password.
     last_wrong: [u8; 32],
-    /// True after a wrong guess, until a login with a permit has the valid password.
+    /// True after a wrong guess, until bcrypt has checked any password for this hash.
     is_guessed: bool,
 }
 
@@ -95,8 +95,7 @@ impl ValidPasswords {
             cached.last_wrong = digest;
             return false;
         }
-        cached.is_guessed &= !has_permit;
-        !cached.is_guessed
+        has_permit || !cached.is_guessed
     }
 
     fn keep(&self, password: &str, secret: &Secret) {
@@ -196,6 +195,9 @@ impl ValidPasswords {
         let right = right && password.len() <= MAX_PASSWORD_BYTES && secret.is_real;
         if right {
             self.keep(password, secret);
+        }
+        if let Some(cached) = self.cached.lock().get_mut(&secret.hash) {
+            cached.is_guessed = false;
         }
         right
     }
@@ -374,6 +376,8 @@ mod tests {
         assert!(is_instant("secret"));
         assert!(!is_instant("guess") && !is_instant("secret"));
         assert!(check(&passwords, "secret", secret.clone()).await);
+        assert!(!is_instant("secret"), "a valid login grants no free guess");
+        assert!(!check(&passwords, "guess", secret.clone()).await);
         assert!(!is_instant("guess") && is_instant("secret"), "no new guess");
     }
 
