@@ -41,7 +41,7 @@ const HELD_RETRY: Duration = Duration::from_millis(50);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes of disk space needed to delete one record: the storage engine copies the record's page before it frees the old
 /// page.
-const PAGE_BYTES: u64 = 8 << 10;
+const PAGE_BYTES: u64 = 16 << 10;
 /// Minimum bytes that the deletion of one record takes in the write buffer. Used to estimate the number of buffered
 /// deletions.
 const DROPPED_BYTES: u64 = 100;
@@ -288,7 +288,7 @@ async fn reclaim_all(
         let finished = loop {
             wait_for_engine(node).await;
             let slice = Instant::now();
-            let max_records = (node.free_space().free() / PAGE_BYTES).max(1);
+            let max_records = (writable_bytes(node) / 2 / PAGE_BYTES).max(1);
             let (progress, finished) = node.reclaim_slice(limits.records.min(max_records as usize));
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
@@ -318,6 +318,11 @@ async fn reclaim_all(
     Ok(())
 }
 
+/// The disk space for the next flush. One half is for the buffered deletions, the other for the next slice.
+fn writable_bytes(node: &Node) -> u64 {
+    node.free_space().free().min(node.free_space().room())
+}
+
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
 /// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
@@ -330,7 +335,7 @@ async fn wait_for_engine(node: &Node) {
         blocking(move || tables.flush())
     };
     let needed = || node.tables().buffered() / DROPPED_BYTES * PAGE_BYTES;
-    while needed() > node.free_space().free() && flush().await.is_err_and(|it| it.is_full()) {
+    while needed() > writable_bytes(node) / 2 && flush().await.is_err_and(|it| it.is_full()) {
         tokio::time::sleep(SPACE_RETRY).await;
     }
     // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a

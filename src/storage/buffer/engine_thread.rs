@@ -218,6 +218,7 @@ impl Shared {
         if let Some(before) = before {
             self.engine
                 .note_growth(memory::resident().saturating_sub(before));
+            self.check_low_disk();
         }
         self.flushes.fetch_add(1, Ordering::Relaxed);
         flushed?;
@@ -244,6 +245,12 @@ impl Shared {
         );
         self.done.notify_all();
         Ok(())
+    }
+
+    fn check_low_disk(&self) {
+        if self.free_space.get().is_some_and(|it| it.needs_blocks()) {
+            self.engine.note_low_disk();
+        }
     }
 
     fn replace(&self, ready: Ready) -> Result<Replaced> {
@@ -285,6 +292,7 @@ impl Shared {
     fn compact(&self) -> Result<()> {
         metrics::DEFRAG_INFLIGHT.set(1);
         let timer = metrics::BACKEND_DEFRAG.start_timer();
+        self.check_low_disk();
         let result = self.with_larger_backlog(|| self.engine.compact());
         timer.observe_duration();
         metrics::DEFRAG_INFLIGHT.set(0);

@@ -145,6 +145,8 @@ struct Writer {
     written: usize,
     /// The lowest measured size of the process since sled was opened.
     lowest_size: usize,
+    /// True if the disk needs the blocks of sled's free slots.
+    needs_blocks: bool,
 }
 
 /// When sled was last opened, and how long that took. Both decide how soon it may be reopened.
@@ -211,6 +213,7 @@ impl Sled {
                 dirty: false,
                 written: 0,
                 lowest_size: memory::resident(),
+                needs_blocks: false,
             }),
             chunks: AtomicBool::new(chunks),
             opened: Mutex::new(opened),
@@ -276,6 +279,7 @@ impl Sled {
         let due = (self.is_due(writer.written, REOPEN_BYTES) && !is_postponed)
             || (is_short && writer.written > 0 && kept >= memory_limit / 16)
             || (is_short && writer.written >= REOPEN_BYTES)
+            || writer.needs_blocks
             || self.condition() == Condition::NeedsRefresh;
         // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
         due && !writer.dirty
@@ -336,6 +340,9 @@ impl Sled {
         *self.direct.write() = None;
         replaced?;
         slabs::trim(&self.db)?;
+        if std::mem::take(&mut writer.needs_blocks) {
+            slabs::punch_holes(&self.db)?;
+        }
         (writer.written, writer.lowest_size) = (0, memory::resident());
         let opened = Opened::since(start);
         *self.opened.lock() = opened;
@@ -550,6 +557,10 @@ impl Upkeep for Sled {
 
     fn note_growth(&self, bytes: usize) {
         self.writer.lock().written += bytes;
+    }
+
+    fn note_low_disk(&self) {
+        self.writer.lock().needs_blocks = true;
     }
 
     fn condition(&self) -> Condition {

@@ -27,6 +27,10 @@ pub struct EngineSlot {
 }
 
 impl EngineSlot {
+    fn with_upkeep<T>(&self, run: impl FnOnce(&dyn Upkeep) -> T) -> Option<T> {
+        Some(run(&**self.current.read().as_ref()?.upkeep.as_ref()?))
+    }
+
     pub fn new(engine: OpenEngine) -> EngineSlot {
         EngineSlot {
             path: engine.path().to_path_buf(),
@@ -104,16 +108,15 @@ impl Upkeep for EngineSlot {
     }
 
     fn is_refresh_due(&self) -> bool {
-        let current = self.current.read();
-        let upkeep = current.as_ref().and_then(|engine| engine.upkeep.as_ref());
-        upkeep.is_some_and(|upkeep| upkeep.is_refresh_due())
+        self.with_upkeep(|it| it.is_refresh_due()) == Some(true)
     }
 
     fn note_growth(&self, bytes: usize) {
-        let current = self.current.read();
-        if let Some(upkeep) = current.as_ref().and_then(|engine| engine.upkeep.as_ref()) {
-            upkeep.note_growth(bytes);
-        }
+        self.with_upkeep(|it| it.note_growth(bytes));
+    }
+
+    fn note_low_disk(&self) {
+        self.with_upkeep(|it| it.note_low_disk());
     }
 
     fn condition(&self) -> Condition {

@@ -18,6 +18,9 @@ pub trait Upkeep: Send + Sync {
     /// Counts `bytes` as written, because the process has grown by that much during a commit.
     fn note_growth(&self, _bytes: usize) {}
 
+    /// Makes the next refresh return unused space to the file system.
+    fn note_low_disk(&self) {}
+
     /// Returns the engine's current condition. This never blocks.
     fn condition(&self) -> Condition;
 }

@@ -5,12 +5,18 @@ use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 
+use rustix::fs::FallocateFlags;
+use rustix::fs::fallocate;
+
 use super::metadata::Metadata;
 use crate::error::Fault;
 use crate::storage::Result;
 
 /// The number of size classes. sled creates a file for each of them whenever it opens.
 const CLASSES: usize = 78;
+
+/// A shorter hole would rarely contain a whole disk block.
+const MIN_HOLE_BYTES: u64 = 8 << 10;
 
 pub(super) struct Slab {
     pub path: PathBuf,
@@ -33,6 +39,31 @@ pub(super) fn trim(db: &Path) -> Result<()> {
             false => Ok(()),
         };
         cut().map_err(|error| Fault::io("shorten", &path, error))?;
+    }
+    Ok(())
+}
+
+/// Returns the disk blocks of free slots to the file system. sled shortens a file only after a fifth of it is free, so a
+/// compaction that moves leaves to other classes could otherwise fill the disk. Call this only right after [`trim`].
+pub(super) fn punch_holes(db: &Path) -> Result<()> {
+    let metadata = Metadata::read(db, usize::MAX)?;
+    let updates = metadata.offsets().map(|at| metadata.update(at));
+    let locations = updates.filter_map(|update| update.location);
+    let mut used: Vec<_> = locations.map(|it| (it.class, it.slot)).collect();
+    used.sort_unstable();
+    for (class, Slab { path, slot_bytes }) in list(db)?.into_iter().enumerate() {
+        let file = fs::File::options().write(true).open(&path);
+        let file = file.map_err(|error| Fault::io("open", &path, error))?;
+        let mut start = 0;
+        for (_, slot) in used.iter().filter(|(it, _)| *it == class) {
+            let bytes = (slot * slot_bytes).saturating_sub(start);
+            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            // Not every file system supports holes. The slots then keep their blocks.
+            if bytes >= MIN_HOLE_BYTES && fallocate(&file, mode, start, bytes).is_err() {
+                break;
+            }
+            start = (slot + 1) * slot_bytes;
+        }
     }
     Ok(())
 }

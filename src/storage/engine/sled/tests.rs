@@ -184,7 +184,7 @@ fn reads_continue_while_a_reopen_waits() {
 }
 
 #[test]
-fn v2_values_are_stored_in_small_pairs_and_leave_none_behind() {
+fn v2_values_are_split_into_chunks_and_leave_none_behind() {
     let dir = TempDir::new();
     let sled = Sled::open(dir.path()).unwrap();
     let long = [vec![b'k'; 5000], [&[b'k'; 4999][..], b"l"].concat()];
@@ -215,5 +215,46 @@ fn v2_values_are_stored_in_small_pairs_and_leave_none_behind() {
         assert_eq!(chunks.len(), keys.len() * count);
         let mut sizes = chunks.iter().map(|(key, value)| key.len() + value.len());
         assert!(sizes.all(|size| size < 200 + 1024.max(length / 8)));
+    }
+}
+
+#[test]
+fn free_slots_are_returned_to_a_low_disk() {
+    use std::os::unix::fs::MetadataExt;
+
+    let dir = TempDir::new();
+    let sled = Sled::open(dir.path()).unwrap();
+    let value = |key: u64| {
+        let mut value = vec![0; 1000];
+        fastrand::Rng::with_seed(key).fill(&mut value);
+        value
+    };
+    // Leaves are written in no particular order, so each group gets its own flush.
+    let is_deleted = |key: u64| (4000..4500).contains(&key);
+    for first in (0..10_000).step_by(500) {
+        let mut batch = Batch::default();
+        for key in first..first + 500_u64 {
+            batch.put(Table::Leases, key.to_be_bytes().to_vec(), value(key));
+        }
+        sled.commit(&batch).and_then(|_| sled.flush()).unwrap();
+    }
+    let mut batch = Batch::default();
+    for key in (0..10_000).filter(|key| is_deleted(*key)) {
+        batch.delete(Table::Leases, key.to_be_bytes().to_vec());
+    }
+    sled.commit(&batch).and_then(|_| sled.compact()).unwrap();
+    let allocated = || -> u64 {
+        let slabs = slabs::list(&sled.db).unwrap().into_iter();
+        slabs
+            .map(|it| it.path.metadata().unwrap().blocks() * 512)
+            .sum()
+    };
+    let before = allocated();
+    sled.note_low_disk();
+    sled.refresh().unwrap();
+    assert!(allocated() + 300_000 < before, "{before} {}", allocated());
+    for key in 0..10_000_u64 {
+        let found = sled.get(Table::Leases, &key.to_be_bytes()).unwrap();
+        assert!(found == (!is_deleted(key)).then(|| value(key).into()));
     }
 }
