@@ -131,6 +131,8 @@ pub struct Lessor {
     keys: BTreeSet<(LeaseId, Key)>,
     /// The lease of each attached key. Not a hash map, which would block all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
+    /// The leases with at least [`KEYS_AT_ONCE`] keys.
+    large: BTreeSet<LeaseId>,
     primary: bool,
     /// The time at which the leader last checked for expired leases, in [`Lessor::scan`].
     scanned: Option<Uptime>,
@@ -280,6 +282,9 @@ impl Lessor {
         if let Some(lease) = self.leases.get_mut(id) {
             let key = Key::from(key);
             lease.keys += 1;
+            if lease.keys == KEYS_AT_ONCE {
+                self.large.insert(id);
+            }
             self.holders.insert(key.clone(), id);
             self.keys.insert((id, key));
             debug_assert_eq!(
@@ -295,6 +300,9 @@ impl Lessor {
         if let Some((key, id)) = self.holders.remove_entry(key)
             && let Some(lease) = self.leases.get_mut(id)
         {
+            if lease.keys == KEYS_AT_ONCE {
+                self.large.remove(&id);
+            }
             lease.keys -= 1;
             let was_listed = self.keys.remove(&(id, key));
             debug_assert!(was_listed, "an attached key is listed under its lease");
@@ -304,6 +312,7 @@ impl Lessor {
     /// Detaches all keys of a lease, and returns them in byte order. Returns `None` if the lease does not exist.
     pub fn take_keys(&mut self, id: LeaseId) -> Option<Vec<Key>> {
         let count = std::mem::take(&mut self.leases.get_mut(id)?.keys);
+        self.large.remove(&id);
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
         debug_assert_eq!(keys.len(), count, "a lease counts its keys");
@@ -321,6 +330,12 @@ impl Lessor {
     /// The number of keys of a lease; 0 if there is no such lease.
     pub fn key_count(&self, id: LeaseId) -> usize {
         self.leases.get(id).map_or(0, |lease| lease.keys)
+    }
+
+    /// An upper bound for the number of keys that the next expiry deletes.
+    pub fn most_expiring_keys(&self) -> usize {
+        let counts = self.large.iter().map(|id| self.key_count(*id));
+        counts.max().unwrap_or(KEYS_AT_ONCE)
     }
 
     /// The keys of a lease in byte order; `None` if there is no such lease.
@@ -413,12 +428,7 @@ impl Lessor {
     }
 
     /// Returns up to `limit` leases that have expired at `now`, oldest first. Revokes nothing. Together they have at
-    /// most [`KEYS_AT_ONCE`] keys, unless a single lease has more.
-    pub fn expired(&self, now: Uptime, limit: usize) -> Vec<LeaseId> {
-        self.expired_if(now, limit, |_| true)
-    }
-
-    /// Like [`Lessor::expired`], but skips the leases for whose number of keys `may_delete` is false.
+    /// most [`KEYS_AT_ONCE`] keys, unless a single lease has more. Skips those for whose number of keys `may_delete` is false.
     pub fn expired_if(
         &self,
         now: Uptime,
@@ -601,6 +611,7 @@ impl Lessor {
         let mut attached = 0;
         for (id, lease) in self.leases.iter() {
             assert_eq!(self.keys(*id).map(Iterator::count), Some(lease.keys));
+            assert_eq!(self.large.contains(id), lease.keys >= KEYS_AT_ONCE);
             attached += lease.keys;
         }
         assert_eq!(attached, self.keys.len(), "a key has an unknown lease");

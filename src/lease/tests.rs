@@ -10,6 +10,12 @@ use crate::storage::engine::memory::Memory;
 
 const MINUTE: u64 = 60;
 
+impl Lessor {
+    fn expired(&self, now: Uptime, limit: usize) -> Vec<LeaseId> {
+        self.expired_if(now, limit, |_| true)
+    }
+}
+
 fn at(seconds: u64) -> Uptime {
     Uptime(Duration::from_secs(seconds))
 }
@@ -370,4 +376,21 @@ fn a_lease_that_may_not_be_deleted_does_not_delay_later_ones() {
     lessor.attach(b"key", LeaseId(1));
     lessor.promote(at(0), Duration::ZERO);
     assert_eq!(lessor.expired_if(at(10), 9, |keys| keys == 0), [LeaseId(2)]);
+}
+
+#[test]
+fn the_largest_lease_bounds_an_expiry() {
+    let mut lessor = granted(&[(1, 5), (2, 5)]);
+    for key in 0..3 * KEYS_AT_ONCE + 2 {
+        let id = if key <= 2 * KEYS_AT_ONCE { 1 } else { 2 };
+        lessor.attach(&key.to_be_bytes(), LeaseId(id));
+    }
+    assert_eq!(lessor.most_expiring_keys(), 2 * KEYS_AT_ONCE + 1);
+    lessor.take_keys(LeaseId(1));
+    assert_eq!(lessor.most_expiring_keys(), KEYS_AT_ONCE + 1);
+    for key in [0, 1] {
+        lessor.detach(&(3 * KEYS_AT_ONCE + key).to_be_bytes());
+        lessor.validate();
+    }
+    assert_eq!(lessor.most_expiring_keys(), KEYS_AT_ONCE);
 }

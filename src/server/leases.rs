@@ -11,9 +11,11 @@ use tracing::warn;
 
 use super::member::Member;
 use crate::error::Error;
+use crate::lease::LeaseId;
 use crate::lease::Lessor;
 use crate::machine::Command;
 use crate::metrics;
+use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::kvpb::LeaseExpireRequest;
@@ -27,6 +29,9 @@ const LEASES_PER_ENTRY: usize = 250;
 /// The pause between two log entries that revoke expired leases, while more leases have expired. It leaves about half
 /// of the time to other requests.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// The pause between the expiries of two leases with many keys while memory is short. The first deletion is flushed and
+/// freed meanwhile.
+const LOW_MEMORY_PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of lease checkpoints in one log entry, as in etcd.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
@@ -34,10 +39,11 @@ const CHECKPOINTS_PER_ENTRY: usize = 1000;
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let checkpoints = member.config.gates.lease_checkpoint;
     let mut leadership = member.node.leadership();
+    let mut large_from = Uptime::default();
     loop {
         let mut has_backlog = false;
         if let Some(term) = term(&member) {
-            has_backlog = revoke(&member, term).await;
+            has_backlog = revoke(&member, term, &mut large_from).await;
             if checkpoints {
                 checkpoint(&member, term).await;
             }
@@ -66,14 +72,21 @@ fn term(member: &Member) -> Option<u64> {
     leads.then_some(leadership.term)
 }
 
+fn is_large(deletion_bytes: usize) -> bool {
+    deletion_bytes > memory::BUDGET.limit() / 32
+}
+
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
-/// command. A lease with many keys waits until the disks have space for their deletion.
-fn expired(node: &Node, now: Uptime) -> LeaseExpireRequest {
+/// command. A lease with many keys waits until the disks have space for their deletion, and until `large_from`.
+fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
     node.query_local(|machine| {
         if machine.cluster.has_alarm(AlarmType::Corrupt) {
             return LeaseExpireRequest::default();
         }
-        let has_space = |keys| node.has_space_to_delete(machine.store.deletion_bytes(keys));
+        let has_space = |keys| {
+            let bytes = machine.store.deletion_bytes(keys);
+            node.has_space_to_delete(bytes) && (now >= large_from || !is_large(bytes))
+        };
         let ids = machine
             .lessor
             .expired_if(now, LEASES_PER_ENTRY, has_space)
@@ -94,17 +107,24 @@ async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> 
 }
 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
-async fn revoke(member: &Member, term: u64) -> bool {
+async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     let now = member.node.scan_leases();
-    let request = expired(&member.node, now);
+    let request = expired(&member.node, now, *large_from);
     let count = request.leases.len();
     if count == 0 {
         return false;
     }
+    let first = LeaseId(request.leases[0]);
+    let bytes = member
+        .node
+        .query_local(|it| it.store.deletion_bytes(it.lessor.key_count(first)));
     match propose(&member.node, term, Command::LeaseExpire(request)).await {
         Ok(()) => {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
-            !expired(&member.node, now).leases.is_empty()
+            if is_large(bytes) && bytes > memory::spare() {
+                *large_from = member.node.clock().uptime() + LOW_MEMORY_PAUSE;
+            }
+            !expired(&member.node, now, *large_from).leases.is_empty()
         }
         Err(error) => {
             warn!(
@@ -160,7 +180,6 @@ mod tests {
     use super::*;
     use crate::auth::Caller;
     use crate::error::ApiError;
-    use crate::lease::LeaseId;
     use crate::net::memory::Kind;
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
@@ -208,7 +227,7 @@ mod tests {
             }))
             .await;
             clock.advance(Duration::from_secs(60));
-            let due = || expired(node, node.clock().uptime()).leases;
+            let due = || expired(node, node.clock().uptime(), Uptime::default()).leases;
             assert_eq!(due(), [7]);
             for (action, left) in [(AlarmAction::Activate, 0), (AlarmAction::Deactivate, 1)] {
                 propose(Command::Alarm(AlarmRequest {
@@ -310,7 +329,8 @@ mod tests {
             let rejected = node.renew_here(renewal).now_or_never();
             assert!(matches!(rejected, Some(Err(_))));
             let (renewed, ()) = tokio::join!(node.renew(LeaseId(7), None), async {
-                let expire = Command::LeaseExpire(expired(node, node.clock().uptime()));
+                let expire =
+                    Command::LeaseExpire(expired(node, node.clock().uptime(), Uptime::default()));
                 propose(node, node.term(), expire).await.expect("revoked");
             });
             assert_eq!(renewed.expect("an answer"), 0);

@@ -128,7 +128,12 @@ pub async fn watch_files(stop: CancellationToken) {
 
 /// Enforces `--memory-limit`, until `stop`.
 pub async fn watch_memory(node: Node, stop: CancellationToken) {
-    let limit_cache = |percent| node.limit_cache(percent);
+    let limit_cache = |percent| {
+        // The expiry of a lease cannot be rejected, so new data has to leave memory for it.
+        let expiry = node.query_local(|it| it.store.deletion_bytes(it.lessor.most_expiring_keys()));
+        memory::BUDGET.reserve(expiry);
+        node.limit_cache(percent)
+    };
     let follow_auth = async {
         let mut changes = node.auth();
         loop {

@@ -407,7 +407,7 @@ impl Session {
                 String::new()
             }
             "expired" => {
-                let due = member.machine.lessor.expired(now, usize::MAX);
+                let due = member.machine.lessor.expired_if(now, usize::MAX, |_| true);
                 format!("{}\n", ids(due.iter().map(|LeaseId(id)| *id)))
             }
             "due-checkpoints" => {

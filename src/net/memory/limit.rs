@@ -104,13 +104,12 @@ pub(super) fn capacity(limit: usize, data: usize) -> usize {
 /// Keeps the budget's capacity up to date, and never returns. `limit_caches` sets the caches to a percentage of their
 /// configured size, and returns the freed bytes.
 pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
-    let limit = BUDGET.limit.load(SeqCst);
     let used = |pool: &super::Pool| pool.used.load(SeqCst);
     let gauges = TABLE.map(|(name, ..)| metrics::BUDGETS.with_label_values(&[name]));
-    metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
+    metrics::MEMORY_LIMIT.set(i64::try_from(BUDGET.limit()).unwrap_or(i64::MAX));
     let (mut data, mut cache_percent) = (0_usize, 100);
     loop {
-        let mut size = resident();
+        let (limit, mut size) = (BUDGET.working_limit(), resident());
         let mut was_refused = false;
         for (pool, gauge) in BUDGET.pools.iter().zip(&gauges) {
             was_refused |= pool.was_short.swap(false, SeqCst);
@@ -149,9 +148,9 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
 /// Closes connections and rejects writes when the process nears its limit, and never returns. Unlike [`enforce`], it
 /// waits neither for the store's lock nor for another thread.
 pub async fn guard() {
-    let limit = BUDGET.limit();
     let (mut next_count, mut last_warning) = (Instant::now(), None);
     loop {
+        let limit = BUDGET.working_limit();
         let sockets = socket_bytes(Path::new("/")).unwrap_or(0);
         let mut size = resident() + sockets;
         if size > limit / 10 * 9 {
@@ -163,7 +162,7 @@ pub async fn guard() {
         if let Some(remote) = heaviest.first() {
             warn!(
                 "resident-bytes" = size,
-                "memory-limit" = limit,
+                "memory-limit" = BUDGET.limit(),
                 closed = heaviest.len(),
                 remote = remote.address,
                 "memory limit nearly reached: closing the connections that use the most memory; check this client, or raise --memory-limit"
@@ -177,7 +176,7 @@ pub async fn guard() {
                 last_warning = Some(Instant::now());
                 warn!(
                     "resident-bytes" = size,
-                    "memory-limit" = limit,
+                    "memory-limit" = BUDGET.limit(),
                     closed,
                     "too many connections for the memory limit or the limit of open files: closing some; use fewer connections or less data, or raise --memory-limit or ulimit -n"
                 );
@@ -187,7 +186,7 @@ pub async fn guard() {
             if is_full && !was_full {
                 warn!(
                     "resident-bytes" = size,
-                    "memory-limit" = limit,
+                    "memory-limit" = BUDGET.limit(),
                     "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
                 );
             }

@@ -149,6 +149,8 @@ pub struct Budget {
     /// The part of the memory limit that is available to clients now, in bytes.
     capacity: AtomicUsize,
     is_full: AtomicBool,
+    /// The bytes that have to stay free for work that cannot be rejected.
+    reserved: AtomicUsize,
     /// True while clients need a user.
     needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
@@ -170,6 +172,7 @@ impl Budget {
             limit: AtomicUsize::new(capacity),
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
+            reserved: AtomicUsize::new(0),
             needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
@@ -195,6 +198,18 @@ impl Budget {
     /// True if the process has nearly reached its limit, so that it must not store more data.
     pub fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
+    }
+
+    /// Keeps `bytes` of the limit free for work that cannot be rejected, but at most a fifth.
+    pub fn reserve(&self, bytes: usize) {
+        self.reserved.store(bytes.min(self.limit() / 5), SeqCst);
+    }
+
+    /// The limit to which the measured size of the process is compared. It is lower than [`Budget::limit`] if the last
+    /// twentieth, in which writes are rejected, is less than the [reserve](Budget::reserve).
+    pub fn working_limit(&self) -> usize {
+        let limit = self.limit();
+        limit - self.reserved.load(SeqCst).saturating_sub(limit / 20)
     }
 
     /// While this is set, connections without a verified user leave half of the shares for requests and responses free.

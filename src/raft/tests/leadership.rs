@@ -631,7 +631,10 @@ async fn lease_ttls_restart_when_the_quorum_returns() {
     let settled = || [leader, &other].into_iter().any(Node::is_leader);
     until("there is a quorum again", settled).await;
     for node in [leader, &other] {
-        let due = node.machine().lessor.expired(node.clock().uptime(), 1);
+        let due = node
+            .machine()
+            .lessor
+            .expired_if(node.clock().uptime(), 1, |_| true);
         assert_eq!(due, []);
         net.stop(node.clone()).await;
     }

@@ -548,11 +548,11 @@ impl Engine for Sled {
 
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
-        self.refresh_within(memory::BUDGET.limit())
+        self.refresh_within(memory::BUDGET.working_limit())
     }
 
     fn is_refresh_due(&self) -> bool {
-        self.needs_reopen(&mut self.writer.lock(), memory::BUDGET.limit())
+        self.needs_reopen(&mut self.writer.lock(), memory::BUDGET.working_limit())
     }
 
     fn note_growth(&self, bytes: usize) {

@@ -43,7 +43,8 @@ impl World {
         let expiring = self.run_until(|world| {
             let member = world.members.get(&leader)?;
             let (node, soon) = (member.node()?, member.computer.uptime() + EXPIRES_SOON);
-            node.query_local(|it| it.lessor.expired(soon, 1)).pop()
+            node.query_local(|it| it.lessor.expired_if(soon, 1, |_| true))
+                .pop()
         });
         let Some(lease) = expiring else {
             return;
