@@ -138,12 +138,16 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
 }
 
 /// Deletes as many expired v2 keys as fit into one entry. Returns true if more have expired. As with leases, nothing
-/// expires during a CORRUPT alarm.
+/// expires during a CORRUPT alarm, and a large directory waits for disk space.
 async fn expire_v2(node: &Node, term: u64) -> bool {
     let now = node.clock().wall_ms();
     let is_due = || {
         node.query_local(|machine| {
-            machine.v2.has_expired(now) && !machine.cluster.has_alarm(AlarmType::Corrupt)
+            machine.v2.has_expired(now)
+                && !machine.cluster.has_alarm(AlarmType::Corrupt)
+                && machine
+                    .v2
+                    .can_expire(now, |bytes| node.has_space_to_delete(bytes))
         })
     };
     if !is_due() {

@@ -60,6 +60,9 @@ const OVERHEAD_BYTES: u64 = 256;
 /// The bytes that each copy of a deleted path needs in addition to its length.
 const PATH_OVERHEAD_BYTES: usize = 64;
 
+/// A deletion needs about this many times the bytes of its stored paths.
+const DELETED_PATH_COPIES: usize = 4;
+
 /// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {
     match request.action() {
@@ -178,6 +181,28 @@ impl Store {
     pub fn has_expired(&self, now_ms: i64) -> bool {
         let first = self.deadlines.first();
         first.is_some_and(|(deadline, _)| *deadline <= now_ms)
+    }
+
+    /// Returns true if `fits` accepts the bytes that the deletion of a node needs, with everything below it.
+    pub fn can_delete(&self, path: &str, fits: impl Fn(usize) -> bool) -> bool {
+        self.can_remove(&NodePath::new(path), fits)
+    }
+
+    /// Like [`Store::can_delete`], for each node that the next [`Store::expire`] can remove.
+    pub fn can_expire(&self, now_ms: i64, fits: impl Fn(usize) -> bool) -> bool {
+        let due = self.deadlines.iter().take_while(|(at, _)| *at <= now_ms);
+        due.take(EXPIRE_BATCH)
+            .all(|(_, it)| self.can_remove(it, &fits))
+    }
+
+    fn can_remove(&self, node_path: &NodePath, fits: impl Fn(usize) -> bool) -> bool {
+        // Count the nodes only if the whole tree does not fit.
+        let mut bytes = 0;
+        fits(self.stored_path_bytes * DELETED_PATH_COPIES)
+            || self.all_below(node_path).all(|it| {
+                bytes += (it.as_bytes().len() + PATH_OVERHEAD_BYTES) * DELETED_PATH_COPIES;
+                fits(bytes)
+            })
     }
 
     /// Returns the value of a file, for server code that keeps its own data in the store.

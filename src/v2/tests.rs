@@ -512,3 +512,18 @@ fn paths_count_toward_their_limit_until_they_are_removed() {
     world.run("delete /d recursive");
     assert!(!is_rejected(&world.store, "/new", false));
 }
+
+#[test]
+fn only_a_large_directory_lacks_space_for_its_deletion() {
+    let mut world = World::new();
+    world.run("set /small/k value=v ttl=1");
+    world.run("set /large dir ttl=2");
+    for number in 0..100 {
+        world.run(&format!("set /large/{number} value=v"));
+    }
+    let (store, fits) = (&world.store, |bytes| bytes < 10_000);
+    assert!(store.can_delete(&format!("{KEYS}/small"), fits));
+    assert!(!store.can_delete(&format!("{KEYS}/large"), fits));
+    assert!(store.can_expire(world.now_ms + 1000, fits));
+    assert!(!store.can_expire(world.now_ms + 2000, fits));
+}

@@ -38,6 +38,7 @@ use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::kvpb::Proposal;
+use crate::proto::kvpb::V2Action;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::admission;
@@ -286,7 +287,7 @@ impl Node {
                 return Some(Err(error.into()));
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
-            let checked = self.check_memory(command);
+            let checked = self.check_size(command);
             let min_keys = match checked.and_then(|()| self.admit_deletion(deletion)) {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
@@ -340,13 +341,20 @@ impl Node {
         Ok(keys.saturating_sub(others as u64))
     }
 
-    /// Fails if a command adds keys whose later deletion would not fit into memory.
-    fn check_memory(&self, command: &Command) -> Result<(), Unlisted> {
+    /// Fails if a command adds keys whose later deletion would not fit into memory, or deletes more v2 keys than the disk can take.
+    fn check_size(&self, command: &Command) -> Result<(), Unlisted> {
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
             let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 8);
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
+            }
+            let has_space = |bytes| self.has_space_to_delete(bytes);
+            if request.action() == V2Action::Delete
+                && request.recursive
+                && !self.machine().v2.can_delete(&request.path, has_space)
+            {
+                return Err(Unlisted::DeletionLacksSpace);
             }
         }
         // Ordinary puts do not take the store's lock.
