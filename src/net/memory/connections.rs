@@ -379,6 +379,18 @@ impl Connections {
         }
     }
 
+    /// Closes the newer half of each client's waiting connections. They have no weight, but the kernel buffers their requests.
+    pub(super) fn halve_waiting(&self) {
+        let mut state = self.state.lock();
+        let crowded = state.clients.iter().filter(|(_, it)| it.waiting.len() > 1);
+        for source in crowded.map(|(source, _)| *source).collect::<Vec<_>>() {
+            state.closed += state.update(source, |client| {
+                let half = client.waiting.len() / 2;
+                (0..half).filter_map(|_| client.waiting.pop_last()).count()
+            });
+        }
+    }
+
     /// Closes connections if a process of `size` bytes is too large: first by weight, then by their number. Returns the
     /// clients of those that were closed by weight, heaviest first.
     pub(super) fn close_heaviest(&self, size: usize, limit: usize) -> Vec<Arc<Remote>> {
@@ -721,5 +733,15 @@ mod tests {
         unread.set(100 << 10);
         let _slot = connections.insert(&remote, false, usize::MAX, 0);
         assert_eq!(measure(&connections, 95), [100]);
+    }
+
+    #[test]
+    fn a_flood_loses_its_waiting_connections_except_the_oldest() {
+        let connections = Connections::new();
+        let from = [FLOOD; 100].into_iter().chain([OPERATOR]);
+        let mut slots: Vec<_> = from.filter_map(|it| open(&connections, it)).collect();
+        (0..10).for_each(|_| connections.halve_waiting());
+        slots.retain_mut(|slot| !is_evicted(slot));
+        assert_eq!(Vec::from_iter(slots.iter().map(|it| it.number)), [0, 100]);
     }
 }

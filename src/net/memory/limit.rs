@@ -159,6 +159,9 @@ pub async fn guard() {
             size = resident() + sockets;
         }
         let heaviest = CONNECTIONS.close_heaviest(size, limit);
+        if size > limit / 10 * 9 && sockets > limit / 32 {
+            CONNECTIONS.halve_waiting();
+        }
         if let Some(remote) = heaviest.first() {
             warn!(
                 "resident-bytes" = size,
