@@ -44,7 +44,7 @@ const SPREAD_PER_SECOND: usize = 750;
 
 /// The maximum number of keys of expired leases that one log entry deletes. Deleting that many locks the store for a
 /// few milliseconds.
-const KEYS_AT_ONCE: usize = 2000;
+pub const KEYS_AT_ONCE: usize = 2000;
 
 /// The remaining seconds that are reported for a lease without a deadline: Go's longest duration, as in etcd.
 const FOREVER: i64 = i64::MAX / 1_000_000_000;

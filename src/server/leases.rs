@@ -121,7 +121,7 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     match propose(&member.node, term, Command::LeaseExpire(request)).await {
         Ok(()) => {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
-            if is_large(bytes) && bytes > memory::spare() {
+            if is_large(bytes) && bytes > memory::spare_for_deletion() {
                 *large_from = member.node.clock().uptime() + LOW_MEMORY_PAUSE;
             }
             !expired(&member.node, now, *large_from).leases.is_empty()

@@ -13,7 +13,9 @@ use super::member::Member;
 use super::process;
 use super::version;
 use crate::error::Error;
+use crate::lease::Lessor;
 use crate::machine::Command;
+use crate::machine::Machine;
 use crate::metrics;
 use crate::net::memory;
 use crate::proto::kvpb::Attributes;
@@ -128,11 +130,12 @@ pub async fn watch_files(stop: CancellationToken) {
 
 /// Enforces `--memory-limit`, until `stop`.
 pub async fn watch_memory(node: Node, stop: CancellationToken) {
-    let limit_cache = |percent| {
-        // The expiry of a lease cannot be rejected, so new data has to leave memory for it.
-        let expiry = node.query_local(|it| it.store.deletion_bytes(it.lessor.most_expiring_keys()));
-        memory::BUDGET.reserve(expiry);
-        node.limit_cache(percent)
+    let limit_cache = |percent| node.limit_cache(percent);
+    let reserve = async {
+        loop {
+            memory::BUDGET.reserve(node.query_local(Machine::expiry_bytes));
+            tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
+        }
     };
     let follow_auth = async {
         let mut changes = node.auth();
@@ -143,8 +146,10 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
             }
         }
     };
-    stop.run_until_cancelled(async { tokio::join!(memory::enforce(limit_cache), follow_auth) })
-        .await;
+    stop.run_until_cancelled(async {
+        tokio::join!(memory::enforce(limit_cache), follow_auth, reserve)
+    })
+    .await;
 }
 
 /// Defragments the storage at startup if that frees at least the configured threshold.

@@ -60,8 +60,8 @@ const OVERHEAD_BYTES: u64 = 256;
 /// The bytes that each copy of a deleted path needs in addition to its length.
 const PATH_OVERHEAD_BYTES: usize = 64;
 
-/// A deletion needs about this many times the bytes of its stored paths.
-const DELETED_PATH_COPIES: usize = 4;
+/// A deletion needs about this many times the bytes of its stored paths, as measured with short keys and the default engine.
+const DELETED_PATH_COPIES: usize = 7;
 
 /// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {
@@ -183,6 +183,11 @@ impl Store {
         first.is_some_and(|(deadline, _)| *deadline <= now_ms)
     }
 
+    /// The bytes that the deletion of the whole tree needs.
+    pub fn deletion_bytes(&self) -> usize {
+        self.stored_path_bytes * DELETED_PATH_COPIES
+    }
+
     /// Returns true if `fits` accepts the bytes that the deletion of a node needs, with everything below it.
     pub fn can_delete(&self, path: &str, fits: impl Fn(usize) -> bool) -> bool {
         self.can_remove(&NodePath::new(path), fits)
@@ -198,7 +203,7 @@ impl Store {
     fn can_remove(&self, node_path: &NodePath, fits: impl Fn(usize) -> bool) -> bool {
         // Count the nodes only if the whole tree does not fit.
         let mut bytes = 0;
-        fits(self.stored_path_bytes * DELETED_PATH_COPIES)
+        fits(self.deletion_bytes())
             || self.all_below(node_path).all(|it| {
                 bytes += (it.as_bytes().len() + PATH_OVERHEAD_BYTES) * DELETED_PATH_COPIES;
                 fits(bytes)

@@ -557,6 +557,12 @@ async fn long_keys_are_limited_so_that_their_deletion_fits() {
     assert!(refusal.message().contains("use shorter keys"), "{refusal}");
     kv.put(put("k", 10)).await.expect("short keys still fit");
     kv.put(long(0)).await.expect("an update adds no key");
+    let mut leases = LeaseClient::new(server.channel());
+    let grant = LeaseGrantRequest { id: 7, ttl: 3600 };
+    leases.lease_grant(grant).await.expect("granted");
+    for number in 0..15 {
+        kv.txn(many_keys(number, 7)).await.expect("leases work");
+    }
     let delete = DeleteRangeRequest {
         key: "k".into(),
         range_end: "l".into(),

@@ -90,7 +90,15 @@ pub fn resident() -> usize {
 /// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
 /// are closed, but at least a thirty-second of it.
 pub fn spare() -> usize {
-    let limit = BUDGET.limit();
+    spare_within(BUDGET.working_limit())
+}
+
+/// Like [`spare`], including the memory that is reserved for deletions.
+pub fn spare_for_deletion() -> usize {
+    spare_within(BUDGET.limit())
+}
+
+fn spare_within(limit: usize) -> usize {
     (limit / 10 * 9).saturating_sub(resident()).max(limit / 32)
 }
 

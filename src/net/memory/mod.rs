@@ -50,6 +50,7 @@ use crate::error::ApiError;
 use crate::runtime::sync::AtomicUsize;
 use crate::runtime::sync::Mutex;
 use crate::runtime::sync::Notify;
+pub use limit::spare_for_deletion;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

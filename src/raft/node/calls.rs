@@ -20,6 +20,7 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Succeeded;
 use crate::error::Unlisted;
+use crate::lease::KEYS_AT_ONCE;
 use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
@@ -333,7 +334,7 @@ impl Node {
             let keys = it.store.live_keys().max(1);
             (keys, it.store.deletion_bytes(keys as usize) / keys as usize)
         });
-        let left = memory::spare()
+        let left = memory::spare_for_deletion()
             .checked_sub(bytes)
             .ok_or(Unlisted::DeletionTooLarge)?;
         // Leave some room for the small deletions of other clients.
@@ -345,7 +346,7 @@ impl Node {
     fn check_size(&self, command: &Command) -> Result<(), Unlisted> {
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
-            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 8);
+            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 32);
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
             }
@@ -364,10 +365,16 @@ impl Node {
         }
         let machine = self.machine();
         let (store, lessor) = (&machine.store, &machine.lessor);
-        // The expiry of a lease cannot be rejected, so it has to fit into the last fifth of the memory limit.
+        // A deletion's three copies of long keys have to fit into the last fifth of the memory limit. Concurrent puts can
+        // exceed their limit, but that must not take the rest of the fifth from all leases.
+        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 16) as u64;
+        let long_key_bytes = 3 * store.excess_key_bytes().min(most) as usize;
+        // The expiry of a lease cannot be rejected, so it has to fit into that fifth too, even with all long keys.
         let overfills = |put: &PutRequest| {
             let id = LeaseId(put.lease);
-            let is_full = store.deletion_bytes(lessor.key_count(id)) >= BUDGET.limit() / 5;
+            let keys = lessor.key_count(id);
+            let is_full = keys >= KEYS_AT_ONCE
+                && store.deletion_bytes(keys) + long_key_bytes >= BUDGET.limit() / 5;
             u64::from(is_full && lessor.holder(&put.key) != Some(id))
         };
         if command::sum_puts(command, overfills) > 0 {
@@ -377,8 +384,6 @@ impl Node {
             bytes if bytes > 0 && !store.contains(&put.key) => bytes,
             _ => 0,
         });
-        // A deletion's three copies of long keys have to fit into that fifth too.
-        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 16) as u64;
         if excess > 0 && store.excess_key_bytes() + excess > most {
             return Err(Unlisted::KeysTooLong);
         }
