@@ -73,7 +73,12 @@ fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result
 
 /// The hash of a password, encoded for the log.
 async fn hash(session: &Session, password: String) -> Result<String, Error> {
-    let hash = session.member.logins.passwords.hash(password).await?;
+    let hash = session
+        .member
+        .logins
+        .passwords
+        .hash(&session.remote.memory, password)
+        .await?;
     Ok(BASE64_STANDARD.encode(hash))
 }
 

@@ -49,7 +49,7 @@ pub struct Passwords {
     /// The job queue of the bcrypt threads. The threads start when the first password is hashed or checked.
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<ValidPasswords>,
-    /// Permits to check a password. Checks must not fill `queue`: a rejected guess would not wait for bcrypt.
+    /// Permits to check or hash a password. Jobs must not fill `queue`: a rejected guess would not wait for bcrypt.
     checks: Permits,
 }
 
@@ -119,16 +119,16 @@ impl Passwords {
     }
 
     /// Hashes a password in the format of Go's bcrypt.
-    pub async fn hash(&self, password: String) -> Result<String, Error> {
+    pub async fn hash(&self, client: &Account, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Unlisted::PasswordTooLong.into());
         }
-        let cost = self.cost;
-        // Skip the job if this call is cancelled, so that retries do not fill the queue.
-        let password = Arc::new(password);
-        let wanted = Arc::downgrade(&password);
-        let hash = move || Some(bcrypt::hash_with_result(&*wanted.upgrade()?, cost));
-        let hashed = self.run(hash).await?.ok_or(ApiError::Stopped)?;
+        let (permit, cost) = (self.checks.acquire(client).await, self.cost);
+        let hash = move || {
+            let _permit = permit;
+            bcrypt::hash_with_result(password, cost)
+        };
+        let hashed = self.run(hash).await?;
         let hashed = hashed.map_err(|error| Detailed::HashFailed {
             reason: error.to_string(),
         })?;
@@ -259,7 +259,10 @@ mod tests {
     }
 
     async fn secret(passwords: &Passwords, password: &str) -> Secret {
-        let hash = passwords.hash(password.into()).await.expect("a hash");
+        let hash = passwords
+            .hash(&Account::default(), password.into())
+            .await
+            .expect("a hash");
         Secret {
             hash: hash.into_bytes(),
             is_real: true,
@@ -296,6 +299,23 @@ mod tests {
         assert!(login.as_mut().now_or_never().is_none(), "may be a guess");
         jobs.try_recv().expect("a job")();
         assert!(matches!(login.now_or_never(), Some(Ok(true))));
+    }
+
+    #[test]
+    fn new_passwords_do_not_fill_the_queue_of_logins() {
+        let passwords = Passwords::new(4);
+        let (queue, jobs) = mpsc::sync_channel(QUEUED_PASSWORDS);
+        passwords.queue.get_or_init(|| queue);
+        let client = Account::default();
+        for _ in 0..2 * QUEUED_PASSWORDS {
+            assert!(
+                passwords
+                    .hash(&client, "new".into())
+                    .now_or_never()
+                    .is_none()
+            );
+        }
+        assert_eq!(jobs.try_iter().count(), checks_per_address(threads()));
     }
 
     #[tokio::test]
@@ -335,7 +355,10 @@ mod tests {
         }
         let secret = secret(&passwords, &long).await;
         assert!(!check(&passwords, &(long.clone() + "p"), secret).await);
-        let refused = passwords.hash(long + "p").await.expect_err("too long");
+        let refused = passwords
+            .hash(&Account::default(), long + "p")
+            .await
+            .expect_err("too long");
         assert_eq!(
             refused.to_string(),
             "bcrypt: password length exceeds 72 bytes"

@@ -39,6 +39,7 @@ use super::error_response;
 use super::form;
 use super::method_not_allowed;
 use super::no_credentials;
+use crate::error::ApiError;
 use crate::net::Permits;
 use crate::net::memory::Account;
 use crate::runtime::blocking::blocking;
@@ -421,7 +422,12 @@ async fn update<E: Entry>(
 }
 
 async fn hash(member: &Member, password: String) -> Result<String, HttpError> {
-    let hashed = member.logins.passwords.hash(password).await;
+    // Only root can do this while there are logins to protect, so all clients share the member's account.
+    let account = &member.node.limits().memory;
+    let hashed = member.logins.passwords.hash(account, password);
+    // The permission is not checked again, so the request must not wait for long.
+    let hashed = tokio::time::timeout(member.node.timing().request(), hashed).await;
+    let hashed = hashed.unwrap_or_else(|_| Err(ApiError::Timeout.into()));
     hashed.map_err(|error| bad(&error.to_string()))
 }
 
