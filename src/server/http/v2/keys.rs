@@ -142,7 +142,10 @@ async fn run(
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
     let writes = matches!(operation, Operation::Change { .. });
-    if !auth::may_use(member, account, &login, v2::shown(&path), writes, recursive).await {
+    // Repeat the v3 check: it applies if v2 authentication was disabled while the form was read.
+    if !auth::may_use(member, account, &login, v2::shown(&path), writes, recursive).await
+        || !super::v3_auth_permits(member, &credentials, false).await
+    {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     match operation {
