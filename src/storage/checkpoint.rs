@@ -18,6 +18,7 @@ use super::Result;
 use super::disk::Disk;
 use super::disk::File;
 use super::disk::remove_if_there;
+use super::free_space;
 use crate::error::Fault;
 
 const FILE: &str = "index";
@@ -73,6 +74,20 @@ pub struct Writer {
     offset: u64,
     synced: u64,
     chain: u32,
+    /// The free bytes that the checkpoint leaves on the disk.
+    min_free: u64,
+}
+
+/// A checkpoint must not make the disk low on space. If it already is, the checkpoint must not make it full. It is still
+/// written then, because a compaction cannot delete tombstones without it.
+fn min_free((free, size): (u64, u64)) -> u64 {
+    let low = free_space::low(size);
+    match free {
+        // Some network file systems always report 0.
+        0 => 0,
+        _ if free < low / 2 * 3 => low / 8 * 3,
+        _ => low / 4 * 5,
+    }
 }
 
 impl Writer {
@@ -83,6 +98,7 @@ impl Writer {
         let header = header(owner, applied);
         file.write_at(&header, 0)?;
         Ok(Writer {
+            min_free: disk.free(dir).map_or(0, min_free),
             disk,
             dir: dir.to_path_buf(),
             file,
@@ -111,8 +127,19 @@ impl Writer {
         if self.offset - self.synced >= SYNC_BYTES {
             self.file.sync()?;
             self.synced = self.offset;
+            self.check_space()?;
         }
         Ok(())
+    }
+
+    fn check_space(&self) -> Result<()> {
+        match self.disk.free(&self.dir) {
+            Some((free, _)) if free < self.min_free => {
+                let error = std::io::ErrorKind::StorageFull.into();
+                Err(Fault::io("write to", self.dir.join(UNFINISHED), error))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Writes the end marker of the checkpoint file, and syncs the file. A restart ignores the file until
@@ -411,5 +438,19 @@ mod tests {
         file.write_at(&newer, 0).expect("written");
         let error = read(&*disk, &dir, OWNER).expect_err("newer");
         assert!(matches!(error, Fault::Unsupported(_)), "{error}");
+    }
+
+    #[test]
+    fn a_checkpoint_makes_the_disk_neither_low_nor_full() {
+        for (free_mib, left_mib) in [(100, 64..85), (40, 16..25)] {
+            let (disk, dir) = (SimDisk::new(1), Path::new("/snap"));
+            disk.set_capacity(Some(1 << 30));
+            disk.set_others((1024 - free_mib) << 20);
+            disk.create_dir(dir).expect("a directory");
+            let mut writer = Writer::create(Arc::new(disk.clone()), dir, OWNER, 1).expect("a file");
+            while writer.append(&[1; 40_000]).is_ok() {}
+            let (free, _) = disk.free(dir).expect("a size");
+            assert!(left_mib.contains(&(free >> 20)), "{free}");
+        }
     }
 }
