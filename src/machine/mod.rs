@@ -155,13 +155,6 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// An upper bound for the memory that the expiry of a lease or of a v2 directory needs.
-    pub fn expiry_bytes(&self) -> usize {
-        let keys = self.store.deletion_bytes(self.lessor.most_expiring_keys());
-        let long_keys = 3 * self.store.excess_key_bytes() as usize;
-        self.v2.deletion_bytes().max(keys + long_keys)
-    }
-
     /// Reads the state from the tables, on the calling thread. No lease expires until the lessor is promoted.
     pub fn restore(view: &(dyn View + Sync), options: &Options) -> storage::Result<Machine> {
         Machine::restore_from(None, Loader::inline(view), options)
@@ -288,6 +281,13 @@ impl Machine {
                 .set_incarnation(&mut batch, incarnation, replaces);
         }
         self.seal(batch, context)
+    }
+
+    /// An upper bound for the memory that the expiry of a lease or of a v2 directory needs.
+    pub fn expiry_bytes(&self) -> usize {
+        let keys = self.store.deletion_bytes(self.lessor.most_expiring_keys());
+        let long_keys = 3 * self.store.excess_key_bytes() as usize;
+        self.v2.deletion_bytes().max(keys + long_keys)
     }
 
     /// The last applied entry; `None` if none was applied yet.

@@ -45,12 +45,12 @@ pub use self::limit::guard;
 pub use self::limit::resident;
 pub use self::limit::set_limit;
 pub use self::limit::spare;
+pub use self::limit::spare_for_deletion;
 use super::ClientKey;
 use crate::error::ApiError;
 use crate::runtime::sync::AtomicUsize;
 use crate::runtime::sync::Mutex;
 use crate::runtime::sync::Notify;
-pub use limit::spare_for_deletion;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

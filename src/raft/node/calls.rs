@@ -342,7 +342,8 @@ impl Node {
         Ok(keys.saturating_sub(others as u64))
     }
 
-    /// Fails if a command adds keys whose later deletion would not fit into memory, or deletes more v2 keys than the disk can take.
+    /// Fails if a command adds keys whose later deletion would not fit into memory. Also fails if it deletes more v2 keys
+    /// than the disk can take.
     fn check_size(&self, command: &Command) -> Result<(), Unlisted> {
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {

@@ -27,10 +27,6 @@ pub struct EngineSlot {
 }
 
 impl EngineSlot {
-    fn with_upkeep<T>(&self, run: impl FnOnce(&dyn Upkeep) -> T) -> Option<T> {
-        Some(run(&**self.current.read().as_ref()?.upkeep.as_ref()?))
-    }
-
     pub fn new(engine: OpenEngine) -> EngineSlot {
         EngineSlot {
             path: engine.path().to_path_buf(),
@@ -51,6 +47,10 @@ impl EngineSlot {
     /// Closes the engine, even if other references to this slot remain.
     pub fn close(&self) {
         drop(self.current.write().take());
+    }
+
+    fn with_upkeep<T>(&self, run: impl FnOnce(&dyn Upkeep) -> T) -> Option<T> {
+        Some(run(&**self.current.read().as_ref()?.upkeep.as_ref()?))
     }
 
     fn with<T>(&self, call: impl FnOnce(&OpenEngine) -> Result<T>) -> Result<T> {
