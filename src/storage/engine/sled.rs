@@ -45,6 +45,7 @@ use self::chunks::Chunks;
 use self::chunks::WHOLE;
 use self::direct::Direct;
 use self::direct::StoredPair;
+use self::metadata::Metadata;
 use self::watchdog::Watchdog;
 use super::Kind;
 use super::PREFIX;
@@ -339,10 +340,13 @@ impl Sled {
         let replaced = self.replace_handles(writer);
         *self.direct.write() = None;
         replaced?;
-        slabs::trim(&self.db)?;
+        let metadata = Metadata::read(&self.db, usize::MAX)?;
+        slabs::trim(&self.db, &metadata)?;
         if std::mem::take(&mut writer.needs_blocks) {
-            slabs::punch_holes(&self.db)?;
+            slabs::punch_holes(&self.db, &metadata)?;
         }
+        // Free it before the size of the process is measured.
+        drop(metadata);
         (writer.written, writer.lowest_size) = (0, memory::resident());
         let opened = Opened::since(start);
         *self.opened.lock() = opened;

@@ -59,6 +59,11 @@ impl Metadata {
         })
     }
 
+    /// Returns the slots that any update refers to, even if a later one has moved the leaf.
+    pub fn locations(&self) -> impl Iterator<Item = Location> {
+        self.offsets().filter_map(|at| self.update(at).location)
+    }
+
     /// Returns the update at one of the [`Metadata::offsets`].
     pub fn update(&self, offset: usize) -> Update<'_> {
         take_update(&mut &self.0[offset..]).unwrap_or_default()

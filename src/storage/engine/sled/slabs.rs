@@ -24,12 +24,10 @@ pub(super) struct Slab {
     pub slot_bytes: u64,
 }
 
-/// Truncates every slab file after its last leaf. Call this only right after opening and syncing the directory.
-pub(super) fn trim(db: &Path) -> Result<()> {
-    let metadata = Metadata::read(db, usize::MAX)?;
+/// Truncates every slab file after its last leaf. Read `metadata` right after opening and syncing the directory.
+pub(super) fn trim(db: &Path, metadata: &Metadata) -> Result<()> {
     let mut slots = [0; u8::MAX as usize];
-    let updates = metadata.offsets().map(|at| metadata.update(at));
-    for location in updates.filter_map(|update| update.location) {
+    for location in metadata.locations() {
         slots[location.class] = slots[location.class].max(location.slot + 1);
     }
     for (Slab { path, slot_bytes }, slots) in list(db)?.into_iter().zip(slots) {
@@ -45,11 +43,8 @@ pub(super) fn trim(db: &Path) -> Result<()> {
 
 /// Returns the disk blocks of free slots to the file system. sled shortens a file only after a fifth of it is free, so a
 /// compaction that moves leaves to other classes could otherwise fill the disk. Call this only right after [`trim`].
-pub(super) fn punch_holes(db: &Path) -> Result<()> {
-    let metadata = Metadata::read(db, usize::MAX)?;
-    let updates = metadata.offsets().map(|at| metadata.update(at));
-    let locations = updates.filter_map(|update| update.location);
-    let mut used: Vec<_> = locations.map(|it| (it.class, it.slot)).collect();
+pub(super) fn punch_holes(db: &Path, metadata: &Metadata) -> Result<()> {
+    let mut used: Vec<_> = metadata.locations().map(|it| (it.class, it.slot)).collect();
     used.sort_unstable();
     for (class, Slab { path, slot_bytes }) in list(db)?.into_iter().enumerate() {
         let file = fs::File::options().write(true).open(&path);

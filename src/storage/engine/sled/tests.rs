@@ -229,8 +229,8 @@ fn free_slots_are_returned_to_a_low_disk() {
         fastrand::Rng::with_seed(key).fill(&mut value);
         value
     };
-    // Leaves are written in no particular order, so each group gets its own flush.
     let is_deleted = |key: u64| (4000..4500).contains(&key);
+    // Leaves are written in no particular order, so each group gets its own flush.
     for first in (0..10_000).step_by(500) {
         let mut batch = Batch::default();
         for key in first..first + 500_u64 {
