@@ -139,7 +139,7 @@ impl<S> Fallback<S> {
                 service: connection.service,
                 thread: thread.clone(),
                 close: close.clone(),
-                turns: Arc::default(),
+                turns: Turns::new(connection.remote.client),
             }),
             stop: close,
             settings: connection.settings,

@@ -71,7 +71,7 @@ impl Remote {
             is_secure: false,
             common_name: None,
             memory: Arc::new(Account::of(client, &BUDGET)),
-            turns: Arc::default(),
+            turns: Turns::new(client),
         })
     }
 

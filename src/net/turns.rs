@@ -1,37 +1,55 @@
 //! Shares a thread between its connections.
 //!
-//! tokio runs all ready tasks in order. A connection can make thousands of calls ready at once, so they would delay
-//! every other task by the sum of their times. Instead, the tasks of a connection run for about [`TURN`]. The rest wait
-//! until the other tasks have run, and the thread has checked its sockets.
+//! tokio runs all ready tasks in order. A client can make thousands of tasks ready at once, so they would delay every
+//! other task by the sum of their times. Instead, the tasks of a connection run for about [`TURN`], and those of all
+//! connections from one address for [`ADDRESS_TURN`]. The rest wait until the other tasks have run, and the thread has
+//! checked its sockets.
 
 use std::cell::Cell;
+use std::cell::RefCell;
 use std::future::Future;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::Weak;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Context;
 use std::task::Poll;
 use std::task::Waker;
+use std::task::ready;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
+use super::ClientKey;
 use crate::runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
 const TURN: Duration = Duration::from_millis(10);
 
+/// Longer than two turns, so that a connection's socket and calls leave time for the other connections of its address.
+const ADDRESS_TURN: Duration = Duration::from_millis(30);
+
 thread_local! {
     /// Set if the task that is being polled waits in [`Turns::exempt`].
     static IS_EXEMPT: Cell<bool> = const { Cell::new(false) };
+    /// The turn of each group of addresses on this thread. Its tasks own it.
+    static ADDRESSES: RefCell<Vec<Weak<Turn>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The time that the tasks of one connection have run.
+/// Schedules the tasks of one connection.
 #[derive(Default)]
 pub struct Turns {
+    group: usize,
+    own: Arc<Turn>,
+}
+
+/// The time that some tasks have run.
+#[derive(Default)]
+struct Turn {
     /// The nanoseconds since the start of the current turn.
     spent: AtomicU64,
     /// The tasks that wait for the next turn, in order.
@@ -39,27 +57,31 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Runs `task` in the turns of this connection.
+    pub fn new(client: ClientKey) -> Arc<Turns> {
+        let (group, own) = (client.group(), Arc::default());
+        Arc::new(Turns { group, own })
+    }
+
+    /// Runs `task` in the turns of this connection and of its address.
     pub fn run<F: Future + Unpin>(
         self: Arc<Turns>,
         mut task: F,
     ) -> impl Future<Output = F::Output> {
-        let mut is_exempt = false;
+        let (mut is_exempt, mut address) = (false, None);
         poll_fn(move |cx| {
-            if !is_exempt && self.spent.load(Relaxed) > TURN.as_nanos() as u64 {
-                let mut waiting = self.waiting.lock();
-                if waiting.is_empty() {
-                    detach("next turn", self.clone().start_next());
-                }
-                waiting.push(cx.waker().clone());
-                return Poll::Pending;
+            // Another thread may have created the task, so look up the address only now.
+            let address = address.get_or_insert_with(|| Turn::of_address(self.group));
+            if !is_exempt {
+                ready!(self.own.poll_turn(TURN, cx));
+                ready!(address.poll_turn(ADDRESS_TURN, cx));
             }
             let start = Instant::now();
             IS_EXEMPT.set(false);
             let polled = Pin::new(&mut task).poll(cx);
             is_exempt = IS_EXEMPT.get();
             let spent = start.elapsed().as_nanos() as u64;
-            self.spent.fetch_add(spent, Relaxed);
+            self.own.spent.fetch_add(spent, Relaxed);
+            address.spent.fetch_add(spent, Relaxed);
             polled
         })
     }
@@ -75,8 +97,34 @@ impl Turns {
             polled
         })
     }
+}
 
-    async fn start_next(self: Arc<Turns>) {
+impl Turn {
+    fn of_address(group: usize) -> Arc<Turn> {
+        ADDRESSES.with_borrow_mut(|turns| {
+            turns.resize_with(ClientKey::GROUPS, Weak::new);
+            turns[group].upgrade().unwrap_or_else(|| {
+                let turn = Arc::default();
+                turns[group] = Arc::downgrade(&turn);
+                turn
+            })
+        })
+    }
+
+    /// Waits for the next turn if this one has lasted for `length`.
+    fn poll_turn(self: &Arc<Turn>, length: Duration, cx: &Context<'_>) -> Poll<()> {
+        if self.spent.load(Relaxed) <= length.as_nanos() as u64 {
+            return Poll::Ready(());
+        }
+        let mut waiting = self.waiting.lock();
+        if waiting.is_empty() {
+            detach("next turn", self.clone().start_next());
+        }
+        waiting.push(cx.waker().clone());
+        Poll::Pending
+    }
+
+    async fn start_next(self: Arc<Turn>) {
         let (start, metrics) = (Instant::now(), Handle::current().metrics());
         // `yield_now` returns only after tokio has checked the sockets.
         tokio::task::yield_now().await;
@@ -95,6 +143,7 @@ impl Turns {
 mod tests {
     use super::*;
     use crate::net::Permits;
+    use crate::net::client_key;
     use crate::net::memory::Account;
     use crate::runtime::task::boxed;
     use crate::runtime::wait::inject_delay;
@@ -158,5 +207,16 @@ mod tests {
             }
         });
         other.await.expect("it ran after each turn");
+    }
+
+    #[tokio::test]
+    async fn many_connections_delay_another_address_by_one_turn() {
+        let [flooding, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(client_key);
+        let connection = |_| flood(&Handle::current(), &Turns::new(flooding), 2);
+        let floods: Vec<_> = (0..100).map(connection).collect();
+        let count = async move { floods.iter().map(|it| it.load(Relaxed)).sum::<u64>() };
+        let ahead = tokio::spawn(Turns::new(other).run(boxed(count))).await;
+        let ahead = ahead.expect("it ran");
+        assert!(ahead <= 12, "{ahead} calls ran first");
     }
 }
