@@ -153,7 +153,6 @@ pub async fn run(
         listeners.spawn("client listener", serve);
     }
     let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
-    let _guard = task::spawn("memory guard", net::memory::guard());
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {

@@ -197,9 +197,6 @@ impl Running {
     pub async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
         let memory = monitor::watch_memory(self.member.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
-        let thread = &self.member.node.threads().memory;
-        self.background
-            .spawn_on("memory guard", thread, net::memory::guard());
         if let Err(fault) = self.prepare().await {
             return fault;
         }

@@ -41,6 +41,7 @@ use crate::net::Dialer;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::net::dns::resolve;
+use crate::net::memory;
 use crate::net::memory::BUDGET;
 use crate::raft;
 use crate::raft::Connect;
@@ -81,6 +82,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
     let Configured { config, is_proxy } = configured;
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
+    // The startup already accepts connections, and can take minutes.
+    let _guard = task::spawn_on("memory guard", &threads.memory, memory::guard());
     if is_proxy {
         return old_proxy::run(&config, None, &mut signals).await;
     }

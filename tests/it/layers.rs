@@ -324,6 +324,7 @@ fn members_start_their_long_lived_tasks_through_the_supervisor() {
     let exempt = [
         "src/raft/node/stalls.rs", // the empty tasks that probe the threads
         "src/server/old_proxy.rs", // not a member
+        "src/server/start.rs",     // the memory guard, which starts before the supervisor
     ];
     let files = ["src/raft", "src/server"].map(|dir| rust_files(Path::new(dir)));
     for path in files.into_iter().flatten() {

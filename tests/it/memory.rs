@@ -33,7 +33,9 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
 use crate::support::eventually_within;
+use crate::support::free_port;
 use crate::support::number;
+use crate::support::wait_until;
 
 /// After this time, a member closes any connection that is not read. Memory must be freed before that.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -348,6 +350,37 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
     };
     kv.range(first).await.expect("the history remains");
     assert!(peak(&member.server) < member.limit, "{}", member.report());
+}
+
+#[test]
+fn connections_are_closed_near_the_limit_while_the_member_starts() {
+    const LIMIT: usize = 160 << 20;
+    kv::net::raise_file_limit();
+    let (dir, elsewhere) = (
+        TempDir::new("memory-start"),
+        TempDir::new("memory-start-log"),
+    );
+    let owner = Server::start(dir.path(), &[]);
+    let port = free_port();
+    let flags = [
+        &format!("--data-dir={}", owner.data_dir().display()),
+        &format!("--listen-metrics-urls=http://127.0.0.1:{port}"),
+        &format!("--memory-limit={LIMIT}"),
+    ];
+    let mut starting = Server::prepare(elsewhere.path(), &flags.map(String::as_str));
+    starting.spawn();
+    wait_until("it waits", || {
+        starting.log().contains("in use by another process")
+    });
+    let unfinished = format!("GET /metrics HTTP/1.1\r\nX: {}", "a".repeat(120_000));
+    let mut flood = Vec::new();
+    while !starting.log().contains("closing") {
+        assert!(peak(&starting) < 2 * LIMIT, "{} connections", flood.len());
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+        // The member may already have closed the connection.
+        let _ = stream.write_all(unfinished.as_bytes());
+        flood.push(stream);
+    }
 }
 
 /// Each path in the header table of HTTP/2 keeps the buffer of its frame. So an idle connection holds 6 MB.
