@@ -426,6 +426,12 @@ fn read(view: &dyn View, key: &'static [u8]) -> storage::Result<Option<i64>> {
 }
 
 impl Store {
+    /// Returns true if compacted tombstones stay in the tables until the index checkpoint is replaced.
+    pub fn holds_tombstones(&self) -> bool {
+        let last = self.compactor.held.last();
+        last.is_some_and(|at| !self.compactor.is_released(*at))
+    }
+
     /// Deletes some tombstones that were kept for an index checkpoint and are no longer needed. An empty batch means
     /// that none can be deleted now.
     pub fn release_held(&mut self) -> Batch {

@@ -80,7 +80,7 @@ pub struct CheckpointConfig {
     pub dir: PathBuf,
     pub cluster_id: u64,
     pub member_id: u64,
-    /// No checkpoint is written for fewer new records than this. See
+    /// No checkpoint is written for fewer new records than this, unless it releases tombstones. See
     /// [`Options::checkpoint_records`](crate::raft::options::Options).
     pub min_records: u64,
 }
@@ -183,6 +183,8 @@ struct StoreStats {
     records: u64,
     /// True while a compaction is in progress.
     reclaims: bool,
+    /// True if compacted tombstones wait for the next checkpoint. A few with long keys can fill the quota.
+    holds: bool,
 }
 
 impl StoreStats {
@@ -192,6 +194,7 @@ impl StoreStats {
             since: store.records_since_checkpoint(),
             records: store.records(),
             reclaims: store.is_reclaiming(),
+            holds: store.holds_tombstones(),
         }
     }
 
@@ -239,9 +242,11 @@ impl Schedule {
             since,
             records,
             reclaims,
+            holds,
         } = *store;
         let idle = std::mem::replace(&mut self.revision, revision) == revision;
-        if since < self.min_records || now < self.again || (reclaims && now < self.rested) {
+        let is_wanted = since >= self.min_records || holds;
+        if !is_wanted || now < self.again || (reclaims && now < self.rested) {
             return false;
         }
         let records = u32::try_from(records).unwrap_or(u32::MAX);
@@ -613,6 +618,7 @@ mod tests {
                 since,
                 records,
                 reclaims,
+                holds: false,
             };
             assert_eq!(
                 schedule.due(at(seconds), &stats),

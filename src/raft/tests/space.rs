@@ -124,3 +124,48 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
         net.stop(node).await;
     }
 }
+
+/// Starts a member that has an index checkpoint, and a later tombstone that is compacted but not reclaimed yet.
+async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) -> Node {
+    let mut options = scratch.options(Kind::Sled);
+    options.checkpoint_records = 10;
+    let node = start_on(disk, &Net::default(), options).await;
+    while node.machine().store.records() < 10 {
+        put_at(&node, "k", "v").await;
+    }
+    until("a checkpoint", || {
+        node.machine().store.last_checkpoint().is_some()
+    })
+    .await;
+    let delete = Command::DeleteRange(DeleteRangeRequest {
+        key: "k".into(),
+        ..DeleteRangeRequest::default()
+    });
+    let deleted = node.propose(delete, Caller::default()).await;
+    deleted.expect("deleted");
+    let compaction = Command::Compaction(CompactionRequest {
+        revision: put_at(&node, "other", "v").await,
+        ..CompactionRequest::default()
+    });
+    let compacted = node.propose(compaction, Caller::default()).await;
+    compacted.expect("compacted");
+    node
+}
+
+async fn reclaim_all_but_one_record(node: &Node) {
+    until("the tombstone is deleted", || {
+        node.reclaim_slice(usize::MAX);
+        let store = &node.machine().store;
+        !store.is_reclaiming() && store.records() == 1
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn compacted_tombstone_is_deleted_without_further_writes() {
+    let (disk, scratch) = (SimDisk::new(1), Scratch::new());
+    let node = with_tombstone_after_the_checkpoint(&disk, &scratch).await;
+    reclaim_all_but_one_record(&node).await;
+    assert!(node.machine().store.last_checkpoint().is_some());
+    node.shutdown().await;
+}
