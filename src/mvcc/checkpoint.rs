@@ -276,6 +276,12 @@ impl Store {
         self.since_checkpoint -= checkpoint.covers;
     }
 
+    /// Records that the checkpoint is durably deleted. No tombstone has to be kept for it any longer.
+    pub fn checkpoint_discarded(&mut self) {
+        self.compactor.checkpoint = None;
+        self.since_checkpoint = self.records();
+    }
+
     /// Returns the number of records written since the last index checkpoint. A restart would have to read them.
     pub fn records_since_checkpoint(&self) -> u64 {
         self.since_checkpoint

@@ -78,15 +78,12 @@ pub struct Writer {
     min_free: u64,
 }
 
-/// A checkpoint must not make the disk low on space. If it already is, the checkpoint must not make it full. It is still
-/// written then, because a compaction cannot delete tombstones without it.
+/// A checkpoint must neither make the disk low on space, nor keep it from recovering.
 fn min_free((free, size): (u64, u64)) -> u64 {
-    let low = free_space::low(size);
     match free {
         // Some network file systems always report 0.
         0 => 0,
-        _ if free < low / 2 * 3 => low / 8 * 3,
-        _ => low / 4 * 5,
+        _ => free_space::low(size) / 4 * 5,
     }
 }
 
@@ -441,8 +438,8 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_makes_the_disk_neither_low_nor_full() {
-        for (free_mib, left_mib) in [(100, 64..85), (40, 16..25)] {
+    fn a_checkpoint_does_not_make_the_disk_low() {
+        for (free_mib, left_mib) in [(100, 64..85), (75, 64..75), (40, 32..40)] {
             let (disk, dir) = (SimDisk::new(1), Path::new("/snap"));
             disk.set_capacity(Some(1 << 30));
             disk.set_others((1024 - free_mib) << 20);

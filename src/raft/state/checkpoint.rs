@@ -473,7 +473,21 @@ impl Checkpointer {
             Err(fault) => {
                 warn!(error = %fault, "cannot save the index checkpoint; the next start takes longer");
                 schedule.again = Instant::now() + RETRY_AFTER_FAILURE;
+                if fault.is_full() {
+                    self.discard_if_it_holds_tombstones();
+                }
             }
+        }
+    }
+
+    /// Deletes the last checkpoint, so that a compaction can free the disk space of the tombstones that it depends on.
+    fn discard_if_it_holds_tombstones(&self) {
+        if self.is_damaged() || !self.machine().read().store.holds_tombstones() {
+            return;
+        }
+        match checkpoint::discard(&*self.place.disk, &self.place.dir) {
+            Ok(()) => self.machine().write().store.checkpoint_discarded(),
+            Err(fault) => warn!(error = %fault, "cannot delete the index checkpoint"),
         }
     }
 

@@ -169,3 +169,19 @@ async fn compacted_tombstone_is_deleted_without_further_writes() {
     assert!(node.machine().store.last_checkpoint().is_some());
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn compacted_tombstone_is_deleted_if_no_checkpoint_fits() {
+    let (disk, scratch) = (SimDisk::new(1), Scratch::new());
+    let node = with_tombstone_after_the_checkpoint(&disk, &scratch).await;
+    leave_free(&disk, 0);
+    until("the reserve is freed", || {
+        node.free_space().free() > 0 && node.is_disk_low()
+    })
+    .await;
+    leave_free(&disk, 0);
+    reclaim_all_but_one_record(&node).await;
+    assert_eq!(node.machine().store.last_checkpoint(), None);
+    disk.set_others(0);
+    node.shutdown().await;
+}
