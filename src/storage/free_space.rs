@@ -48,7 +48,7 @@ fn reserve(size: u64) -> u64 {
 }
 
 /// The free bytes below which a disk of `size` bytes counts as full.
-fn full(size: u64) -> u64 {
+pub fn full(size: u64) -> u64 {
     low(size) / 4
 }
 

@@ -41,6 +41,9 @@ use crate::storage::Result;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
+use crate::storage::disk::Disk;
+use crate::storage::disk::RealDisk;
+use crate::storage::free_space;
 
 /// The size of redb's cache, for reads and for unflushed writes.
 const CACHE_BYTES: usize = 32 << 20;
@@ -154,6 +157,11 @@ impl Redb {
             }
             drop(table);
             transaction.commit()?;
+            // Write each step, so that the free space shows it.
+            commit_durably(&copy, sequence)?;
+            if pairs.peek().is_some() {
+                check_space(to)?;
+            }
         }
         commit_durably(&copy, sequence)?;
         copy.compact(CompactionMode::Balanced)?;
@@ -266,6 +274,17 @@ impl Engine for Redb {
         let _old = std::mem::replace(&mut *self.handle.write(), copied);
         metrics::DEFRAG_BLOCKING.observe(start.elapsed().as_secs_f64());
         self.sync_name(&mut writer)
+    }
+}
+
+/// Fails before a copy fills the disk, because a log write that finds no space stops the member.
+fn check_space(copy: &Path) -> std::io::Result<()> {
+    match RealDisk.free(copy) {
+        // Some network file systems always report 0.
+        Some((free @ 1.., size)) if free < 2 * free_space::full(size) => {
+            Err(std::io::ErrorKind::StorageFull.into())
+        }
+        _ => Ok(()),
     }
 }
 
