@@ -65,7 +65,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             interval: Duration::from_secs(1),
-            bytes: 8 << 20,
+            bytes: min_backlog_bytes() / 2,
         }
     }
 }
@@ -79,8 +79,12 @@ pub fn deletions_per_flush() -> usize {
     (BUDGET.limit() / (128 << 10)).max(1024)
 }
 
-/// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
-const BACKLOG_BYTES: usize = 16 << 20;
+/// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed. A flush holds
+/// about three copies of them, so a small memory limit lowers it.
+fn min_backlog_bytes() -> usize {
+    (BUDGET.limit() / 64).clamp(2 << 20, 16 << 20)
+}
+
 /// The same limit while the engine is reopened or defragmented, if memory allows. That can take seconds.
 const MAX_BACKLOG_BYTES: usize = 256 << 20;
 
@@ -126,7 +130,7 @@ impl Tables {
             free_space: OnceLock::new(),
             buffer: RwLock::default(),
             waiting_bytes: AtomicUsize::new(0),
-            backlog_bytes: AtomicUsize::new(BACKLOG_BYTES),
+            backlog_bytes: AtomicUsize::new(min_backlog_bytes()),
             flushed: AtomicU64::new(live.applied),
             flushes: AtomicU64::new(0),
             live: Mutex::new(live),
@@ -208,7 +212,7 @@ impl Tables {
     /// Returns true while the write buffer is at least half full. Callers should then delay background writes, or all
     /// writes will soon block.
     pub fn is_behind(&self) -> bool {
-        self.shared.waiting_bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES / 2
+        self.shared.waiting_bytes.load(Ordering::Relaxed) >= min_backlog_bytes() / 2
     }
 
     /// True if reading this many records can take several milliseconds or more. An async task then has to read them

@@ -18,12 +18,12 @@ use std::time::Instant;
 use rustix::io::Errno;
 use tracing::warn;
 
-use super::BACKLOG_BYTES;
 use super::Control;
 use super::MAX_BACKLOG_BYTES;
 use super::Shared;
 use super::Stop;
 use super::generation::Generation;
+use super::min_backlog_bytes;
 use super::record;
 use super::record::Live;
 use crate::error::Fault;
@@ -138,7 +138,7 @@ impl Shared {
             // A generation that has grown during a reopen takes long to flush, so lower the limit gradually.
             let backlog = self.backlog_bytes.load(Ordering::Relaxed) / 2;
             self.backlog_bytes
-                .store(BACKLOG_BYTES.max(backlog), Ordering::Relaxed);
+                .store(min_backlog_bytes().max(backlog), Ordering::Relaxed);
             frozen
         };
         // Take the lock before notifying. Otherwise a writer that has just found the buffer full could miss the
@@ -275,7 +275,7 @@ impl Shared {
         // A flush holds about three copies of its bytes in memory, and they must fit on the disk.
         let disk = self.free_space.get().map_or(u64::MAX, |space| space.free());
         let free = memory::spare().min(usize::try_from(disk).unwrap_or(usize::MAX));
-        let bytes = (free / 4).clamp(BACKLOG_BYTES, MAX_BACKLOG_BYTES);
+        let bytes = (free / 4).clamp(min_backlog_bytes(), MAX_BACKLOG_BYTES);
         self.backlog_bytes.fetch_max(bytes, Ordering::Relaxed);
         drop(self.control.lock());
         self.done.notify_all();
@@ -283,7 +283,7 @@ impl Shared {
         // A writer that has found capacity must not block, because it holds the store's lock.
         let buffer = self.buffer.read();
         self.backlog_bytes.store(
-            BACKLOG_BYTES.max(buffer.active.bytes + 1),
+            min_backlog_bytes().max(buffer.active.bytes + 1),
             Ordering::Relaxed,
         );
         result

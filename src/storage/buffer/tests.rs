@@ -385,15 +385,15 @@ fn a_writer_waits_for_an_engine_that_is_behind() {
         batch.put(Table::Meta, key.to_be_bytes().to_vec(), vec![7; 1 << 20]);
         batch
     };
-    const WRITES: usize = (2 * BACKLOG_BYTES) >> 20;
+    const WRITES: usize = 32;
     let waiting = || tables.shared.waiting_bytes.load(Ordering::SeqCst);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (0..3 * WRITES).for_each(|_| tables.write(batch(), 1)));
         block_until("the buffer is full", || !tables.has_capacity());
-        assert!(waiting() >= BACKLOG_BYTES && !writer.is_finished());
+        assert!(waiting() >= min_backlog_bytes() && !writer.is_finished());
         log.0.store(1, Ordering::SeqCst);
         while !writer.is_finished() {
-            assert!(waiting() < BACKLOG_BYTES + (2 << 20));
+            assert!(waiting() < min_backlog_bytes() + (2 << 20));
             std::thread::yield_now();
         }
     });
@@ -407,7 +407,7 @@ fn writers_may_buffer_more_while_the_engine_is_reopened() {
     let tables = open(&Disk::default(), &Log::default(), lazy());
     let reopen = || {
         let mut batch = Batch::default();
-        batch.put(Table::Meta, "large", vec![7; BACKLOG_BYTES]);
+        batch.put(Table::Meta, "large", vec![7; min_backlog_bytes()]);
         tables.write(batch, 1);
         assert!(tables.has_capacity());
         Ok(())
