@@ -133,7 +133,8 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
     let reserve = async {
         loop {
-            memory::BUDGET.reserve(node.query_local(Machine::expiry_bytes));
+            let expiry = node.query_local(Machine::expiry_bytes);
+            memory::BUDGET.reserve(expiry.max(node.tables().index_bytes()));
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
     };

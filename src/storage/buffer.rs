@@ -222,6 +222,11 @@ impl Tables {
             || records > 0 && self.shared.engine.condition() == Condition::Busy
     }
 
+    /// Estimates the memory of the engine's own index. A reopen and an incoming snapshot need as much again.
+    pub fn index_bytes(&self) -> usize {
+        self.shared.engine.index_bytes()
+    }
+
     /// Log index up to which the engine holds everything durably. Later log entries must not be purged.
     pub fn flushed(&self) -> u64 {
         self.shared.flushed.load(Ordering::Acquire)

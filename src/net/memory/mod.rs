@@ -201,9 +201,9 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// Keeps `bytes` of the limit free for work that cannot be rejected, but at most a fifth.
+    /// Keeps `bytes` of the limit free for work that cannot be rejected, but at most two fifths.
     pub fn reserve(&self, bytes: usize) {
-        self.reserved.store(bytes.min(self.limit() / 5), SeqCst);
+        self.reserved.store(bytes.min(self.limit() / 5 * 2), SeqCst);
     }
 
     /// The limit to which the measured size of the process is compared. It is lower than [`Budget::limit`] if the last

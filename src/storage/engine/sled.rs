@@ -73,6 +73,9 @@ const FANOUT: usize = 8;
 /// The size in bytes of sled's cache of decompressed leaves.
 const CACHE_BYTES: usize = 32 << 20;
 
+/// The memory in bytes that sled's index takes for each leaf.
+const INDEX_BYTES_PER_LEAF: usize = 400;
+
 /// After this many bytes were written, sled is reopened, because it frees written leaves only then.
 const REOPEN_BYTES: usize = 32 << 20;
 
@@ -127,6 +130,8 @@ pub struct Sled {
     opened: Mutex<Opened>,
     /// The bytes that scans have loaded since sled was last opened.
     read_bytes: AtomicUsize,
+    /// The number of leaves when sled was last opened.
+    leaves: AtomicUsize,
     /// True once sled has returned an error.
     broken: AtomicBool,
     watchdog: Arc<Watchdog>,
@@ -205,6 +210,7 @@ impl Sled {
             None => false,
         };
         Ok(Sled {
+            leaves: Metadata::read(&db, usize::MAX)?.offsets().count().into(),
             db,
             handles: RwLock::new(Some(Handles::of(handle))),
             direct: RwLock::new(None),
@@ -341,6 +347,8 @@ impl Sled {
         *self.direct.write() = None;
         replaced?;
         let metadata = Metadata::read(&self.db, usize::MAX)?;
+        let leaves = metadata.offsets().count();
+        self.leaves.store(leaves, Ordering::Relaxed);
         slabs::trim(&self.db, &metadata)?;
         if std::mem::take(&mut writer.needs_blocks) {
             slabs::punch_holes(&self.db, &metadata)?;
@@ -565,6 +573,10 @@ impl Upkeep for Sled {
 
     fn note_low_disk(&self) {
         self.writer.lock().needs_blocks = true;
+    }
+
+    fn index_bytes(&self) -> usize {
+        self.leaves.load(Ordering::Relaxed) * INDEX_BYTES_PER_LEAF
     }
 
     fn condition(&self) -> Condition {

@@ -119,6 +119,12 @@ impl Upkeep for EngineSlot {
         self.with_upkeep(|it| it.note_low_disk());
     }
 
+    fn index_bytes(&self) -> usize {
+        let current = self.current.try_read();
+        let upkeep = current.as_ref().and_then(|it| it.as_ref()?.upkeep.as_ref());
+        upkeep.map_or(0, |it| it.index_bytes())
+    }
+
     fn condition(&self) -> Condition {
         // The write lock is held while the engine is being replaced.
         let Some(current) = self.current.try_read() else {

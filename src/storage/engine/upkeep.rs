@@ -21,6 +21,11 @@ pub trait Upkeep: Send + Sync {
     /// Makes the next refresh return unused space to the file system.
     fn note_low_disk(&self) {}
 
+    /// Estimates the memory of the engine's own index. This never blocks.
+    fn index_bytes(&self) -> usize {
+        0
+    }
+
     /// Returns the engine's current condition. This never blocks.
     fn condition(&self) -> Condition;
 }
