@@ -115,6 +115,11 @@ impl Auth {
         self.check_rights(who, access, |ranges| ranges.covers(range))
     }
 
+    /// Requires the permission to write at least one key.
+    pub fn check_writer(&self, who: &Who) -> Result<(), ApiError> {
+        self.check_rights(who, Access::Write, |ranges| ranges.count() > 0)
+    }
+
     fn check_rights(
         &self,
         who: &Who,

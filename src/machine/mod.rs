@@ -283,6 +283,17 @@ impl Machine {
         self.seal(batch, context)
     }
 
+    /// Returns true if `who` may add a lease, of which there can be `most`. Half of them are kept for users who may write.
+    pub fn may_grant(&self, who: &Who, most: usize) -> bool {
+        let count = self.lessor.len();
+        count < most / 2
+            || count < most
+                && self
+                    .auth
+                    .check_writer(&who.clone().without_expiry())
+                    .is_ok()
+    }
+
     /// An upper bound for the memory that the expiry of a lease or of a v2 directory needs.
     pub fn expiry_bytes(&self) -> usize {
         let keys = self.store.deletion_bytes(self.lessor.most_expiring_keys());

@@ -68,6 +68,9 @@ const PUT_BYTES: u64 = 512;
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
 
+/// A new leader schedules all leases in one step. With many more, that would count as a stall on each leader in turn.
+const MAX_LEASES: usize = 1 << 21;
+
 /// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
@@ -181,7 +184,7 @@ impl Node {
     }
 
     /// Fails if this member is stopping, is too far behind, or lacks the disk space or memory for the command.
-    fn admit(&self, command: &Command) -> Result<(), ApiError> {
+    fn admit(&self, command: &Command, caller: &Caller) -> Result<(), ApiError> {
         let inner = &self.0;
         if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped);
@@ -202,8 +205,8 @@ impl Node {
             return Err(ApiError::NoSpace);
         }
         // A lease takes more memory on the leader than on this member, so `is_full` is not enough.
-        if matches!(command, Command::LeaseGrant(_))
-            && self.machine().lessor.len() >= BUDGET.limit() / LIMIT_PER_LEASE
+        let most = MAX_LEASES.min(BUDGET.limit() / LIMIT_PER_LEASE);
+        if matches!(command, Command::LeaseGrant(_)) && !self.machine().may_grant(&caller.who, most)
         {
             return Err(ApiError::TooManyRequests);
         }
@@ -251,7 +254,7 @@ impl Node {
         light_at: Option<i64>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
-        self.admit(&command)?;
+        self.admit(&command, &caller)?;
         // Count again, because keys may have been added while a heavy write waited.
         let values = self.count_values(&command)?;
         let loaded =
