@@ -427,7 +427,8 @@ impl Account {
         self.lacks_user() && self.budget.available(kind) < self.budget.share(kind) / 4 * 3
     }
 
-    fn lacks_user(&self) -> bool {
+    /// Returns true if authentication is on, and no user has been verified on this connection yet.
+    pub fn lacks_user(&self) -> bool {
         self.budget.needs_users.load(SeqCst) && self.group.is_some() && !self.has_user.load(SeqCst)
     }
 

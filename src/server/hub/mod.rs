@@ -219,7 +219,8 @@ impl Requests {
         charge.set(request_bytes(&request));
         // Even a rejection takes memory. HTTP/2 moves it to its send buffer, so the outbox alone does not stop a client
         // that does not read.
-        while self.outbox.is_exhausted() && !self.ended.is_cancelled() {
+        let is_full = || self.outbox.is_exhausted() || self.outbox.has_unread_rejections();
+        while is_full() && !self.ended.is_cancelled() {
             tokio::time::sleep(outbox::RETRY_INTERVAL).await;
         }
         let asked = Box::new(CreateRequest {

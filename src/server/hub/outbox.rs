@@ -238,6 +238,12 @@ impl Outbox {
         self.events.is_exhausted(Kind::Events) && !self.events.is_crowded_out(Kind::Events)
     }
 
+    /// Returns true if a client without a login has many unread responses. These are only rejections, and must not take
+    /// the budget for the events of other clients.
+    pub fn has_unread_rejections(&self) -> bool {
+        self.events.lacks_user() && self.events.used(Kind::Events) > LIGHT_BYTES
+    }
+
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
     /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
     pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
