@@ -39,12 +39,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::Data;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::OpCode;
+use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::error;
 use super::super::origins::origin_allowed;
 use super::Gateway;
-use crate::net::ClientKey;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::CONNECTIONS;
@@ -75,26 +75,46 @@ const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
 /// Limits the number of open WebSockets.
 pub struct Slots {
     limit: usize,
-    /// The client of each WebSocket. A WebSocket is open while its task holds a second reference.
-    clients: Mutex<Vec<Arc<ClientKey>>>,
+    /// The WebSockets, oldest first. A WebSocket is open while its task holds a second reference.
+    open: Mutex<Vec<Arc<Slot>>>,
+}
+
+struct Slot {
+    remote: Arc<Remote>,
+    /// Cancelled when the slot is given to another WebSocket.
+    taken: CancellationToken,
 }
 
 impl Slots {
     pub fn new(limit: usize) -> Slots {
-        let clients = Mutex::default();
-        Slots { limit, clients }
+        let open = Mutex::default();
+        Slots { limit, open }
     }
 
-    /// A client must leave a quarter as many slots free as it holds, so that it cannot lock out other clients.
-    fn acquire(&self, client: ClientKey) -> Option<Arc<ClientKey>> {
-        let mut clients = self.clients.lock();
-        clients.retain(|slot| Arc::strong_count(slot) > 1);
-        let own = clients.iter().filter(|slot| ***slot == client).count();
-        if clients.len() + own.div_ceil(4) >= self.limit {
-            return None;
+    /// A client must leave a quarter as many slots free as it holds, so that it cannot lock out other clients. If there
+    /// is no slot, it takes the oldest one whose client `is_anonymous`, first among its own.
+    fn acquire(
+        &self,
+        remote: &Arc<Remote>,
+        is_anonymous: impl Fn(&Remote) -> bool,
+    ) -> Option<Arc<Slot>> {
+        let mut open = self.open.lock();
+        open.retain(|slot| Arc::strong_count(slot) > 1);
+        let is_own = |slot: &Slot| slot.remote.client == remote.client;
+        let own = open.iter().filter(|it| is_own(it)).count();
+        if open.len() + own.div_ceil(4) >= self.limit {
+            let oldest = |own: bool| {
+                open.iter()
+                    .position(|it| is_own(it) == own && is_anonymous(&it.remote))
+            };
+            let taken = oldest(true).or_else(|| oldest(false))?;
+            open.remove(taken).taken.cancel();
         }
-        let slot = Arc::new(client);
-        clients.push(slot.clone());
+        let slot = Arc::new(Slot {
+            remote: remote.clone(),
+            taken: CancellationToken::new(),
+        });
+        open.push(slot.clone());
         Some(slot)
     }
 }
@@ -131,7 +151,10 @@ pub fn accept(
             "websocket: request origin not allowed",
         );
     }
-    let Some(slot) = gateway.sockets.acquire(remote.client) else {
+    let Some(slot) = gateway
+        .sockets
+        .acquire(&remote, |it| it.memory.lacks_user())
+    else {
         return error(
             StatusCode::SERVICE_UNAVAILABLE,
             "too many open WebSockets; close some or try again later",
@@ -157,9 +180,9 @@ pub fn accept(
             () = serve => {}
             () = remote.memory.stalled() => {}
             () = CONNECTIONS.evicted(&remote, MAX_MESSAGE_BYTES) => {}
+            () = slot.taken.cancelled() => {}
             () = stop.cancelled() => {}
         }
-        drop(slot);
     });
     accepted(&key, with_token)
 }
@@ -378,12 +401,25 @@ mod tests {
 
     #[test]
     fn one_address_cannot_take_all_websockets() {
-        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(crate::net::client_key);
+        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|it| Remote::new(it.into()));
         let slots = Slots::new(100);
-        let held: Vec<_> = std::iter::from_fn(|| slots.acquire(one)).collect();
+        let acquire = |remote| slots.acquire(remote, |_| false);
+        let held: Vec<_> = std::iter::from_fn(|| acquire(&one)).collect();
         assert_eq!(held.len(), 80);
-        assert!(slots.acquire(other).is_some());
+        assert!(acquire(&other).is_some());
         drop(held);
-        assert!(slots.acquire(one).is_some());
+        assert!(acquire(&one).is_some());
+    }
+
+    #[test]
+    fn new_websocket_replaces_the_oldest_one_without_a_login() {
+        let slots = Slots::new(3);
+        let open = |host: u8| {
+            let remote = Remote::new(format!("10.0.0.{host}:1"));
+            slots.acquire(&remote, |it| it.ip != "10.0.0.1")
+        };
+        let opened = [1, 2, 3, 4].map(|host| open(host).expect("a slot"));
+        let closed = opened.each_ref().map(|it| it.taken.is_cancelled());
+        assert_eq!(closed, [false, true, false, false]);
     }
 }
