@@ -446,7 +446,7 @@ fn watch(
         .query_local(|it| it.v2.watch(&watch_options, sink))?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
-    let events = Box::pin(watch_events(watch, events));
+    let events = Box::pin(watch_events(watch, events, listener.memory.account()));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
         let page = charged_page(event, listener.memory.account()).await.ok()?;
@@ -502,21 +502,28 @@ fn page_of(event: &Arc<V2Event>) -> Bytes {
     page
 }
 
-/// Yields past events, then new ones. Ends when the store drops the watcher, for example because its queue is full.
+/// Yields past events, then new ones. Ends early if the budget has no memory for the past events, or when the store drops
+/// the watcher, for example because its queue is full.
 fn watch_events(
     watch: Watch,
     events: mpsc::Receiver<Queued>,
-) -> impl Stream<Item = Arc<V2Event>> + Send {
-    let past = stream::iter(watch.past);
-    let next = stream::unfold(
-        (events, watch.registration),
-        async |(mut events, registration)| {
-            let (event, charge) = events.recv().await?;
-            charge.account().note_sent(charge.bytes());
-            Some((event, (events, registration)))
-        },
-    );
-    past.chain(next)
+    account: &Arc<Account>,
+) -> impl Stream<Item = Arc<V2Event>> + Send + use<> {
+    let count = watch.past.len();
+    let charged = watch.past.into_iter().enumerate().map_while(|(at, event)| {
+        let bytes = if at == 0 { 0 } else { event.encoded_len() };
+        Some((event, account.try_charge(Kind::Events, bytes).ok()?))
+    });
+    let past: Vec<Queued> = charged.collect();
+    let queue = (past.len() == count).then_some((events, watch.registration));
+    let next = stream::unfold(queue, async |mut queue| {
+        let (events, _registration) = queue.as_mut()?;
+        Some((events.recv().await?, queue))
+    });
+    stream::iter(past).chain(next).map(|(event, charge)| {
+        charge.account().note_sent(charge.bytes());
+        event
+    })
 }
 
 #[cfg(test)]
@@ -545,6 +552,24 @@ mod tests {
         let (queue, _events) = mpsc::channel(QUEUED_EVENTS);
         let queued = [(); 3].map(|()| enqueue(&queue, &account, &event));
         assert_eq!(queued, [true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn watch_ends_after_the_past_events_that_fit_into_the_budget() {
+        // The share for events is 1 MB.
+        let [account] = accounts(10_000_000);
+        let event = Arc::new(V2Event {
+            path: "x".repeat(700_000),
+            ..Default::default()
+        });
+        let watch = Watch {
+            index: 0,
+            past: vec![event.clone(); 3],
+            registration: None,
+        };
+        let (queue, events) = mpsc::channel(QUEUED_EVENTS);
+        assert!(enqueue(&queue, &account, &event));
+        assert_eq!(watch_events(watch, events, &account).count().await, 2);
     }
 
     #[test]
