@@ -210,6 +210,12 @@ impl Store {
             })
     }
 
+    pub fn is_directory(&self, path: &str) -> bool {
+        self.nodes
+            .get(&NodePath::new(path))
+            .is_some_and(|it| it.dir)
+    }
+
     /// Returns the value of a file, for server code that keeps its own data in the store.
     pub fn read(&self, path: &str) -> Option<&str> {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()

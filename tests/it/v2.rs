@@ -347,3 +347,78 @@ fn a_snapshot_does_not_bypass_v2_authentication() {
         assert!(answer.contains("could expose the v2 keys"), "{answer:.300}");
     }
 }
+
+/// Starts a member with v2 authentication, on which anonymous clients may write `/queue` and `/drop/*`, and read nothing.
+fn with_guest_that_only_writes(dir: &TempDir) -> Server {
+    let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
+    let guest = r#"{"role":"guest","permissions":{"kv":{"write":["/queue","/drop/*"]}}}"#;
+    for (path, body) in [
+        ("keys/queue/job", "value=1"),
+        ("keys/drop/k", "value=secret"),
+        ("auth/users/root", r#"{"user":"root","password":"x"}"#),
+        ("auth/roles/guest", guest),
+        ("auth/enable", ""),
+    ] {
+        let answer = ask(&server, &format!("PUT /v2/{path}"), body);
+        assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
+    }
+    server
+}
+
+#[test]
+fn ttl_of_a_directory_needs_the_permission_to_write_its_keys() {
+    let dir = TempDir::new("v2-directory-ttl");
+    let server = with_guest_that_only_writes(&dir);
+    for (head, form, status) in [
+        ("PUT /v2/keys/queue", "prevExist=true&ttl=0", "401"),
+        (
+            "PUT /v2/keys/queue",
+            "prevExist=true&ttl=9&refresh=true",
+            "401",
+        ),
+        ("POST /v2/keys/queue", "value=2&ttl=9", "201"),
+        ("PUT /v2/keys/drop/directory", "dir=true&ttl=9", "201"),
+    ] {
+        let answer = ask(&server, head, form);
+        assert!(answer[9..].starts_with(status), "{head} {form}: {answer}");
+    }
+}
+
+#[test]
+fn write_does_not_show_a_value_that_the_client_may_not_read() {
+    let dir = TempDir::new("v2-write-only");
+    let server = with_guest_that_only_writes(&dir);
+    for (form, status) in [
+        ("value=x&prevValue=guess", "412"),
+        ("ttl=99&refresh=true", "200"),
+        ("value=x", "200"),
+    ] {
+        let answer = ask(&server, "PUT /v2/keys/drop/k", form);
+        assert!(answer[9..].starts_with(status), "{form}: {answer}");
+        assert!(!answer.contains("secret"), "{form}: {answer}");
+    }
+}
+
+#[test]
+fn enabling_v2_authentication_does_not_open_a_cluster_with_v3_authentication() {
+    let dir = TempDir::new("v2-after-v3");
+    let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
+    let v3 = |path, body| ask(&server, &format!("POST /v3/auth/{path}"), body);
+    let root = r#"{"name":"root","password":"x"}"#;
+    v3("user/add", root);
+    v3("user/grant", r#"{"user":"root","role":"root"}"#);
+    v3("enable", "{}");
+    let login = v3("authenticate", root);
+    let (_, token) = login.split_once(r#""token":""#).expect("a token");
+    let (token, _) = token.split_once('"').expect("its end");
+    for (path, body) in [
+        ("users/root", r#"{"user":"root","password":"x"}"#),
+        ("enable", ""),
+    ] {
+        let head = format!("PUT /v2/auth/{path} HTTP/1.1\r\nAuthorization: {token}\r\nX-Ignored:");
+        let answer = ask(&server, &head, body);
+        assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
+    }
+    let answer = ask(&server, "PUT /v2/keys/k", "value=1");
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+}

@@ -24,6 +24,7 @@ use super::BufferedRequest;
 use super::ETCD_INDEX;
 use super::auth;
 use super::auth::Login;
+use super::auth::Use;
 use super::form;
 use super::form::Form;
 use super::propose_for;
@@ -52,7 +53,6 @@ use crate::server::http::gateway::chunks::streamed;
 use crate::server::http::head_bytes;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
-use crate::server::session::Credentials;
 use crate::v2;
 use crate::v2::Code;
 use crate::v2::NodePath;
@@ -131,7 +131,6 @@ async fn run(
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     let login = Login::of(&request);
-    let credentials = Credentials::new(request.headers(), request.extensions().get());
     let path = request.uri().path();
     let path = key(path.strip_prefix("/v2/keys").unwrap_or(path))?;
     if member.config.serves_discovery && registry::is_list(&path) {
@@ -141,11 +140,20 @@ async fn run(
     let (operation, recursive) = parse(method, &path, &form, account.group())?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
-    let writes = matches!(operation, Operation::Change { .. });
-    // Repeat the v3 check: it applies if v2 authentication was disabled while the form was read.
-    if !auth::may_use(member, account, &login, v2::shown(&path), writes, recursive).await
-        || !super::v3_auth_permits(member, &credentials, false).await
-    {
+    let uses = [
+        Use::Read { recursive },
+        Use::Write { recursive },
+        Use::WriteChildren,
+    ];
+    let [reads, writes, writes_children] =
+        auth::may_use(member, &login, v2::shown(&path), uses).await;
+    let is_allowed = match &operation {
+        Operation::Change { request, .. } => {
+            writes && (writes_children || !expires_directory(member, request))
+        }
+        _ => reads,
+    };
+    if !is_allowed {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     match operation {
@@ -166,7 +174,6 @@ async fn run(
             let listener = Listener {
                 member: member.clone(),
                 login,
-                credentials,
                 path,
                 recursive,
                 memory,
@@ -174,12 +181,42 @@ async fn run(
             watch(listener, watch_options, account.clone())
         }
         Operation::Change { request, quiet } => {
-            let event = propose_for(member, request, account).await?;
+            let refresh = request.refresh;
+            let mut applied = propose_for(member, request, account).await;
+            if !reads {
+                hide_stored_value(&mut applied, refresh);
+            }
+            let event = applied?;
             changed(member, event, quiet, account).await.map_err(|_| {
                 let status: Status = Unlisted::ResponseTooLarge.into();
                 Refusal::of_request(Code::RaftInternal, status.message())
             })
         }
+    }
+}
+
+/// Returns true if a write gives a directory a TTL. Its expiry deletes all keys in it.
+fn expires_directory(member: &Member, request: &V2Request) -> bool {
+    let is_directory = || {
+        member
+            .node
+            .query_local(|it| it.v2.is_directory(&request.path))
+    };
+    request.ttl.is_some() && !request.in_order && (request.dir || is_directory())
+}
+
+/// Removes the value that a write has found, for a client that may not read it. A `refresh` repeats that value.
+fn hide_stored_value(applied: &mut Result<Arc<V2Event>, Refusal>, refresh: bool) {
+    match applied {
+        Ok(event) => {
+            let event = Arc::make_mut(event);
+            let repeated = event.node.iter_mut().filter(|_| refresh);
+            repeated
+                .chain(&mut event.previous)
+                .for_each(|node| node.value = None);
+        }
+        Err(refusal) if refusal.code == Code::TestFailed => refusal.cause.clear(),
+        Err(_) => {}
     }
 }
 
@@ -411,7 +448,6 @@ async fn changed(
 struct Listener {
     member: Arc<Member>,
     login: Login,
-    credentials: Credentials,
     path: String,
     recursive: bool,
     /// The charge for the watch, which is released when its response ends.
@@ -421,10 +457,8 @@ struct Listener {
 impl Listener {
     /// Returns true if the client may still read the path. Users and roles may have changed since the watch started.
     async fn may_read(&self) -> bool {
-        let (member, client) = (&self.member, self.memory.account());
-        let path = v2::shown(&self.path);
-        super::v3_auth_permits(member, &self.credentials, false).await
-            && auth::may_use(member, client, &self.login, path, false, self.recursive).await
+        let (path, recursive) = (v2::shown(&self.path), self.recursive);
+        auth::may_use(&self.member, &self.login, path, [Use::Read { recursive }]).await == [true]
     }
 }
 

@@ -106,7 +106,9 @@ pub async fn route(
         };
     }
     let credentials = Credentials::new(request.headers(), request.extensions().get());
-    if !v3_auth_permits(member, &credentials, page == "members").await {
+    // v2 authentication replaces that of v3, except for the members.
+    let needs_v3 = page == "members" || !auth::is_enabled(member);
+    if needs_v3 && !passes_v3(member, &credentials).await {
         return no_credentials();
     }
     let mut response = match page {
@@ -141,16 +143,9 @@ fn is_plain_read(request: &BufferedRequest) -> bool {
         && !query.contains('%')
 }
 
-/// Returns true if v3 authentication permits the request. If v3 authentication is enabled, `/v2/members` requires the
-/// v3 root role. Other paths require that role only while v2 authentication is disabled.
-async fn v3_auth_permits(
-    member: &Member,
-    credentials: &Credentials,
-    is_about_members: bool,
-) -> bool {
-    if !member.node.query_local(|it| it.auth.is_enabled())
-        || auth::is_enabled(member) && !is_about_members
-    {
+/// Returns true if v3 authentication is off, or if the client has its root role.
+async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
+    if !member.node.query_local(|it| it.auth.is_enabled()) {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {

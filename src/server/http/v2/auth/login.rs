@@ -9,6 +9,7 @@ use http::HeaderValue;
 use http::header;
 
 use super::super::BufferedRequest;
+use super::super::passes_v3;
 use super::Entry;
 use super::GUEST;
 use super::ROOT;
@@ -26,17 +27,46 @@ use crate::server::session::Credentials;
 /// millisecond.
 const FEW_ROLES: usize = 8;
 
-/// The credentials of a request. The password is not verified yet.
-pub enum Login {
+/// The credentials of a request. They are not verified yet.
+pub struct Login {
+    user: Claim,
+    /// These count while v2 authentication is off.
+    v3: Credentials,
+    client: Arc<Account>,
+}
+
+enum Claim {
     Anonymous,
     Malformed,
     Basic {
         user: String,
         password: String,
-        client: Arc<Account>,
     },
     /// The user name from a verified client certificate.
     Certificate(String),
+}
+
+/// What a request does with its key.
+#[derive(Clone, Copy)]
+pub enum Use {
+    Read {
+        recursive: bool,
+    },
+    Write {
+        recursive: bool,
+    },
+    /// Changes all keys in the directory.
+    WriteChildren,
+}
+
+impl Use {
+    fn is_covered(self, role: &Role, key: &str) -> bool {
+        match self {
+            Use::Read { recursive } => role.covers(key, false, recursive),
+            Use::Write { recursive } => role.covers(key, true, recursive),
+            Use::WriteChildren => role.covers(&format!("{key}/"), true, true),
+        }
+    }
 }
 
 /// Returns the account of the connection that sent the request.
@@ -45,39 +75,46 @@ pub fn account(request: &BufferedRequest) -> Arc<Account> {
     remote.map(|it| it.memory.clone()).unwrap_or_default()
 }
 
-impl Login {
-    pub fn of(request: &BufferedRequest) -> Login {
-        let remote = request.extensions().get::<Arc<Remote>>();
-        if let Some(value) = request.headers().get(header::AUTHORIZATION) {
-            return Login::basic(value, account(request)).unwrap_or(Login::Malformed);
-        }
-        let credentials = Credentials::new(request.headers(), remote);
-        let name = credentials.certificate().map(String::from);
-        name.map_or(Login::Anonymous, Login::Certificate)
-    }
-
-    fn basic(value: &HeaderValue, client: Arc<Account>) -> Option<Login> {
+impl Claim {
+    fn basic(value: &HeaderValue) -> Option<Claim> {
         let (kind, code) = value.to_str().ok()?.split_once(' ')?;
         let code = Some(code).filter(|_| kind.eq_ignore_ascii_case("basic"))?;
         let text = String::from_utf8(BASE64_STANDARD.decode(code).ok()?).ok()?;
         let (user, password) = text.split_once(':')?;
-        Some(Login::Basic {
+        Some(Claim::Basic {
             user: user.to_string(),
             password: password.to_string(),
-            client,
         })
+    }
+}
+
+impl Login {
+    pub fn of(request: &BufferedRequest) -> Login {
+        let v3 = Credentials::new(request.headers(), request.extensions().get());
+        let header = request.headers().get(header::AUTHORIZATION);
+        Login::new(header, v3, account(request))
+    }
+
+    fn new(header: Option<&HeaderValue>, v3: Credentials, client: Arc<Account>) -> Login {
+        let user = match (header, v3.certificate()) {
+            (Some(value), _) => Claim::basic(value).unwrap_or(Claim::Malformed),
+            (None, Some(name)) => Claim::Certificate(name.into()),
+            (None, None) => Claim::Anonymous,
+        };
+        Login { user, v3, client }
+    }
+
+    async fn has_root_role(&self, member: &Member) -> bool {
+        let roles = self.roles(member).await;
+        roles.is_some_and(|roles| roles.contains(ROOT))
     }
 
     /// Returns the user's roles if the user exists and the password is correct.
     async fn roles(&self, member: &Member) -> Option<BTreeSet<String>> {
-        let user = match self {
-            Login::Anonymous | Login::Malformed => return None,
-            Login::Certificate(name) => User::find(member, name)?,
-            Login::Basic {
-                user,
-                password,
-                client,
-            } => {
+        let user = match &self.user {
+            Claim::Anonymous | Claim::Malformed => return None,
+            Claim::Certificate(name) => User::find(member, name)?,
+            Claim::Basic { user, password } => {
                 let hash = User::find(member, user)?.password;
                 let secret = Secret {
                     hash: hash.clone().into_bytes(),
@@ -85,7 +122,9 @@ impl Login {
                     ..Secret::default()
                 };
                 let passwords = &member.logins.passwords;
-                let checked = passwords.check(client, password.clone(), secret).await;
+                let checked = passwords
+                    .check(&self.client, password.clone(), secret)
+                    .await;
                 // The check can wait for a long time. The user may have been changed or deleted meanwhile.
                 let user = User::find(member, user).filter(|it| it.password == hash);
                 user.filter(|_| checked.unwrap_or(false))?
@@ -95,20 +134,18 @@ impl Login {
     }
 }
 
-/// Returns true if the client may read the key, or write it if `writes` is set.
-pub async fn may_use(
+/// Returns whether the client has each of the permissions for the key.
+pub async fn may_use<const N: usize>(
     member: &Arc<Member>,
-    client: &Account,
     login: &Login,
     key: &str,
-    writes: bool,
-    recursive: bool,
-) -> bool {
+    uses: [Use; N],
+) -> [bool; N] {
     if !is_enabled(member) {
-        return true;
+        return [passes_v3(member, &login.v3).await; N];
     }
     let mut roles = login.roles(member).await;
-    if matches!(login, Login::Anonymous | Login::Certificate(_)) {
+    if matches!(login.user, Claim::Anonymous | Claim::Certificate(_)) {
         // A request without a v2 user gets the `guest` role.
         roles = roles.or_else(|| Some(BTreeSet::from([GUEST.to_string()])));
     }
@@ -116,32 +153,34 @@ pub async fn may_use(
     let roles = roles.unwrap_or_default();
     let has_few = roles.len() <= FEW_ROLES;
     let covers = move |member: &Member| {
-        let mut roles = roles.iter().filter_map(|name| Role::find(member, name));
-        roles.any(|role| role.covers(&key, writes, recursive))
+        let mut allowed = [false; N];
+        for role in roles.iter().filter_map(|name| Role::find(member, name)) {
+            allowed = std::array::from_fn(|at| allowed[at] || uses[at].is_covered(&role, &key));
+            if allowed == [true; N] {
+                break;
+            }
+        }
+        allowed
     };
     if has_few {
         return covers(member.as_ref());
     }
-    read_many(member, client, covers).await
+    read_many(member, &login.client, covers).await
 }
 
-/// Returns true if the client has the root role or v2 authentication is off. Changing users and members requires this.
+/// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.
 pub async fn is_root(member: &Member, login: &Login) -> bool {
-    if !is_enabled(member) {
-        return true;
+    match is_enabled(member) {
+        true => login.has_root_role(member).await,
+        false => passes_v3(member, &login.v3).await,
     }
-    let roles = login.roles(member).await;
-    roles.is_some_and(|roles| roles.contains(ROOT))
 }
 
-/// Like [`is_root`], for a call of the v3 API.
+/// Returns true if v2 authentication is off, or if a call of the v3 API comes from a v2 user with the root role.
 pub async fn is_v2_root(member: &Member, credentials: &Credentials) -> bool {
-    let login = match (credentials.header(), credentials.certificate()) {
-        (Some((value, client)), _) => Login::basic(value, client).unwrap_or(Login::Malformed),
-        (None, Some(name)) => Login::Certificate(name.into()),
-        (None, None) => Login::Anonymous,
-    };
-    is_root(member, &login).await
+    let (header, client) = credentials.header().unzip();
+    let login = Login::new(header, credentials.clone(), client.unwrap_or_default());
+    !is_enabled(member) || login.has_root_role(member).await
 }
 
 #[cfg(test)]
@@ -154,11 +193,11 @@ mod tests {
         let remote = Remote::new("127.0.0.1:1".into()).secure(Some("someone".into()));
         request.extensions_mut().insert(remote);
         let login = Login::of(&request);
-        assert!(matches!(login, Login::Certificate(name) if name == "someone"));
+        assert!(matches!(login.user, Claim::Certificate(name) if name == "someone"));
         let mark = HeaderValue::from_static("");
         request
             .headers_mut()
             .insert(crate::server::session::VIA_GATEWAY, mark);
-        assert!(matches!(Login::of(&request), Login::Anonymous));
+        assert!(matches!(Login::of(&request).user, Claim::Anonymous));
     }
 }

@@ -26,6 +26,7 @@ use self::files::read;
 use self::files::remove;
 use self::files::write;
 pub use self::login::Login;
+pub use self::login::Use;
 use self::login::account;
 pub use self::login::is_root;
 pub use self::login::is_v2_root;
@@ -254,9 +255,14 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Http
         return Err(conflict(text));
     }
     if wanted && Role::find(member, GUEST).is_none() {
+        // etcd lets guests write all keys. That would open a cluster that v3 authentication has closed.
+        let permissions = match member.node.query_local(|it| it.auth.is_enabled()) {
+            true => Permissions::default(),
+            false => Permissions::all(),
+        };
         let guest = Role {
             role: GUEST.into(),
-            permissions: Permissions::all(),
+            permissions,
             ..Role::default()
         };
         write(member, &file("roles", GUEST), None, print(&guest)).await?;
