@@ -1,6 +1,5 @@
 //! Implements openraft's log storage traits for [`Log`].
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::Bound;
@@ -9,6 +8,9 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use futures_util::Stream;
+use futures_util::StreamExt;
+use futures_util::TryStreamExt;
+use futures_util::stream;
 use openraft::OptionalSend;
 use openraft::RaftLogReader;
 use openraft::storage::IOFlushed;
@@ -73,22 +75,18 @@ impl RaftLogReader<Types> for LogStore {
     {
         let (Range { start, end }, _) = self.log.clip(half_open(&range));
         let log = self.log.clone();
-        let mut next = start;
-        let mut step: VecDeque<Entry> = VecDeque::new();
-        let mut failed = false;
-        futures_util::stream::iter(std::iter::from_fn(move || {
-            if step.is_empty() && next < end && !failed {
-                match log.entries(next..end, MESSAGE_BYTES) {
-                    Ok(entries) => step = entries.into(),
-                    Err(error) => {
-                        failed = true;
-                        return Some(Err(error));
-                    }
-                }
-                next += step.len() as u64;
+        let steps = stream::try_unfold((start, log), move |(next, log)| async move {
+            if next >= end {
+                return Ok(None);
             }
-            step.pop_front().map(Ok)
-        }))
+            let (_, first_in_memory) = log.clip(next..end);
+            let read = move || log.entries(next..end, MESSAGE_BYTES).map(|it| (it, log));
+            let (entries, log) = blocking_if(next < first_in_memory, read).await?;
+            let next = next + entries.len() as u64;
+            let step = (!entries.is_empty()).then(|| stream::iter(entries).map(Ok));
+            io::Result::Ok(step.map(|step| (step, (next, log))))
+        });
+        steps.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

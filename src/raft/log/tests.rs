@@ -202,7 +202,7 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
     let all = store.try_get_log_entries(..).await.expect("all of them");
     let expected: Vec<_> = (0..51).map(|index| entry(index, 1000)).collect();
     assert_eq!(all, expected);
-    let mut stream = store.entries_stream(3..48).await;
+    let mut stream = std::pin::pin!(store.entries_stream(3..48).await);
     for index in 3..48 {
         let next = stream.next().await.expect("no gap").expect("no fault");
         assert_eq!(next.log_id.index(), index);
