@@ -12,6 +12,8 @@ use crate::proto::kvpb::V2Node;
 
 /// The number of nodes that a [`Walk`] fetches at a time.
 const NODES_PER_BATCH: usize = 256;
+/// A batch also ends after this many bytes of paths, because each directory can need a search that compares them.
+const PATH_BYTES_PER_BATCH: usize = 64 << 10;
 
 /// The v2 node map is split into parts of at most this many nodes. The first write after a clone copies one part and
 /// the list of parts, and this size keeps both small.
@@ -116,8 +118,8 @@ impl Walk {
     }
 
     fn refill(&mut self) {
-        let mut found = Vec::new();
-        while let Some(from) = self.from.take() {
+        let (mut found, mut bytes, mut is_full) = (Vec::new(), 0, false);
+        while !is_full && let Some(from) = self.from.take() {
             for (node_path, node) in self.nodes.from(&from) {
                 let is_root = *node_path == self.root;
                 if !is_root && !self.root.is_ancestor_of(node_path) {
@@ -129,17 +131,16 @@ impl Walk {
                     break;
                 }
                 found.push((node_path.clone(), node.clone()));
+                bytes += node_path.as_bytes().len();
+                is_full = found.len() >= NODES_PER_BATCH || bytes >= PATH_BYTES_PER_BATCH;
                 if !is_root && node.dir && !self.recursive {
                     self.from = Some(node_path.end());
                     break;
                 }
-                if found.len() >= NODES_PER_BATCH {
+                if is_full {
                     self.from = Some(node_path.next());
                     break;
                 }
-            }
-            if found.len() >= NODES_PER_BATCH {
-                break;
             }
         }
         self.ready = found.into_iter();
