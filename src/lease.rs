@@ -15,6 +15,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,9 +90,6 @@ struct Lease {
     checkpoint_at: Option<Uptime>,
     /// True if this member has proposed a checkpoint of the lease that is not applied yet.
     checkpoint_under_way: bool,
-    /// True if the deadline was extended after a pause of the leader. This happens at most once between two renewals,
-    /// so that the lease eventually expires.
-    is_postponed: bool,
 }
 
 /// A lease as it is stored in [`Table::Leases`].
@@ -136,6 +134,8 @@ pub struct Lessor {
     primary: bool,
     /// The time at which the leader last checked for expired leases, in [`Lessor::scan`].
     scanned: Option<Uptime>,
+    /// After a pause of the leader, the leases with a deadline in this period expire only at its end.
+    grace: Range<Uptime>,
     deadlines: BTreeSet<(Uptime, LeaseId)>,
     checkpoints: BTreeSet<(Uptime, LeaseId)>,
 }
@@ -178,7 +178,6 @@ impl Lessor {
             deadline: None,
             checkpoint_at: None,
             checkpoint_under_way: false,
-            is_postponed: false,
         };
         self.leases.insert(id, lease);
     }
@@ -392,6 +391,7 @@ impl Lessor {
         let Some(deadline) = lease.deadline else {
             return Some(FOREVER);
         };
+        let deadline = self.with_grace(deadline);
         let left = deadline.saturating_sub(now).as_secs() as i64;
         let late = now.saturating_sub(deadline).as_secs() as i64;
         Some(left - late)
@@ -407,18 +407,19 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
-        let paused_since = self.paused_since(now);
-        let Some(lease) = self.leases.get_mut(id) else {
+        let Some(lease) = self.leases.get(id) else {
             return Renewal::NotFound;
         };
         // If the leader was paused, reject the renewal only if the lease had already expired at the last expiry check
         // before the pause. The renewal may have been waiting since that check.
-        let checked = paused_since.unwrap_or(now);
-        if lease.deadline.is_some_and(|deadline| deadline <= checked) {
+        let checked = self.paused_since(now).unwrap_or(now);
+        if lease
+            .deadline
+            .is_some_and(|at| self.with_grace(at) <= checked)
+        {
             return Renewal::Expired;
         }
         let stale_checkpoint = lease.remaining > 0 || lease.checkpoint_under_way;
-        lease.is_postponed = false;
         let ttl = lease.ttl;
         self.schedule(id, now, Duration::from_secs(ttl.unsigned_abs()));
         Renewal::Renewed {
@@ -435,7 +436,10 @@ impl Lessor {
         limit: usize,
         may_delete: impl Fn(usize) -> bool,
     ) -> Vec<LeaseId> {
-        let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
+        let due = self
+            .deadlines
+            .iter()
+            .take_while(|(at, _)| self.with_grace(*at) <= now);
         let mut keys = 0;
         let fits = |id: &LeaseId| {
             let own = self.leases.get(*id).map_or(0, |lease| lease.keys);
@@ -488,7 +492,8 @@ impl Lessor {
     /// Starts the deadlines on a new leader. Each lease gets its replicated remaining time, plus `extend`.
     pub fn promote(&mut self, now: Uptime, extend: Duration) {
         self.primary = true;
-        self.scanned = None;
+        // With very many leases, this call is itself a pause.
+        (self.scanned, self.grace) = (Some(now), now..now);
         let mut order: Vec<(Uptime, LeaseId)> = self
             .leases
             .iter()
@@ -502,7 +507,6 @@ impl Lessor {
         for (deadline, id) in &order {
             if let Some(lease) = self.leases.get_mut(*id) {
                 lease.deadline = Some(*deadline);
-                lease.is_postponed = false;
                 lease.checkpoint_at = next_checkpoint(now, deadline.saturating_sub(now));
                 checkpoints.extend(lease.checkpoint_at.map(|at| (at, *id)));
             }
@@ -541,21 +545,18 @@ impl Lessor {
     /// are due, so that delayed renewals have `grace` to arrive. Leases that had expired at the last check stay
     /// expired, because their revocation may be in the log.
     pub fn scan(&mut self, now: Uptime, grace: Duration) {
-        let paused_since = self.paused_since(now);
+        // Periods do not overlap, so that repeated pauses cannot extend a lease forever.
+        if let Some(scanned) = self.paused_since(now).filter(|_| self.grace.end <= now) {
+            self.grace = scanned.max(self.grace.end)..now + grace;
+        }
         self.scanned = Some(now);
-        let Some(scanned) = paused_since else {
-            return;
-        };
-        let later = self.deadlines.iter().skip_while(|(at, _)| *at <= scanned);
-        let due: Vec<_> = later
-            .take_while(|(at, _)| *at < now + grace)
-            .copied()
-            .collect();
-        for (_, id) in due {
-            let lease = self.leases.get_mut(id).expect("it has a deadline");
-            if !std::mem::replace(&mut lease.is_postponed, true) {
-                self.schedule(id, now, grace);
-            }
+    }
+
+    /// Returns when a lease with this deadline expires.
+    fn with_grace(&self, deadline: Uptime) -> Uptime {
+        match deadline > self.grace.start {
+            true => deadline.max(self.grace.end),
+            false => deadline,
         }
     }
 

@@ -46,7 +46,7 @@ fn pause_of_the_leader_postpones_expiry_once() {
     let grace = Duration::from_secs(1);
     let mut lessor = granted(&[(1, 2), (2, 6), (3, 6), (4, 60)]);
     lessor.promote(at(0), Duration::ZERO);
-    lessor.scan(at(3), grace);
+    (0..=12).for_each(|step| lessor.scan(millis(250 * step), grace));
 
     // The revocation of the first lease may be proposed already.
     assert!(matches!(
@@ -64,6 +64,16 @@ fn pause_of_the_leader_postpones_expiry_once() {
     lessor.scan(at(20), grace);
     assert_eq!(lessor.expired(at(20), 9), [1, 3].map(LeaseId));
     assert_eq!(lessor.expired(at(59), 9), [1, 3, 2].map(LeaseId));
+}
+
+#[test]
+fn slow_promotion_leaves_time_to_renew() {
+    let mut lessor = granted(&[(1, 2)]);
+    lessor.promote(at(0), Duration::ZERO);
+    lessor.scan(at(3), Duration::from_secs(1));
+    assert_eq!(lessor.expired(at(3), 9), []);
+    assert_eq!(lessor.remaining(LeaseId(1), at(3)), Some(1));
+    assert_eq!(lessor.expired(at(4), 9), [LeaseId(1)]);
 }
 
 #[test]
@@ -181,6 +191,7 @@ fn a_renewal_gives_the_full_time_unless_it_comes_too_late() {
     };
     assert_eq!(lessor.renew(LeaseId(1), at(9)), renewed);
     assert_eq!(lessor.expired(at(18), 10), []);
+    lessor.scan(at(19), Duration::ZERO);
     assert_eq!(lessor.renew(LeaseId(1), at(19)), Renewal::Expired);
     assert_eq!(lessor.renew(LeaseId(2), at(19)), Renewal::NotFound);
     lessor.validate();

@@ -328,7 +328,11 @@ mod tests {
     async fn leader_does_not_hold_the_renewal_of_an_expired_lease() {
         with_member("leases-and-expiry", async |node, clock| {
             grant(node).await;
-            clock.advance(Duration::from_secs(200));
+            // The first step counts as a pause of the leader, which postpones the expiry.
+            for _ in 0..2 {
+                clock.advance(Duration::from_secs(200));
+                node.scan_leases();
+            }
             let renewal = Renewal { id: 7, epoch: None };
             let rejected = node.renew_here(renewal).now_or_never();
             assert!(matches!(rejected, Some(Err(_))));

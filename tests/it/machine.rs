@@ -391,6 +391,7 @@ impl Session {
                 let text = words.text(0);
                 let step = kv::text::parse_duration(text).expect("a duration");
                 member.now = member.now + step;
+                member.machine.lessor.scan(member.now, Duration::ZERO);
                 String::new()
             }
             "size" => {
