@@ -458,10 +458,12 @@ impl Connection {
         if self.node.is_given_up() {
             return Ok(refuse("this member was removed by --force-new-cluster"));
         }
-        if !self.is_at_address().await {
+        let is_founded = self.node.state().incarnation() != 0;
+        // This member has no address of a candidate that was added while it was down. A majority may need its vote.
+        let is_new = is_founded && !self.node.others().contains(&self.from);
+        if !is_new && !self.is_at_address().await {
             let now = self.node.clock().uptime();
             // The founders of a cluster ask for votes before they respond to pings.
-            let is_founded = self.node.state().incarnation() != 0;
             if is_founded && self.node.peers().refused_vote(self.from, now) {
                 warn!(
                     "peer-id" = format!("{:x}", self.from),

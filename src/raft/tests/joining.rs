@@ -1,6 +1,8 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use super::*;
+use crate::raft::peers::link::Answer;
+use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::Links;
 use crate::raft::repair::Joining;
 use crate::raft::repair::Receive;
@@ -608,6 +610,45 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
     let joining = net.start(options).await;
     put_at(&joining, "k", "v").await;
     joining
+}
+
+#[tokio::test]
+async fn voter_that_missed_the_addition_of_a_member_votes_for_it() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let lenient = |options: &mut Options| {
+        options.rules.strict = false;
+        options.engine = Kind::Redb;
+    };
+    let mut nodes = net.found_with(&scratch, 3, lenient).await;
+    until_equal(&nodes).await;
+    net.stop(nodes.remove(2)).await;
+    put_at(&nodes[0], "k", "v").await;
+    let leader = &nodes[leader(&nodes).await];
+    add(leader, 77).await;
+    let added = join(&scratch, &net, leader).await;
+    for node in nodes {
+        net.stop(node).await;
+    }
+    // The test network needs no addresses, so make the new member unreachable instead.
+    net.0.lock().remove(&77);
+    let mut options = founder(&scratch, 3, 3);
+    lenient(&mut options);
+    let returned = net.start(options).await;
+
+    let request = Ask::RequestVote(kvpb::RequestVote {
+        vote: Some(entry::vote_record(&added.vote())),
+        last: added.log_end(),
+        pre: true,
+        ..Default::default()
+    });
+    let link = added
+        .links()
+        .to(returned.identity().member_id, Lane::Control);
+    let answer = link.ask(request).await.expect("the member is reachable");
+    assert!(!matches!(answer, Answer::Refusal(_)), "{answer:?}");
+    for node in [added, returned] {
+        net.stop(node).await;
+    }
 }
 
 #[tokio::test]
