@@ -265,7 +265,8 @@ impl Node {
             Some(Change::Promote(request)) => {
                 cluster.check_member(request.id)?;
                 let itself = request.id == self.identity().member_id;
-                if !itself && !self.has_caught_up(request.id) {
+                let is_ready = self.has_caught_up(request.id) && self.responds(request.id);
+                if !itself && !is_ready {
                     warn!(
                         "learner-id" = format!("{:x}", request.id),
                         "rejecting promote learner: learner is not ready"
