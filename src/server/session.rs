@@ -115,7 +115,14 @@ impl Session {
             // retry on another member.
             return Err(Unlisted::NotSent.into());
         }
-        let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
+        let allowed = |machine: &Machine| {
+            machine.check_access(&self.who, &command)?;
+            match (&self.who, &command) {
+                // Empty nested transactions need no permission, but would still take a log entry.
+                (Who::Anonymous, Command::Txn(_)) => machine.auth.check_user(&self.who),
+                _ => Ok(()),
+            }
+        };
         if node.query_local(allowed).is_err() {
             Box::pin(self.member.allow(allowed)).await?;
         }

@@ -247,7 +247,10 @@ fn txns() -> Vec<Row> {
     inner.extend(deletes.map(|(request, needs)| (Request::RequestDeleteRange(request), needs)));
     let mut rows = vec![
         row(TxnRequest::default(), NOTHING),
-        row(nest_in_untaken_branches(TxnRequest::default(), 2), NOTHING),
+        row(
+            nest_in_untaken_branches(TxnRequest::default(), 2),
+            [Authenticated],
+        ),
     ];
     for depth in 0..4 {
         for span in SPANS {
