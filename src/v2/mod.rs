@@ -46,6 +46,9 @@ pub const KEYS: &str = "/1";
 /// The internal path prefix of v2 users and roles.
 pub const AUTH: &str = "/2";
 
+/// The cause of a rejection for lack of a permission.
+pub const INSUFFICIENT: &str = "Insufficient credentials";
+
 /// The v2 index of a new store. etcd uses three indexes to register its first member, so the first write gets index 4.
 pub const FIRST_INDEX: u64 = 3;
 

@@ -129,6 +129,7 @@ pub struct Listing {
     open: Vec<(NodePath, Arc<V2Node>, bool)>,
     now_ms: i64,
     started: bool,
+    shows_values_of_children: bool,
 }
 
 impl Listing {
@@ -141,7 +142,14 @@ impl Listing {
             open: Vec::new(),
             now_ms,
             started: false,
+            shows_values_of_children: true,
         }
+    }
+
+    /// A client that may read only the directory gets the names of its children, but not their values.
+    pub fn with_values_of_children(mut self, shows: bool) -> Listing {
+        self.shows_values_of_children = shows;
+        self
     }
 
     /// Returns true if the last chunk has been returned.
@@ -162,11 +170,14 @@ impl Listing {
         self.due_bytes
     }
 
-    fn add(&mut self, out: &mut String, node_path: NodePath, node: Arc<V2Node>) {
+    fn add(&mut self, out: &mut String, node_path: NodePath, mut node: Arc<V2Node>) {
         self.close(out, |open| !open.is_ancestor_of(&node_path));
         if let Some((_, _, listed)) = self.open.last_mut() {
             out.push_str(if *listed { "," } else { r#","nodes":["# });
             *listed = true;
+            if !self.shows_values_of_children {
+                Arc::make_mut(&mut node).value = None;
+            }
         }
         begin(out, &node_path.to_string(), &node, self.now_ms);
         self.open.push((node_path, node, false));

@@ -13,6 +13,7 @@ use prost::Message;
 use super::AUTH;
 use super::Code;
 use super::FIRST_INDEX;
+use super::INSUFFICIENT;
 use super::KEYS;
 use super::NodePath;
 use super::Refusal;
@@ -210,12 +211,6 @@ impl Store {
             })
     }
 
-    pub fn is_directory(&self, path: &str) -> bool {
-        self.nodes
-            .get(&NodePath::new(path))
-            .is_some_and(|it| it.dir)
-    }
-
     /// Returns the value of a file, for server code that keeps its own data in the store.
     pub fn read(&self, path: &str) -> Option<&str> {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()
@@ -322,6 +317,11 @@ impl Store {
         let compares = request.action() == V2Action::CompareAndDelete;
         if !compares && [NodePath::new("/"), NodePath::new(KEYS)].contains(&node_path) {
             return Err(self.refuse(Code::RootReadOnly, "/".into()));
+        }
+        let is_directory = || request.dir || self.nodes.get(&node_path).is_some_and(|it| it.dir);
+        if request.protects_children && request.ttl.is_some() && !request.in_order && is_directory()
+        {
+            return Err(self.refuse(Code::Unauthorized, INSUFFICIENT.into()));
         }
         match request.action() {
             V2Action::Set | V2Action::Create => self.create(batch, request, node_path, now_ms),

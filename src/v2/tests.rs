@@ -62,6 +62,7 @@ impl World {
             prev_index: number("at").unwrap_or(0),
             ttl: number("ttl").ok(),
             refresh: on("refresh"),
+            protects_children: false,
         };
         let mut batch = Batch::default();
         let done = self.store.apply(&mut batch, &request, self.now_ms);

@@ -348,10 +348,12 @@ fn a_snapshot_does_not_bypass_v2_authentication() {
     }
 }
 
-/// Starts a member with v2 authentication, on which anonymous clients may write `/queue` and `/drop/*`, and read nothing.
-fn with_guest_that_only_writes(dir: &TempDir) -> Server {
+/// Starts a member with v2 authentication, on which anonymous clients may write `/queue` and `/drop/*`, and read
+/// only the directory `/drop`.
+fn with_limited_guest(dir: &TempDir) -> Server {
     let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
-    let guest = r#"{"role":"guest","permissions":{"kv":{"write":["/queue","/drop/*"]}}}"#;
+    let guest =
+        r#"{"role":"guest","permissions":{"kv":{"write":["/queue","/drop/*"],"read":["/drop"]}}}"#;
     for (path, body) in [
         ("keys/queue/job", "value=1"),
         ("keys/drop/k", "value=secret"),
@@ -368,7 +370,7 @@ fn with_guest_that_only_writes(dir: &TempDir) -> Server {
 #[test]
 fn ttl_of_a_directory_needs_the_permission_to_write_its_keys() {
     let dir = TempDir::new("v2-directory-ttl");
-    let server = with_guest_that_only_writes(&dir);
+    let server = with_limited_guest(&dir);
     for (head, form, status) in [
         ("PUT /v2/keys/queue", "prevExist=true&ttl=0", "401"),
         (
@@ -385,9 +387,14 @@ fn ttl_of_a_directory_needs_the_permission_to_write_its_keys() {
 }
 
 #[test]
-fn write_does_not_show_a_value_that_the_client_may_not_read() {
+fn response_does_not_show_a_value_that_the_client_may_not_read() {
     let dir = TempDir::new("v2-write-only");
-    let server = with_guest_that_only_writes(&dir);
+    let server = with_limited_guest(&dir);
+    let listed = ask(&server, "GET /v2/keys/drop", "");
+    assert!(
+        listed.contains("/drop/k") && !listed.contains("secret"),
+        "{listed}"
+    );
     for (form, status) in [
         ("value=x&prevValue=guess", "412"),
         ("ttl=99&refresh=true", "200"),

@@ -55,6 +55,7 @@ use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
 use crate::v2;
 use crate::v2::Code;
+use crate::v2::INSUFFICIENT;
 use crate::v2::NodePath;
 use crate::v2::Refusal;
 use crate::v2::Watch;
@@ -65,8 +66,6 @@ use crate::v2::watchers::WatchOptions;
 
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
-
-const INSUFFICIENT: &str = "Insufficient credentials";
 
 /// Maximum number of queued events for a streaming watch, as in etcd.
 const QUEUED_EVENTS: usize = 100;
@@ -143,14 +142,13 @@ async fn run(
     let uses = [
         Use::Read { recursive },
         Use::Write { recursive },
+        Use::ReadChildren,
         Use::WriteChildren,
     ];
-    let [reads, writes, writes_children] =
+    let [reads, writes, reads_children, writes_children] =
         auth::may_use(member, &login, v2::shown(&path), uses).await;
-    let is_allowed = match &operation {
-        Operation::Change { request, .. } => {
-            writes && (writes_children || !expires_directory(member, request))
-        }
+    let is_allowed = match operation {
+        Operation::Change { .. } => writes,
         _ => reads,
     };
     if !is_allowed {
@@ -158,7 +156,7 @@ async fn run(
     }
     match operation {
         Operation::Get { recursive, quorum } => {
-            get(member, &path, recursive, quorum, account).await
+            get(member, &path, recursive, quorum, reads_children, account).await
         }
         Operation::Watch(watch_options) => {
             if watch_options.since > 0 {
@@ -180,7 +178,8 @@ async fn run(
             };
             watch(listener, watch_options, account.clone())
         }
-        Operation::Change { request, quiet } => {
+        Operation::Change { mut request, quiet } => {
+            request.protects_children = !writes_children;
             let refresh = request.refresh;
             let mut applied = propose_for(member, request, account).await;
             if !reads {
@@ -193,16 +192,6 @@ async fn run(
             })
         }
     }
-}
-
-/// Returns true if a write gives a directory a TTL. Its expiry deletes all keys in it.
-fn expires_directory(member: &Member, request: &V2Request) -> bool {
-    let is_directory = || {
-        member
-            .node
-            .query_local(|it| it.v2.is_directory(&request.path))
-    };
-    request.ttl.is_some() && !request.in_order && (request.dir || is_directory())
 }
 
 /// Removes the value that a write has found, for a client that may not read it. A `refresh` repeats that value.
@@ -291,6 +280,7 @@ fn parse(
         prev_index,
         ttl,
         refresh,
+        protects_children: false,
     };
     Ok((Operation::Change { request, quiet }, recursive))
 }
@@ -324,6 +314,7 @@ async fn get(
     path: &str,
     recursive: bool,
     quorum: bool,
+    reads_children: bool,
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     if quorum && let Err(error) = member.node.read_index().await {
@@ -338,6 +329,7 @@ async fn get(
         let listing = machine.v2.get(path, recursive, now_ms);
         listing.map(|listing| (listing, machine.v2.index()))
     })?;
+    let listing = listing.with_values_of_children(reads_children);
     Ok(match listing_body(listing, account).await {
         Ok(body) => respond(member, index, body),
         Err(error) => unavailable(error),

@@ -15,6 +15,7 @@ use super::GUEST;
 use super::ROOT;
 use super::files::is_enabled;
 use super::read_many;
+use super::roles::Permissions;
 use super::roles::Role;
 use super::roles::User;
 use crate::auth::Secret;
@@ -55,16 +56,20 @@ pub enum Use {
     Write {
         recursive: bool,
     },
+    /// Reads all keys in the directory.
+    ReadChildren,
     /// Changes all keys in the directory.
     WriteChildren,
 }
 
 impl Use {
     fn is_covered(self, role: &Role, key: &str) -> bool {
+        let children = || format!("{}/", key.trim_end_matches('/'));
         match self {
             Use::Read { recursive } => role.covers(key, false, recursive),
             Use::Write { recursive } => role.covers(key, true, recursive),
-            Use::WriteChildren => role.covers(&format!("{key}/"), true, true),
+            Use::ReadChildren => role.covers(&children(), false, true),
+            Use::WriteChildren => role.covers(&children(), true, true),
         }
     }
 }
@@ -130,6 +135,7 @@ impl Login {
                 user.filter(|_| checked.unwrap_or(false))?
             }
         };
+        self.client.note_user();
         Some(user.roles.unwrap_or_default())
     }
 }
@@ -145,9 +151,8 @@ pub async fn may_use<const N: usize>(
         return [passes_v3(member, &login.v3).await; N];
     }
     let mut roles = login.roles(member).await;
-    if matches!(login.user, Claim::Anonymous | Claim::Certificate(_)) {
-        // A request without a v2 user gets the `guest` role.
-        roles = roles.or_else(|| Some(BTreeSet::from([GUEST.to_string()])));
+    if roles.is_none() && matches!(login.user, Claim::Anonymous | Claim::Certificate(_)) {
+        roles = has_guests(member).then(|| BTreeSet::from([GUEST.to_string()]));
     }
     let key = String::from(if key.is_empty() { "/" } else { key });
     let roles = roles.unwrap_or_default();
@@ -166,6 +171,14 @@ pub async fn may_use<const N: usize>(
         return covers(member.as_ref());
     }
     read_many(member, &login.client, covers).await
+}
+
+/// Returns true if a request without a v2 user gets the role `guest`. By default, that role may write all keys. It must
+/// not then open a cluster that v3 authentication has closed.
+fn has_guests(member: &Member) -> bool {
+    let is_default = |guest: Role| guest.permissions == Permissions::all();
+    !member.node.query_local(|it| it.auth.is_enabled())
+        || !Role::find(member, GUEST).is_some_and(is_default)
 }
 
 /// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.

@@ -255,14 +255,9 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Http
         return Err(conflict(text));
     }
     if wanted && Role::find(member, GUEST).is_none() {
-        // etcd lets guests write all keys. That would open a cluster that v3 authentication has closed.
-        let permissions = match member.node.query_local(|it| it.auth.is_enabled()) {
-            true => Permissions::default(),
-            false => Permissions::all(),
-        };
         let guest = Role {
             role: GUEST.into(),
-            permissions,
+            permissions: Permissions::all(),
             ..Role::default()
         };
         write(member, &file("roles", GUEST), None, print(&guest)).await?;
