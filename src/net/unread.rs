@@ -64,6 +64,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
+const CONTINUATION: u8 = 9;
 
 /// The limit on the SETTINGS and GOAWAY frames of a connection in one second. With 16,384 streams, each takes about
 /// half a millisecond. grpc-go sends at most 22 in total, while it enlarges its windows.
@@ -71,6 +72,10 @@ const SWEEPS_PER_SECOND: usize = 32;
 
 /// One poll of a connection stops reading after this many new calls. The decoded headers of a call can take 36 KiB.
 const CALLS_PER_POLL: usize = 64;
+
+/// Headers count as one more call for this many bytes. Each byte can be a field, which the HTTP/2 library decodes even if
+/// the headers are already invalid.
+const HEADER_BYTES_PER_CALL: usize = 1 << 10;
 
 /// One poll also stops after this many DATA frames, so that the calls can take them. The HTTP/2 library closes a
 /// connection with about 35,000 unread ones.
@@ -329,7 +334,9 @@ impl Scanner {
             let [high, middle, low, kind, ..] = self.header;
             self.header_len = 0;
             self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
-            self.calls += usize::from(kind == HEADERS);
+            if matches!(kind, HEADERS | CONTINUATION) {
+                self.calls += 1 + self.skip / HEADER_BYTES_PER_CALL;
+            }
             self.sweeps += usize::from(matches!(kind, SETTINGS | GOAWAY));
             if kind == DATA {
                 self.frames += 1;
@@ -596,5 +603,15 @@ mod tests {
             assert_eq!(counted, 5 + FRAME_OVERHEAD, "{size} bytes at a time");
             assert_eq!(scanner.scan(&[*last]), 300 + FRAME_OVERHEAD);
         }
+    }
+
+    #[test]
+    fn long_headers_count_as_many_calls() {
+        let mut scanner = Scanner::new();
+        scanner.scan(&[b'P'; PREFACE_BYTES]);
+        scanner.scan(&frame(HEADERS, 200));
+        assert_eq!(scanner.calls, 1);
+        scanner.scan(&frame(CONTINUATION, 60_000));
+        assert!(scanner.calls > CALLS_PER_POLL / 2);
     }
 }
