@@ -266,7 +266,7 @@ pub(super) async fn run<S: Service>(connection: Connection<S>, accepted: Accepte
     let Accepted { socket, mut slot } = accepted;
     // A connection that wakes itself would run 61 times before tokio checks the other sockets. It has separate turns, so
     // that its responses do not wait behind its HTTP/2 calls.
-    let turns = Turns::new(connection.remote.client);
+    let turns = Turns::new(&connection.remote.memory);
     let served = match socket.register() {
         Ok(stream) => tokio::select! {
             biased;

@@ -139,7 +139,7 @@ impl<S> Fallback<S> {
                 service: connection.service,
                 thread: thread.clone(),
                 close: close.clone(),
-                turns: Turns::new(connection.remote.client),
+                turns: Turns::new(&connection.remote.memory),
             }),
             stop: close,
             settings: connection.settings,

@@ -63,6 +63,7 @@ impl Remote {
     pub fn new(address: String) -> Arc<Remote> {
         let ip = address.parse().map(|it: SocketAddr| it.ip().to_canonical());
         let client = ClientKey::new(ip.as_ref().ok().copied());
+        let memory = Arc::new(Account::of(client, &BUDGET));
         Arc::new(Remote {
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
             calls: metrics::calls_of(&address),
@@ -70,8 +71,8 @@ impl Remote {
             client,
             is_secure: false,
             common_name: None,
-            memory: Arc::new(Account::of(client, &BUDGET)),
-            turns: Turns::new(client),
+            turns: Turns::new(&memory),
+            memory,
         })
     }
 

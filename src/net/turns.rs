@@ -2,8 +2,8 @@
 //!
 //! tokio runs all ready tasks in order. A client can make thousands of tasks ready at once, so they would delay every
 //! other task by the sum of their times. Instead, the tasks of a connection run for about [`TURN`], and those of all
-//! connections from one address for [`ADDRESS_TURN`]. The rest wait until the other tasks have run, and the thread has
-//! checked its sockets.
+//! connections from one address for [`ADDRESS_TURN`]. All connections without a verified user share [`ANONYMOUS_TURN`].
+//! The rest wait until the other tasks have run, and the thread has checked its sockets.
 
 use std::cell::Cell;
 use std::cell::RefCell;
@@ -25,6 +25,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::ClientKey;
+use super::memory::Account;
 use crate::runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
@@ -33,17 +34,23 @@ const TURN: Duration = Duration::from_millis(10);
 /// Longer than two turns, so that a connection's socket and calls leave time for the other connections of its address.
 const ADDRESS_TURN: Duration = Duration::from_millis(30);
 
+/// Two addresses can use their whole turns. More would delay users, apply and the stall checks by the sum of theirs.
+const ANONYMOUS_TURN: Duration = Duration::from_millis(80);
+
+/// The index of the turn for anonymous connections in [`SHARED`].
+const ANONYMOUS: usize = ClientKey::GROUPS;
+
 thread_local! {
     /// Set if the task that is being polled waits in [`Turns::exempt`].
     static IS_EXEMPT: Cell<bool> = const { Cell::new(false) };
-    /// The turn of each group of addresses on this thread. Its tasks own it.
-    static ADDRESSES: RefCell<Vec<Weak<Turn>>> = const { RefCell::new(Vec::new()) };
+    /// The turns on this thread for each group of addresses, and for anonymous connections. Their tasks own them.
+    static SHARED: RefCell<Vec<Weak<Turn>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Schedules the tasks of one connection.
 #[derive(Default)]
 pub struct Turns {
-    group: usize,
+    client: Arc<Account>,
     own: Arc<Turn>,
 }
 
@@ -57,31 +64,40 @@ struct Turn {
 }
 
 impl Turns {
-    pub fn new(client: ClientKey) -> Arc<Turns> {
-        let (group, own) = (client.group(), Arc::default());
-        Arc::new(Turns { group, own })
+    pub fn new(client: &Arc<Account>) -> Arc<Turns> {
+        let (client, own) = (client.clone(), Arc::default());
+        Arc::new(Turns { client, own })
     }
 
-    /// Runs `task` in the turns of this connection and of its address.
+    /// Runs `task` in the turns of this connection, of its address, and of anonymous connections if it is one.
     pub fn run<F: Future + Unpin>(
         self: Arc<Turns>,
         mut task: F,
     ) -> impl Future<Output = F::Output> {
-        let (mut is_exempt, mut address) = (false, None);
+        let (mut is_exempt, mut shared) = (false, None);
         poll_fn(move |cx| {
-            // Another thread may have created the task, so look up the address only now.
-            let address = address.get_or_insert_with(|| Turn::of_address(self.group));
+            // Another thread may have created the task, so look up the turns of the thread only now.
+            let [address, anonymous] =
+                shared.get_or_insert_with(|| [self.client.group(), ANONYMOUS].map(Turn::shared));
+            let all = [
+                (&self.own, TURN),
+                (&*address, ADDRESS_TURN),
+                (&*anonymous, ANONYMOUS_TURN),
+            ];
+            let turns = &all[..all.len() - usize::from(self.client.has_user())];
             if !is_exempt {
-                ready!(self.own.poll_turn(TURN, cx));
-                ready!(address.poll_turn(ADDRESS_TURN, cx));
+                for (turn, length) in turns {
+                    ready!(turn.poll_turn(*length, cx));
+                }
             }
             let start = Instant::now();
             IS_EXEMPT.set(false);
             let polled = Pin::new(&mut task).poll(cx);
             is_exempt = IS_EXEMPT.get();
             let spent = start.elapsed().as_nanos() as u64;
-            self.own.spent.fetch_add(spent, Relaxed);
-            address.spent.fetch_add(spent, Relaxed);
+            for (turn, _) in turns {
+                turn.spent.fetch_add(spent, Relaxed);
+            }
             polled
         })
     }
@@ -100,28 +116,34 @@ impl Turns {
 }
 
 impl Turn {
-    fn of_address(group: usize) -> Arc<Turn> {
-        ADDRESSES.with_borrow_mut(|turns| {
-            turns.resize_with(ClientKey::GROUPS, Weak::new);
-            turns[group].upgrade().unwrap_or_else(|| {
+    fn shared(index: usize) -> Arc<Turn> {
+        SHARED.with_borrow_mut(|turns| {
+            turns.resize_with(ANONYMOUS + 1, Weak::new);
+            turns[index].upgrade().unwrap_or_else(|| {
                 let turn = Arc::default();
-                turns[group] = Arc::downgrade(&turn);
+                turns[index] = Arc::downgrade(&turn);
                 turn
             })
         })
     }
 
     /// Waits for the next turn if this one has lasted for `length`.
+    #[inline]
     fn poll_turn(self: &Arc<Turn>, length: Duration, cx: &Context<'_>) -> Poll<()> {
         if self.spent.load(Relaxed) <= length.as_nanos() as u64 {
             return Poll::Ready(());
         }
+        self.wait(cx.waker());
+        Poll::Pending
+    }
+
+    #[cold]
+    fn wait(self: &Arc<Turn>, task: &Waker) {
         let mut waiting = self.waiting.lock();
         if waiting.is_empty() {
             detach("next turn", self.clone().start_next());
         }
-        waiting.push(cx.waker().clone());
-        Poll::Pending
+        waiting.push(task.clone());
     }
 
     async fn start_next(self: Arc<Turn>) {
@@ -143,8 +165,7 @@ impl Turn {
 mod tests {
     use super::*;
     use crate::net::Permits;
-    use crate::net::client_key;
-    use crate::net::memory::Account;
+    use crate::net::Remote;
     use crate::runtime::task::boxed;
     use crate::runtime::wait::inject_delay;
 
@@ -209,14 +230,32 @@ mod tests {
         other.await.expect("it ran after each turn");
     }
 
+    /// Returns how many calls of 100 connections from these hosts run before a call of `other`.
+    async fn calls_ahead(host: impl Fn(u8) -> u8, other: &Remote) -> u64 {
+        let connection = |number| {
+            let remote = Remote::new(format!("10.0.0.{}:1", host(number)));
+            // The task of its socket.
+            tokio::spawn(remote.turns.clone().run(std::future::pending::<()>()));
+            flood(&Handle::current(), &remote.turns, 1)
+        };
+        let floods: Vec<_> = (0..100).map(connection).collect();
+        let count = async move { floods.iter().map(|it| it.load(Relaxed)).sum() };
+        let ahead = tokio::spawn(other.turns.clone().run(boxed(count)));
+        ahead.await.expect("it ran")
+    }
+
+    #[tokio::test]
+    async fn many_anonymous_addresses_delay_a_user_by_one_turn() {
+        let user = Remote::new("10.0.0.200:1".into());
+        user.memory.note_user();
+        let ahead = calls_ahead(|number| number, &user).await;
+        assert!(ahead <= 32, "{ahead} calls ran first");
+    }
+
     #[tokio::test]
     async fn many_connections_delay_another_address_by_one_turn() {
-        let [flooding, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(client_key);
-        let connection = |_| flood(&Handle::current(), &Turns::new(flooding), 2);
-        let floods: Vec<_> = (0..100).map(connection).collect();
-        let count = async move { floods.iter().map(|it| it.load(Relaxed)).sum::<u64>() };
-        let ahead = tokio::spawn(Turns::new(other).run(boxed(count))).await;
-        let ahead = ahead.expect("it ran");
-        assert!(ahead <= 12, "{ahead} calls ran first");
+        let ahead = calls_ahead(|_| 1, &Remote::new("10.0.0.2:1".into())).await;
+        // A turn has 12 calls. On a busy machine, it can also use up the anonymous turn, so that a second one follows.
+        assert!(ahead <= 24, "{ahead} calls ran first");
     }
 }

@@ -421,6 +421,10 @@ impl Account {
         self.has_user.store(true, SeqCst);
     }
 
+    pub fn has_user(&self) -> bool {
+        self.has_user.load(SeqCst)
+    }
+
     /// Returns true if the connection may soon be refused memory, only because it has no verified user.
     pub fn needs_user(&self) -> bool {
         let kind = Kind::Requests;
@@ -429,7 +433,7 @@ impl Account {
 
     /// Returns true if authentication is on, and no user has been verified on this connection yet.
     pub fn lacks_user(&self) -> bool {
-        self.budget.needs_users.load(SeqCst) && self.group.is_some() && !self.has_user.load(SeqCst)
+        self.budget.needs_users.load(SeqCst) && self.group.is_some() && !self.has_user()
     }
 
     pub fn note_sent(&self, bytes: usize) {
