@@ -1,12 +1,12 @@
 //! The client at the other end of a connection.
 
 use std::hash::BuildHasher;
-use std::hash::BuildHasherDefault;
-use std::hash::DefaultHasher;
+use std::hash::RandomState;
 use std::net::IpAddr;
 use std::net::Ipv6Addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::LazyLock;
 
 use prometheus::IntCounter;
 
@@ -47,9 +47,17 @@ impl ClientKey {
         }))
     }
 
-    /// Returns a number below [`ClientKey::GROUPS`].
+    /// Returns a number below [`ClientKey::GROUPS`]. Neighbouring addresses never share a group. The groups of others are
+    /// random, so that a client cannot choose the group of another.
     pub(super) fn group(self) -> usize {
-        BuildHasherDefault::<DefaultHasher>::default().hash_one(self) as usize % ClientKey::GROUPS
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        const GROUPS: u64 = ClientKey::GROUPS as u64;
+        let number = match self.0 {
+            Some(IpAddr::V4(ip)) => ip.to_bits().into(),
+            Some(IpAddr::V6(ip)) => (ip.to_bits() >> 64) as u64,
+            None => return 0,
+        };
+        (HASHER.hash_one(number / GROUPS).wrapping_add(number) % GROUPS) as usize
     }
 }
 
@@ -107,5 +115,13 @@ mod tests {
                 "{one} and {other}"
             );
         }
+    }
+
+    #[test]
+    fn addresses_of_a_small_network_have_different_groups() {
+        let group =
+            |host: u32| client_key(&format!("10.0.{}.{}:1", host / 256, host % 256)).group();
+        let groups: std::collections::BTreeSet<_> = (0..1024).map(group).collect();
+        assert_eq!(groups.len(), ClientKey::GROUPS);
     }
 }
