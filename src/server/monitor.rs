@@ -134,7 +134,7 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let reserve = async {
         loop {
             let expiry = node.query_local(Machine::expiry_bytes);
-            memory::BUDGET.reserve(expiry.max(node.tables().index_bytes()));
+            memory::BUDGET.reserve(expiry, node.tables().index_bytes());
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
     };

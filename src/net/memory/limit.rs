@@ -90,7 +90,7 @@ pub fn resident() -> usize {
 /// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
 /// are closed, but at least a thirty-second of it.
 pub fn spare() -> usize {
-    spare_within(BUDGET.working_limit())
+    spare_within(BUDGET.closing_limit())
 }
 
 /// Like [`spare`], including the memory that is reserved for deletions.
@@ -158,7 +158,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
 pub async fn guard() {
     let (mut next_count, mut last_warning) = (Instant::now(), None);
     loop {
-        let limit = BUDGET.working_limit();
+        let limit = BUDGET.closing_limit();
         let sockets = socket_bytes(Path::new("/")).unwrap_or(0);
         let mut size = resident() + sockets;
         if size > limit / 10 * 9 {
@@ -192,7 +192,7 @@ pub async fn guard() {
                     "too many connections for the memory limit or the limit of open files: closing some; use fewer connections or less data, or raise --memory-limit or ulimit -n"
                 );
             }
-            let is_full = size > limit / 20 * 19;
+            let is_full = size > BUDGET.working_limit() / 20 * 19;
             let was_full = BUDGET.is_full.swap(is_full, SeqCst);
             if is_full && !was_full {
                 warn!(

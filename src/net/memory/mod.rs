@@ -152,6 +152,7 @@ pub struct Budget {
     is_full: AtomicBool,
     /// The bytes that have to stay free for work that cannot be rejected.
     reserved: AtomicUsize,
+    for_expiry: AtomicUsize,
     /// True while clients need a user.
     needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
@@ -174,6 +175,7 @@ impl Budget {
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
             reserved: AtomicUsize::new(0),
+            for_expiry: AtomicUsize::new(0),
             needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
@@ -201,16 +203,30 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// Keeps `bytes` of the limit free for work that cannot be rejected, but at most two fifths.
-    pub fn reserve(&self, bytes: usize) {
-        self.reserved.store(bytes.min(self.limit() / 5 * 2), SeqCst);
+    /// Keeps memory free for work that cannot be rejected: for the largest `expiry`, or for a second `index` of the engine.
+    pub fn reserve(&self, expiry: usize, index: usize) {
+        let (expiry, index) = (
+            expiry.min(self.limit() / 5),
+            index.min(self.limit() / 5 * 2),
+        );
+        self.for_expiry.store(expiry, SeqCst);
+        self.reserved.store(expiry.max(index), SeqCst);
     }
 
-    /// The limit to which the measured size of the process is compared. It is lower than [`Budget::limit`] if the last
-    /// twentieth, in which writes are rejected, is less than the [reserve](Budget::reserve).
+    /// The limit for data, caches and clients. It is lower than [`Budget::limit`] if the last twentieth, in which writes
+    /// are rejected, is less than the [reserve](Budget::reserve).
     pub fn working_limit(&self) -> usize {
+        self.limit_without(&self.reserved)
+    }
+
+    /// The limit near which connections are closed. A second index can use its reserve without that.
+    fn closing_limit(&self) -> usize {
+        self.limit_without(&self.for_expiry)
+    }
+
+    fn limit_without(&self, reserved: &AtomicUsize) -> usize {
         let limit = self.limit();
-        limit - self.reserved.load(SeqCst).saturating_sub(limit / 20)
+        limit - reserved.load(SeqCst).saturating_sub(limit / 20)
     }
 
     /// While this is set, connections without a verified user leave half of the shares for requests and responses free.
