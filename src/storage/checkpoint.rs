@@ -74,28 +74,29 @@ pub struct Writer {
     offset: u64,
     synced: u64,
     chain: u32,
-    /// The free bytes that the checkpoint leaves on the disk.
+    /// The free bytes that the checkpoint leaves, so that it neither makes the disk low nor keeps it from recovering.
     min_free: u64,
 }
 
-/// A checkpoint must neither make the disk low on space, nor keep it from recovering.
-fn min_free((free, size): (u64, u64)) -> u64 {
-    match free {
-        // Some network file systems always report 0.
-        0 => 0,
-        _ => free_space::low(size) / 4 * 5,
-    }
+fn no_space(dir: &Path) -> Fault {
+    let error = std::io::ErrorKind::StorageFull.into();
+    Fault::io("write to", dir.join(UNFINISHED), error)
 }
 
 impl Writer {
     /// Starts a checkpoint in `dir` of the state at log index `applied`.
     pub fn create(disk: Arc<dyn Disk>, dir: &Path, owner: Owner, applied: u64) -> Result<Writer> {
+        // Some network file systems always report 0.
+        let free = disk.free(dir).filter(|(free, _)| *free > 0);
+        if free.is_some_and(|(free, size)| free < free_space::full(size)) {
+            return Err(no_space(dir));
+        }
         let file = disk.open(&dir.join(UNFINISHED), true)?;
         file.set_len(0)?;
         let header = header(owner, applied);
         file.write_at(&header, 0)?;
         Ok(Writer {
-            min_free: disk.free(dir).map_or(0, min_free),
+            min_free: free.map_or(0, |(_, size)| free_space::low(size) / 4 * 5),
             disk,
             dir: dir.to_path_buf(),
             file,
@@ -131,10 +132,7 @@ impl Writer {
 
     fn check_space(&self) -> Result<()> {
         match self.disk.free(&self.dir) {
-            Some((free, _)) if free < self.min_free => {
-                let error = std::io::ErrorKind::StorageFull.into();
-                Err(Fault::io("write to", self.dir.join(UNFINISHED), error))
-            }
+            Some((free, _)) if free < self.min_free => Err(no_space(&self.dir)),
             _ => Ok(()),
         }
     }
