@@ -39,9 +39,6 @@ const COMPACTED: &[u8] = b"mvcc/compacted";
 /// The key in the meta table that stores the revision of the last compaction whose records are all deleted.
 const FINISHED: &[u8] = b"mvcc/compaction finished";
 
-/// The maximum number of tombstones that one compaction slice deletes, of those that were kept for an index checkpoint.
-const SLICE_HELD: usize = 512;
-
 /// The number of index leaves that one compaction slice visits. That takes about 30 µs.
 const SLICE_LEAVES: usize = 16;
 
@@ -345,7 +342,7 @@ impl Store {
         let share = share.clamp(1, MAX_SLICE_FACTOR);
         // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
         // otherwise never be deleted.
-        let held = self.release(records.min(share * SLICE_RECORDS));
+        let held = self.release_held(records.min(share * SLICE_RECORDS));
         if !held.is_empty() {
             return (held, Progress::More);
         }
@@ -432,14 +429,13 @@ impl Store {
         last.is_some_and(|at| !self.compactor.is_released(*at))
     }
 
-    /// Deletes some tombstones that were kept for an index checkpoint and are no longer needed. An empty batch means
-    /// that none can be deleted now.
-    pub fn release_held(&mut self) -> Batch {
-        self.release(SLICE_HELD)
+    /// Returns true if no compaction runs, but [`Store::release_held`] has tombstones left to delete.
+    pub fn is_releasing(&self) -> bool {
+        !self.is_reclaiming() && self.compactor.is_behind()
     }
 
     /// Deletes up to `most` tombstones that no checkpoint needs, but only after the versions that they delete are gone.
-    fn release(&mut self, most: usize) -> Batch {
+    pub fn release_held(&mut self, most: usize) -> Batch {
         let mut batch = Batch::default();
         // Wait for pinned readers: a reader of all records must not see a version and then miss its tombstone.
         if self.compactor.is_pinned() {

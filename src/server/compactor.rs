@@ -266,6 +266,7 @@ pub async fn reclaim(
     loop {
         let work = async {
             reclaim_all(&node, limits, &reclaimed).await?;
+            release_all(&node).await;
             let _ = compacted.changed().await;
             Ok(())
         };
@@ -288,8 +289,8 @@ async fn reclaim_all(
         let finished = loop {
             wait_for_engine(node).await;
             let slice = Instant::now();
-            let max_records = (writable_bytes(node) / 2 / PAGE_BYTES).max(1);
-            let (progress, finished) = node.reclaim_slice(limits.records.min(max_records as usize));
+            let (progress, finished) =
+                node.reclaim_slice(limits.records.min(writable_records(node)));
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
             match progress {
@@ -316,6 +317,21 @@ async fn reclaim_all(
     let finished = node.query_local(|it| it.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
+}
+
+/// Deletes the tombstones that an older index checkpoint needed. A new compaction takes this over.
+async fn release_all(node: &Node) {
+    while node.query_local(|it| it.store.is_releasing()) {
+        wait_for_engine(node).await;
+        match node.release_tombstones(writable_records(node)) {
+            true => tokio::task::yield_now().await,
+            false => tokio::time::sleep(HELD_RETRY).await,
+        }
+    }
+}
+
+fn writable_records(node: &Node) -> usize {
+    (writable_bytes(node) / 2 / PAGE_BYTES).max(1) as usize
 }
 
 /// The disk space for the next flush. One half is for the buffered deletions, the other for the next slice.

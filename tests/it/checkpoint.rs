@@ -105,7 +105,7 @@ fn reclaim(machine: &mut Machine, tables: &Memory) {
 /// Deletes the records that were kept for an older checkpoint and are no longer needed.
 fn release(machine: &mut Machine, tables: &Memory) {
     loop {
-        let batch = machine.store.release_held();
+        let batch = machine.store.release_held(512);
         if batch.is_empty() {
             return;
         }
@@ -244,7 +244,7 @@ impl Run {
                 self.flush();
                 self.published = Some(blocks);
                 self.machine.store.checkpoint_published(&in_progress);
-                let batch = self.machine.store.release_held();
+                let batch = self.machine.store.release_held(512);
                 self.tables.commit(&batch).expect("written");
             }
         }

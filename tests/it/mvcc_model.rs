@@ -476,7 +476,7 @@ impl Member {
     /// Deletes the tombstones that were kept for an older checkpoint.
     fn release(&mut self) {
         if self.in_progress.is_none() {
-            let batch = self.store.release_held();
+            let batch = self.store.release_held(512);
             self.tables.commit(&batch).expect("written");
         }
     }

@@ -12,6 +12,9 @@ use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::runtime::clock::Uptime;
 use crate::storage::buffer::deletions_per_flush;
 
+/// This many deletions lock the store for less than a millisecond.
+const RELEASED_AT_ONCE: usize = 512;
+
 impl Node {
     /// Deletes one batch of at most `records` compacted records. Returns the progress, and the revision of the last
     /// finished compaction.
@@ -33,6 +36,21 @@ impl Node {
         }
         metrics::INDEX_COMPACTION_PAUSE.observe(held.elapsed().as_secs_f64() * 1e3);
         (progress, machine.store.compaction_finished())
+    }
+
+    /// Deletes up to `records` tombstones that an older index checkpoint needed. Returns false if none can be deleted now.
+    pub fn release_tombstones(&self, records: usize) -> bool {
+        let mut machine = self.machine_mut();
+        if !self.tables().has_capacity() {
+            return false;
+        }
+        let batch = machine.store.release_held(records.min(RELEASED_AT_ONCE));
+        let (applied, has_deleted) = (
+            machine.applied().map_or(0, |it| it.index),
+            !batch.is_empty(),
+        );
+        self.tables().write(batch, applied);
+        has_deleted
     }
 
     /// See [`crate::mvcc::Store::take_flush`].

@@ -30,7 +30,6 @@ use crate::runtime::blocking::blocking;
 use crate::storage;
 use crate::storage::Table;
 use crate::storage::buffer::Tables;
-use crate::storage::buffer::deletions_per_flush;
 use crate::storage::checkpoint;
 use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Reader;
@@ -311,7 +310,6 @@ impl Checkpointer {
                 let checkpointer = checkpointer.clone();
                 move || -> Result<_, Fault> {
                     checkpointer.installer.follow_log()?;
-                    checkpointer.release();
                     let audited = match Instant::now() >= retry.at {
                         true => checkpointer.audit(unread),
                         false => Ok(unread),
@@ -368,29 +366,6 @@ impl Checkpointer {
     /// Returns true if records are unreadable. A start without a checkpoint would then fail.
     fn is_damaged(&self) -> bool {
         self.state.tables.damage().is_some()
-    }
-
-    /// Deletes the tombstones that compaction had to keep because an older index checkpoint depended on them.
-    fn release(&self) {
-        loop {
-            let mut machine = self.machine().write();
-            if !self.state.tables.has_capacity() {
-                return;
-            }
-            let batch = machine.store.release_held();
-            if batch.is_empty() {
-                return;
-            }
-            let applied = machine.applied().map_or(0, |applied| applied.index);
-            self.state.tables.write(batch, applied);
-            if machine.store.take_flush(deletions_per_flush()) {
-                drop(machine);
-                self.state.tables.wait_idle();
-                if self.stop.is_cancelled() {
-                    return;
-                }
-            }
-        }
     }
 
     /// Returns the records that the start did not read. `None` without a checkpoint.
@@ -478,6 +453,8 @@ impl Checkpointer {
                 }
             }
         }
+        // Wake the task that deletes the tombstones which the previous checkpoint needed.
+        self.state.compacted.send_modify(|_| ());
     }
 
     /// Deletes the last checkpoint, so that a compaction can free the disk space of the tombstones that it depends on.

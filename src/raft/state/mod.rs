@@ -76,7 +76,7 @@ pub struct State {
     pub applied: watch::Sender<Applied>,
     /// Term of the last applied entry.
     pub term: watch::Sender<u64>,
-    /// The revision of the last compaction.
+    /// The revision of the last compaction. It is also sent when there may be more records to delete.
     pub compacted: watch::Sender<i64>,
     /// The version of the users and roles. It is updated before any later event becomes visible.
     pub auth: watch::Sender<u64>,
