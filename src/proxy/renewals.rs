@@ -101,9 +101,9 @@ impl Renewals {
         stop: CancellationToken,
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
-        let renewals = self.clone();
+        let (renewals, turns) = (self.clone(), requests.remote.turns.clone());
         // The task that answers the renewals ends with the client's stream, or when the proxy stops.
-        task::detach("proxied renewals", async move {
+        let answering = task::boxed(async move {
             let ended = tokio::select! {
                 ended = renewals.serve(&caller, requests, &sender) => ended,
                 () = stop.cancelled() => Err(ApiError::Stopped.into()),
@@ -112,6 +112,7 @@ impl Renewals {
                 let _ = sender.send(Err(status)).await;
             }
         });
+        task::detach("proxied renewals", turns.run(answering));
         body::stream(pieces, open)
     }
 

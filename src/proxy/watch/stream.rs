@@ -54,6 +54,7 @@ pub fn call(
         }
         std::future::pending().await
     };
+    let turns = requests.remote.turns.clone();
     let stream = Stream {
         watchers: Watchers::new(hub, caller, requests.remote.clone(), notifier.clone()),
         notifier,
@@ -64,7 +65,10 @@ pub fn call(
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
     // The serving task ends with the client's watch stream, or when the proxy stops.
-    task::detach("proxied watch", stream.run(stop, leaderless));
+    task::detach(
+        "proxied watch",
+        turns.run(task::boxed(stream.run(stop, leaderless))),
+    );
     body::stream(pieces, open)
 }
 

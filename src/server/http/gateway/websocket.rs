@@ -49,6 +49,7 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
+use crate::runtime::task;
 use crate::server::body::Body;
 
 /// The fixed string that RFC 6455 appends to `Sec-WebSocket-Key` to compute the `Sec-WebSocket-Accept` header.
@@ -169,7 +170,8 @@ pub fn accept(
     }
     parts.method = http::Method::POST;
     let (owner, stop) = (gateway.clone(), gateway.member.stop.clone());
-    gateway.member.streams.spawn("websocket", async move {
+    let turns = remote.turns.clone();
+    let websocket = task::boxed(async move {
         let serve = async {
             match upgrade.await {
                 Ok(socket) => serve(&owner, &path, parts, TokioIo::new(socket), &remote).await,
@@ -184,6 +186,10 @@ pub fn accept(
             () = stop.cancelled() => {}
         }
     });
+    gateway
+        .member
+        .streams
+        .spawn("websocket", turns.run(websocket));
     accepted(&key, with_token)
 }
 
