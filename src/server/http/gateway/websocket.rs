@@ -1,6 +1,7 @@
 //! Gateway calls over WebSockets, which let a browser use bidirectional streams. Each message from the client is
 //! appended to the request body, and each line of the response is sent as a message.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
@@ -49,7 +50,6 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
-use crate::runtime::task;
 use crate::server::body::Body;
 
 /// The fixed string that RFC 6455 appends to `Sec-WebSocket-Key` to compute the `Sec-WebSocket-Accept` header.
@@ -73,6 +73,9 @@ const FRAGMENT_BYTES: usize = 128 << 10;
 /// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
 const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
 
+/// A client can open this many WebSockets at once, before their users are verified.
+const FEW_SOCKETS: usize = 8;
+
 /// Limits the number of open WebSockets.
 pub struct Slots {
     limit: usize,
@@ -93,7 +96,7 @@ impl Slots {
     }
 
     /// A client must leave a quarter as many slots free as it holds, so that it cannot lock out other clients. If there
-    /// is no slot, it takes the oldest one whose client `is_anonymous`, first among its own.
+    /// is no slot, it takes the oldest one whose client `is_anonymous`, first among its own if it has many.
     fn acquire(
         &self,
         remote: &Arc<Remote>,
@@ -108,7 +111,11 @@ impl Slots {
                 open.iter()
                     .position(|it| is_own(it) == own && is_anonymous(&it.remote))
             };
-            let taken = oldest(true).or_else(|| oldest(false))?;
+            let unverified = open
+                .iter()
+                .filter(|it| is_own(it) && is_anonymous(&it.remote));
+            let has_many = unverified.count() > FEW_SOCKETS;
+            let taken = oldest(has_many).or_else(|| oldest(!has_many))?;
             open.remove(taken).taken.cancel();
         }
         let slot = Arc::new(Slot {
@@ -170,26 +177,21 @@ pub fn accept(
     }
     parts.method = http::Method::POST;
     let (owner, stop) = (gateway.clone(), gateway.member.stop.clone());
-    let turns = remote.turns.clone();
-    let websocket = task::boxed(async move {
-        let serve = async {
+    gateway.member.streams.spawn("websocket", async move {
+        let serve = pin!(async {
             match upgrade.await {
                 Ok(socket) => serve(&owner, &path, parts, TokioIo::new(socket), &remote).await,
                 Err(error) => debug!(error = %error, "WebSocket upgrade failed"),
             }
-        };
+        });
         tokio::select! {
-            () = serve => {}
+            () = remote.turns.clone().run(serve) => {}
             () = remote.memory.stalled() => {}
             () = CONNECTIONS.evicted(&remote, MAX_MESSAGE_BYTES) => {}
             () = slot.taken.cancelled() => {}
             () = stop.cancelled() => {}
         }
     });
-    gateway
-        .member
-        .streams
-        .spawn("websocket", turns.run(websocket));
     accepted(&key, with_token)
 }
 
