@@ -196,8 +196,8 @@ impl State {
         }
     }
 
-    /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
-    /// weight if `is_half`. Returns their clients, heaviest first.
+    /// Of the connections that are not light, evicts first those without a verified user, then the heaviest, then the newest.
+    /// Leaves half of their weight if `is_half`. Returns their clients in that order.
     fn evict_by_weight(&mut self, is_half: bool) -> Vec<Arc<Remote>> {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
@@ -206,15 +206,15 @@ impl State {
                 if weight > LIGHT_BYTES
                     || entry.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
                 {
-                    ranked.push((weight, *number, *source));
+                    ranked.push((!entry.remote.memory.has_user(), weight, *number, *source));
                 }
             }
         }
         ranked.sort_unstable_by_key(|it| Reverse(*it));
-        let mut left: usize = ranked.iter().map(|it| it.0).sum();
+        let mut left: usize = ranked.iter().map(|it| it.1).sum();
         let kept = if is_half { left / 2 } else { 0 };
         let mut evicted = Vec::new();
-        for (weight, number, source) in ranked {
+        for (_, weight, number, source) in ranked {
             if left <= kept {
                 break;
             }
@@ -579,6 +579,14 @@ mod tests {
             2,
             "it is above the limit"
         );
+    }
+
+    #[test]
+    fn anonymous_connections_are_closed_before_a_heavier_user() {
+        let connections = Connections::new();
+        let open = [900, 500, 600].map(|kib| charged(&connections, kib));
+        open[0].1.account().note_user();
+        assert_eq!(measure(&connections, 94), [600, 500]);
     }
 
     #[test]

@@ -688,7 +688,8 @@ impl Charge {
             };
             let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
             if pool.used.fetch_update(SeqCst, SeqCst, add).is_err() {
-                if account.budget.can_ever_fit(self.kind, bytes) {
+                // A client without a login is refused long before memory is short.
+                if account.budget.can_ever_fit(self.kind, bytes) && !account.lacks_user() {
                     pool.was_short.store(true, SeqCst);
                 }
                 return false;
