@@ -426,6 +426,12 @@ fn enabling_v2_authentication_does_not_open_a_cluster_with_v3_authentication() {
         let answer = ask(&server, &head, body);
         assert!(answer.starts_with("HTTP/1.1 20"), "{answer}");
     }
-    let answer = ask(&server, "PUT /v2/keys/k", "value=1");
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    let grant = r#"{"role":"guest","grant":{"kv":{"write":["/public"]}}}"#;
+    let as_root =
+        "PUT /v2/auth/roles/guest HTTP/1.1\r\nAuthorization: Basic cm9vdDp4\r\nX-Ignored:";
+    ask(&server, as_root, grant);
+    for (key, status) in [("k", "401"), ("public", "201")] {
+        let answer = ask(&server, &format!("PUT /v2/keys/{key}"), "value=1");
+        assert!(answer[9..].starts_with(status), "{answer}");
+    }
 }

@@ -15,7 +15,6 @@ use super::GUEST;
 use super::ROOT;
 use super::files::is_enabled;
 use super::read_many;
-use super::roles::Permissions;
 use super::roles::Role;
 use super::roles::User;
 use crate::auth::Secret;
@@ -151,15 +150,22 @@ pub async fn may_use<const N: usize>(
         return [passes_v3(member, &login.v3).await; N];
     }
     let mut roles = login.roles(member).await;
-    if roles.is_none() && matches!(login.user, Claim::Anonymous | Claim::Certificate(_)) {
-        roles = has_guests(member).then(|| BTreeSet::from([GUEST.to_string()]));
+    let is_guest =
+        roles.is_none() && matches!(login.user, Claim::Anonymous | Claim::Certificate(_));
+    if is_guest {
+        roles = Some(BTreeSet::from([GUEST.to_string()]));
     }
+    // By default, guests may write all keys. That must not open a cluster that v3 authentication has closed.
+    let is_closed = is_guest && member.node.query_local(|it| it.auth.is_enabled());
     let key = String::from(if key.is_empty() { "/" } else { key });
     let roles = roles.unwrap_or_default();
     let has_few = roles.len() <= FEW_ROLES;
     let covers = move |member: &Member| {
         let mut allowed = [false; N];
-        for role in roles.iter().filter_map(|name| Role::find(member, name)) {
+        for mut role in roles.iter().filter_map(|name| Role::find(member, name)) {
+            if is_closed {
+                role.permissions.remove_all_keys();
+            }
             allowed = std::array::from_fn(|at| allowed[at] || uses[at].is_covered(&role, &key));
             if allowed == [true; N] {
                 break;
@@ -171,14 +177,6 @@ pub async fn may_use<const N: usize>(
         return covers(member.as_ref());
     }
     read_many(member, &login.client, covers).await
-}
-
-/// Returns true if a request without a v2 user gets the role `guest`. By default, that role may write all keys. It must
-/// not then open a cluster that v3 authentication has closed.
-fn has_guests(member: &Member) -> bool {
-    let is_default = |guest: Role| guest.permissions == Permissions::all();
-    !member.node.query_local(|it| it.auth.is_enabled())
-        || !Role::find(member, GUEST).is_some_and(is_default)
 }
 
 /// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.

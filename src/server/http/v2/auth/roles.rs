@@ -47,14 +47,26 @@ pub struct Patterns {
     pub write: Option<BTreeSet<String>>,
 }
 
+const ALL_KEYS: &str = "/*";
+
 impl Permissions {
     pub fn all() -> Permissions {
-        let all = || Some(BTreeSet::from(["/*".to_string()]));
+        let all = || Some(BTreeSet::from([ALL_KEYS.to_string()]));
         let kv = Patterns {
             read: all(),
             write: all(),
         };
         Permissions { kv }
+    }
+
+    /// Removes the patterns of [`Permissions::all`].
+    pub fn remove_all_keys(&mut self) {
+        for patterns in [&mut self.kv.read, &mut self.kv.write]
+            .into_iter()
+            .flatten()
+        {
+            patterns.remove(ALL_KEYS);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
