@@ -546,9 +546,14 @@ fn generated_lease_id_skips_ids_in_use() {
             granted.await.expect("a lease").into_inner().id
         };
         let first = grant(0).await;
-        // Take the next ID explicitly, as if another member had generated the same one.
+        // Take the next IDs explicitly. Trying them in turn would take a log entry for each.
         assert_eq!(grant(first + 1).await, first + 1);
-        assert_eq!(grant(0).await, first + 2);
+        assert_eq!(grant(first + 2).await, first + 2);
+        let other = grant(0).await;
+        assert!(
+            other > 0 && !(first..=first + 3).contains(&other),
+            "{other}"
+        );
     });
 }
 

@@ -31,6 +31,7 @@ use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::boxed;
 use crate::runtime::task::spawn;
 use crate::server::data::Data;
+use crate::server::logins::passwords;
 use crate::server::session::Session;
 
 /// Maximum number of concurrent renewals on one stream. Concurrency hides a follower's latency to the leader.
@@ -49,19 +50,20 @@ pub async fn grant(
     session: &mut Session,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
+    let mut id = match request.id {
+        0 => session.member.services.lease_ids.next_positive(),
+        id => id,
+    };
     loop {
-        let id = match request.id {
-            0 => session.member.services.lease_ids.next_positive(),
-            id => id,
-        };
         let command = Command::LeaseGrant(LeaseGrantRequest { id, ..request });
         session
             .check_space(command::cost(&command), || command.clone())
             .await?;
         match session.submit(command).await {
-            // The generated lease ID is already in use: retry with another one. Two members can generate the same lease
-            // ID if their member IDs end in the same bits.
-            Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {}
+            // The generated ID is in use. A client can predict and take the next ones too, so retry with a random one.
+            Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {
+                id = (i64::from_le_bytes(passwords::random()) & i64::MAX).max(1);
+            }
             reply => return Ok(expect_reply!(reply?, LeaseGrant)),
         }
     }
