@@ -114,10 +114,13 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     if count == 0 {
         return false;
     }
-    let first = LeaseId(request.leases[0]);
-    let bytes = member
-        .node
-        .query_local(|it| it.store.deletion_bytes(it.lessor.key_count(first)));
+    let bytes = member.node.query_local(|it| {
+        let keys = request
+            .leases
+            .iter()
+            .map(|id| it.lessor.key_count(LeaseId(*id)));
+        it.store.deletion_bytes(keys.sum())
+    });
     match propose(&member.node, term, Command::LeaseExpire(request)).await {
         Ok(()) => {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
