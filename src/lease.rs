@@ -47,6 +47,9 @@ const SPREAD_PER_SECOND: usize = 750;
 /// few milliseconds.
 pub const KEYS_AT_ONCE: usize = 2000;
 
+/// The memory in bytes for the deadline and the next checkpoint of a lease, which only the leader has.
+const SCHEDULE_BYTES: usize = 90;
+
 /// The remaining seconds that are reported for a lease without a deadline: Go's longest duration, as in etcd.
 const FOREVER: i64 = i64::MAX / 1_000_000_000;
 
@@ -329,6 +332,11 @@ impl Lessor {
     /// The number of keys of a lease; 0 if there is no such lease.
     pub fn key_count(&self, id: LeaseId) -> usize {
         self.leases.get(id).map_or(0, |lease| lease.keys)
+    }
+
+    /// The memory in bytes that the deadlines would take if this member became the leader.
+    pub fn promotion_bytes(&self) -> usize {
+        usize::from(!self.primary) * self.len() * SCHEDULE_BYTES
     }
 
     /// An upper bound for the number of keys that the next expiry deletes.

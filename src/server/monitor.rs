@@ -15,7 +15,6 @@ use super::version;
 use crate::error::Error;
 use crate::lease::Lessor;
 use crate::machine::Command;
-use crate::machine::Machine;
 use crate::metrics;
 use crate::net::memory;
 use crate::proto::kvpb::Attributes;
@@ -133,8 +132,14 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
     let reserve = async {
         loop {
-            let expiry = node.query_local(Machine::expiry_bytes);
-            memory::BUDGET.reserve(expiry, node.tables().index_bytes());
+            let (expiry, promotion) =
+                node.query_local(|it| (it.expiry_bytes(), it.lessor.promotion_bytes()));
+            let limit = memory::BUDGET.limit();
+            let (expiry, index) = (
+                expiry.min(limit / 5),
+                node.tables().index_bytes().min(limit / 5 * 2),
+            );
+            memory::BUDGET.reserve(expiry + promotion.min(limit / 5), index);
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
     };

@@ -152,7 +152,7 @@ pub struct Budget {
     is_full: AtomicBool,
     /// The bytes that have to stay free for work that cannot be rejected.
     reserved: AtomicUsize,
-    for_expiry: AtomicUsize,
+    reserved_at_once: AtomicUsize,
     /// True while clients need a user.
     needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
@@ -175,7 +175,7 @@ impl Budget {
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
             reserved: AtomicUsize::new(0),
-            for_expiry: AtomicUsize::new(0),
+            reserved_at_once: AtomicUsize::new(0),
             needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
@@ -203,14 +203,11 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// Keeps memory free for work that cannot be rejected: for the largest `expiry`, or for a second `index` of the engine.
-    pub fn reserve(&self, expiry: usize, index: usize) {
-        let (expiry, index) = (
-            expiry.min(self.limit() / 5),
-            index.min(self.limit() / 5 * 2),
-        );
-        self.for_expiry.store(expiry, SeqCst);
-        self.reserved.store(expiry.max(index), SeqCst);
+    /// Keeps memory free for work that cannot be rejected: `at_once` bytes for a single step, such as an expiry, or
+    /// `gradually` for a second index of the engine. Each must be well below the limit.
+    pub fn reserve(&self, at_once: usize, gradually: usize) {
+        self.reserved_at_once.store(at_once, SeqCst);
+        self.reserved.store(at_once.max(gradually), SeqCst);
     }
 
     /// The limit for data, caches and clients. It is lower than [`Budget::limit`] if the last twentieth, in which writes
@@ -221,7 +218,7 @@ impl Budget {
 
     /// The limit near which connections are closed. A second index can use its reserve without that.
     fn closing_limit(&self) -> usize {
-        self.limit_without(&self.for_expiry)
+        self.limit_without(&self.reserved_at_once)
     }
 
     fn limit_without(&self, reserved: &AtomicUsize) -> usize {
