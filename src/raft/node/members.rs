@@ -17,6 +17,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
+use super::election::MAX_LAG_ENTRIES;
 use super::pings;
 use crate::cluster::Cluster;
 use crate::error::ApiError;
@@ -265,8 +266,7 @@ impl Node {
             Some(Change::Promote(request)) => {
                 cluster.check_member(request.id)?;
                 let itself = request.id == self.identity().member_id;
-                let is_ready = self.has_caught_up(request.id) && self.responds(request.id);
-                if !itself && !is_ready {
+                if !itself && !self.has_caught_up(request.id) {
                     warn!(
                         "learner-id" = format!("{:x}", request.id),
                         "rejecting promote learner: learner is not ready"
@@ -376,10 +376,12 @@ impl Node {
         voters.filter(|voter| healthy(voter.id)).count()
     }
 
-    /// Returns true if the member has at least 90% of the leader's log, which etcd requires to promote a learner.
+    /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need the
+    /// new voter at once, and a tenth of an old log can be a whole snapshot.
     fn has_caught_up(&self, id: u64) -> bool {
         let (matched, last) = self.progress_of(id);
-        matched > 0 && matched * 10 >= last * 9
+        let is_close = matched > 0 && matched * 10 >= last * 9 && last <= matched + MAX_LAG_ENTRIES;
+        is_close && self.responds(id) && !self.peers().is_disk_low(id)
     }
 
     /// Returns true if the member replicates fast enough not to delay a quorum that needs it.
