@@ -97,7 +97,7 @@ impl Node {
 
     /// Returns the other members, including those that are only in the log so far. Otherwise a member that is removed
     /// before it applies any entry would never ping a peer, and never learn of its removal.
-    pub(super) fn others(&self) -> BTreeSet<u64> {
+    fn others(&self) -> BTreeSet<u64> {
         let own = self.identity().member_id;
         let (_, effective) = self.effective();
         let cluster = self.cluster();

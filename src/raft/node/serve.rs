@@ -459,9 +459,12 @@ impl Connection {
             return Ok(refuse("this member was removed by --force-new-cluster"));
         }
         let is_founded = self.node.state().incarnation() != 0;
-        // This member has no address of a candidate that was added while it was down. A majority may need its vote.
-        let is_new = is_founded && !self.node.others().contains(&self.from);
-        if !is_new && !self.is_at_address().await {
+        // After a change of members that this member has missed, it may not know the candidate's address. A majority may
+        // still need its vote.
+        let (membership, _) = self.node.effective();
+        let has_missed =
+            is_founded && request_vote.membership.as_ref().map(entry::log_id_from) > membership;
+        if !has_missed && !self.is_at_address().await {
             let now = self.node.clock().uptime();
             // The founders of a cluster ask for votes before they respond to pings.
             if is_founded && self.node.peers().refused_vote(self.from, now) {

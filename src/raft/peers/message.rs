@@ -106,12 +106,17 @@ pub fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesRespo
     }
 }
 
-pub fn request_vote(request: &VoteRequest<Types>, pre: bool) -> kvpb::RequestVote {
+pub fn request_vote(
+    request: &VoteRequest<Types>,
+    pre: bool,
+    membership: Option<LogId>,
+) -> kvpb::RequestVote {
     kvpb::RequestVote {
         vote: Some(entry::vote_record(&request.vote)),
         last: record(&request.last_log_id),
         pre,
         transfer: request.leadership_transfer,
+        membership: record(&membership),
     }
 }
 
@@ -186,7 +191,8 @@ mod tests {
         }
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer = true;
-        let read = read_request_vote(&request_vote(&request, false)).expect("our own message");
+        let read =
+            read_request_vote(&request_vote(&request, false, None)).expect("our own message");
         assert_eq!(read, request);
         let response = VoteResponse::new(vote, last, true);
         let read = read_vote_reply(&vote_reply(&response)).expect("our own message");

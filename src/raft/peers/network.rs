@@ -8,6 +8,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::task::Context;
 use std::task::Poll;
 
@@ -15,12 +16,14 @@ use futures_util::Stream;
 use futures_util::StreamExt;
 use openraft::RaftNetworkFactory;
 use openraft::RaftNetworkV2;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::BoxFuture;
 use openraft::base::BoxStream;
 use openraft::errors::RPCError;
 use openraft::errors::ReplicationClosed;
 use openraft::errors::StreamingError;
 use openraft::errors::Unreachable;
+use openraft::metrics::RaftServerMetrics;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 use openraft::raft::AppendEntriesResponse;
@@ -31,6 +34,7 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::raft::TransferLeaderResponse;
 use openraft::raft::VoteRequest;
 use openraft::raft::VoteResponse;
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
 
 use super::link::Answer;
@@ -66,7 +70,11 @@ pub struct Network {
     pub retention: Arc<Retention>,
     pub log: Arc<Log>,
     pub placement: Arc<Placement>,
+    pub metrics: Metrics,
 }
+
+/// openraft's view of this member. It is set once openraft runs.
+pub type Metrics = Arc<OnceLock<WatchReceiverOf<Types, RaftServerMetrics<Types>>>>;
 
 impl Network {
     /// Ends the sole voter's fast path, and moves openraft's tasks to the consensus thread. Called once the cluster has
@@ -86,6 +94,7 @@ impl Network {
             log: self.log.clone(),
             state: self.state.clone(),
             retention: self.retention.clone(),
+            metrics: self.metrics.clone(),
             heartbeats: lane == Lane::Control,
         }
     }
@@ -111,6 +120,7 @@ pub struct Client {
     log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
+    metrics: Metrics,
     /// True if this client sends only heartbeats. They must succeed even if the follower lags far behind.
     heartbeats: bool,
 }
@@ -139,7 +149,9 @@ impl Client {
         pre: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let ask = Ask::RequestVote(message::request_vote(request, pre));
+        let metrics = self.metrics.get();
+        let membership = metrics.and_then(|it| *it.borrow_watched().membership_config.log_id());
+        let ask = Ask::RequestVote(message::request_vote(request, pre, membership));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
             Answer::VoteReply(vote_reply) => {

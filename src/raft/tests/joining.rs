@@ -1,8 +1,7 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use super::*;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
+use crate::proto::etcdserverpb::MemberUpdateRequest;
 use crate::raft::peers::link::Links;
 use crate::raft::repair::Joining;
 use crate::raft::repair::Receive;
@@ -612,8 +611,9 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
     joining
 }
 
+/// The test network needs no addresses. So the member that moves can no longer be reached at all.
 #[tokio::test]
-async fn voter_that_missed_the_addition_of_a_member_votes_for_it() {
+async fn voter_that_missed_a_change_of_members_votes_without_the_address_check() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lenient = |options: &mut Options| {
         options.rules.strict = false;
@@ -623,30 +623,21 @@ async fn voter_that_missed_the_addition_of_a_member_votes_for_it() {
     until_equal(&nodes).await;
     net.stop(nodes.remove(2)).await;
     put_at(&nodes[0], "k", "v").await;
-    let leader = &nodes[leader(&nodes).await];
-    add(leader, 77).await;
-    let added = join(&scratch, &net, leader).await;
-    for node in nodes {
-        net.stop(node).await;
-    }
-    // The test network needs no addresses, so make the new member unreachable instead.
-    net.0.lock().remove(&77);
+    let failing = nodes.remove(leader(&nodes).await);
+    let moved = nodes.remove(0);
+    let update = MemberUpdateRequest {
+        id: moved.identity().member_id,
+        peer_ur_ls: vec!["http://new:1".into()],
+    };
+    change(&failing, Change::Update(update), 0).await;
+    net.stop(failing).await;
+    net.0.lock().remove(&moved.identity().member_id);
+
     let mut options = founder(&scratch, 3, 3);
     lenient(&mut options);
     let returned = net.start(options).await;
-
-    let request = Ask::RequestVote(kvpb::RequestVote {
-        vote: Some(entry::vote_record(&added.vote())),
-        last: added.log_end(),
-        pre: true,
-        ..Default::default()
-    });
-    let link = added
-        .links()
-        .to(returned.identity().member_id, Lane::Control);
-    let answer = link.ask(request).await.expect("the member is reachable");
-    assert!(!matches!(answer, Answer::Refusal(_)), "{answer:?}");
-    for node in [added, returned] {
+    until("a leader", || moved.is_leader()).await;
+    for node in [moved, returned] {
         net.stop(node).await;
     }
 }
