@@ -237,6 +237,11 @@ impl Node {
         self.0.state.size()
     }
 
+    /// Returns true if the data has grown from `before` bytes towards the quota, while a compaction waits.
+    pub fn has_urgent_compaction(&self, before: u64) -> bool {
+        self.tables().live() > before && self.0.state.urgent_compaction(before).is_some()
+    }
+
     /// Measures the tables on disk now, so that the quota reflects space that was just freed.
     pub async fn measure_size(&self) -> Result<(), Fault> {
         let state = self.0.state.clone();

@@ -61,15 +61,6 @@ pub struct Sender {
     compaction: Option<i64>,
 }
 
-/// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
-/// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
-/// data at that time.
-fn urgent_compaction(state: &State, before: u64) -> Option<i64> {
-    let (live, machine) = (state.tables.live(), state.machine.read());
-    let is_urgent = machine.is_over_quota(live.saturating_sub(before) / 3, live);
-    (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
-}
-
 impl Sender {
     pub fn new(
         state: &Arc<State>,
@@ -160,7 +151,7 @@ impl Sender {
                 (export, next, self.compaction) = blocking(move || {
                     let next = export.next(&*state.tables);
                     let may_cancel = may_cancel && export.is_reading();
-                    let urgent = urgent_compaction(&state, size).filter(|_| may_cancel);
+                    let urgent = state.urgent_compaction(size).filter(|_| may_cancel);
                     (export, next, urgent)
                 })
                 .await;

@@ -174,6 +174,15 @@ impl State {
         measured.max(self.tables.live())
     }
 
+    /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
+    /// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
+    /// data at that time.
+    pub fn urgent_compaction(&self, before: u64) -> Option<i64> {
+        let (live, machine) = (self.tables.live(), self.machine.read());
+        let is_urgent = machine.is_over_quota(live.saturating_sub(before) / 3, live);
+        (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
+    }
+
     /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota
     /// does not depend on how well values compress. Blocks.
     pub fn measure(&self) -> Result<(), Fault> {

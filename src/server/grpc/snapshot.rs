@@ -11,6 +11,7 @@ use futures_util::Stream;
 use futures_util::stream;
 use parking_lot::Mutex;
 use tracing::info;
+use tracing::warn;
 
 use super::Result;
 use crate::error::ApiError;
@@ -70,9 +71,14 @@ pub async fn snapshot(
         "total-bytes" = remaining,
         "sending database snapshot to client"
     );
+    let (node, size) = (
+        session.member.node.clone(),
+        session.member.node.tables().live(),
+    );
+    let timer = give_up_slow(export.clone(), move || node.has_urgent_compaction(size));
     let sender = Sender {
         session,
-        _idle_timer: spawn("snapshot idle timer", give_up_idle(export.clone())),
+        _idle_timer: spawn("snapshot idle timer", timer),
         export,
         gathered: BytesMut::new(),
         drained: false,
@@ -110,11 +116,18 @@ async fn read<T: Send + 'static>(
     read.await.map_err(|_| ApiError::Stopped)?
 }
 
-/// Ends `export` if the client stops reading. An open export prevents compaction from deleting records.
-async fn give_up_idle(export: Arc<Mutex<Export>>) {
+/// Ends `export` if the client stops reading, or if a compaction `is_urgent`. An open export prevents compaction from
+/// deleting records.
+async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) {
     let (mut left, mut checks) = (None, 0);
     while checks < IDLE_CHECKS {
         tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
+        if is_urgent() {
+            warn!(
+                "canceling a slow snapshot for a client: it delays a compaction, and the database is near its quota"
+            );
+            break;
+        }
         // If the snapshot export is locked, another thread is reading it for the client, so the client has not stalled.
         let now = export.try_lock().and_then(|export| export.remaining());
         checks = if now.is_some() && now == left {
@@ -124,7 +137,8 @@ async fn give_up_idle(export: Arc<Mutex<Export>>) {
         };
         left = now;
     }
-    export.lock().give_up();
+    // A step that waits for the disk may hold the lock.
+    blocking(move || export.lock().give_up()).await;
 }
 
 struct Sender {
@@ -187,13 +201,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_snapshot_times_out() {
+        assert!(time_until_cancelled(false).await >= IDLE_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_urgent_compaction_cancels_a_snapshot_at_the_next_check() {
+        assert!(time_until_cancelled(true).await < IDLE_TIMEOUT / 2);
+    }
+
+    async fn time_until_cancelled(is_urgent: bool) -> Duration {
+        let start = tokio::time::Instant::now();
         let tables = Memory::new();
         let machine = Machine::restore(&tables, &Default::default()).expect("no tables");
         let mut export = Export::begin(&machine);
         while !export.measure(&tables).expect("readable") {}
         assert!(export.next(&tables).expect("its header").is_some());
         let export = Arc::new(Mutex::new(export));
-        give_up_idle(export.clone()).await;
+        give_up_slow(export.clone(), || is_urgent).await;
         let status = Status::from(
             export
                 .lock()
@@ -201,5 +225,6 @@ mod tests {
                 .expect_err("the idle export was cancelled"),
         );
         assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status}");
+        start.elapsed()
     }
 }
