@@ -320,9 +320,10 @@ impl Shared {
             return Ok(self.refuse(step));
         }
         self.persist()?;
+        let mut compacted = None;
         for reply in step.compactions {
             // Ignore a send error: the caller may have stopped waiting.
-            let _ = reply.send(self.compact());
+            let _ = reply.send(compacted.get_or_insert_with(|| self.compact()).clone());
         }
         if step.stop.is_some() {
             return Ok(ControlFlow::Break(()));
