@@ -473,6 +473,10 @@ impl Checkpointer {
     fn write(&self, pause: u32, yields: bool) -> Result<Option<(i64, u64)>, Fault> {
         let (mut checkpoint, applied, owner) = {
             let machine = self.machine().read();
+            // Check this first, because starting a checkpoint copies the records that a compaction has yet to delete.
+            if pause > 0 && yields && machine.store.is_reclaiming() {
+                return Ok(None);
+            }
             let applied = machine.applied().map_or(0, |applied| applied.index);
             let owner = self.place.owner(&self.state.tables);
             (Checkpoint::start(&machine.store), applied, owner)
