@@ -24,14 +24,11 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::net::ClientKey;
 use crate::net::Permits;
 use crate::net::memory::Account;
 use crate::runtime;
 use crate::runtime::blocking::SimScheduler;
-
-/// Maximum number of passwords that wait for a bcrypt thread. Most logins wait earlier, at the limit on concurrent
-/// checks per address.
-const QUEUED_PASSWORDS: usize = 1024;
 
 /// bcrypt ignores the bytes of a password beyond this length.
 pub const MAX_PASSWORD_BYTES: usize = 72;
@@ -114,7 +111,7 @@ impl Passwords {
             cost,
             queue: OnceLock::new(),
             known: Arc::default(),
-            checks: Permits::with_share(QUEUED_PASSWORDS / 2, checks_per_address(threads())),
+            checks: Permits::with_share(all_checks(), checks_per_address(threads())),
         }
     }
 
@@ -215,8 +212,13 @@ fn checks_per_address(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }
 
+/// Every address can have its checks in the queue. So a cached password never waits for the guesses of other addresses.
+fn all_checks() -> usize {
+    ClientKey::GROUPS * checks_per_address(threads())
+}
+
 fn start() -> SyncSender<Job> {
-    let (queue, jobs) = mpsc::sync_channel::<Job>(QUEUED_PASSWORDS);
+    let (queue, jobs) = mpsc::sync_channel::<Job>(all_checks());
     let jobs = Arc::new(Mutex::new(jobs));
     for _ in 0..threads() {
         let jobs = jobs.clone();
@@ -281,7 +283,7 @@ mod tests {
     #[test]
     fn flood_of_guesses_delays_another_connection_by_one_check() {
         let passwords = Passwords::new(4);
-        let (queue, jobs) = mpsc::sync_channel(QUEUED_PASSWORDS);
+        let (queue, jobs) = mpsc::sync_channel(all_checks());
         passwords.queue.get_or_init(|| queue);
         let secret = Secret {
             is_real: true,
@@ -304,10 +306,10 @@ mod tests {
     #[test]
     fn new_passwords_do_not_fill_the_queue_of_logins() {
         let passwords = Passwords::new(4);
-        let (queue, jobs) = mpsc::sync_channel(QUEUED_PASSWORDS);
+        let (queue, jobs) = mpsc::sync_channel(all_checks());
         passwords.queue.get_or_init(|| queue);
         let client = Account::default();
-        for _ in 0..2 * QUEUED_PASSWORDS {
+        for _ in 0..2 * all_checks() {
             assert!(
                 passwords
                     .hash(&client, "new".into())
@@ -410,5 +412,29 @@ mod tests {
         let (passwords, start) = (Passwords::new(10), std::time::Instant::now());
         assert!(!check(&passwords, "guess", Secret::default()).await);
         assert!(start.elapsed().as_millis() >= 5);
+    }
+
+    #[test]
+    fn guesses_from_other_addresses_do_not_delay_a_cached_password() {
+        let passwords = Passwords::new(4);
+        let (queue, _jobs) = mpsc::sync_channel(all_checks());
+        passwords.queue.get_or_init(|| queue);
+        let secret = Secret {
+            is_real: true,
+            ..Secret::default()
+        };
+        passwords.known.keep("secret", &secret);
+        let remote =
+            |host: usize| crate::net::Remote::new(format!("10.0.{}.{}:1", host / 256, host % 256));
+        for host in 1..ClientKey::GROUPS {
+            let guessing = remote(host);
+            for _ in 0..checks_per_address(threads()) {
+                let guess = passwords.check(&guessing.memory, "wrong".into(), secret.clone());
+                assert!(guess.now_or_never().is_none());
+            }
+        }
+        let user = remote(0);
+        let login = passwords.check(&user.memory, "secret".into(), secret);
+        assert!(matches!(login.now_or_never(), Some(Ok(true))));
     }
 }
