@@ -33,6 +33,7 @@ use super::super::hub::frame;
 use super::super::session::Session;
 use super::kv;
 use super::lease;
+use crate::auth::Access;
 use crate::client::concurrency;
 use crate::client::concurrency::Calls;
 use crate::client::concurrency::Events;
@@ -47,6 +48,7 @@ use crate::error::Unlisted;
 use crate::error::plain_reason;
 use crate::lease::LeaseId;
 use crate::machine::Command;
+use crate::machine::Machine;
 use crate::mvcc::Event;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
@@ -228,6 +230,12 @@ impl Attempt<'_> {
     }
 
     async fn run(&self, name: &[u8], value: &[u8]) -> Result<Acquired, Status> {
+        // A call that will be denied must not count: it would keep the key of another user's cancelled call.
+        let session = &self.client.session;
+        let who = session.who.clone().without_expiry();
+        let allowed = |it: &Machine| it.auth.check_keys(&who, Access::Write, &self.key, &[]);
+        let checked = session.member.allow(allowed).await;
+        checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
         let mut outcome = match self.enqueue(name, value).await {
             Ok(Position::First(acquired)) => Ok(acquired),
