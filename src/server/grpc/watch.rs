@@ -251,7 +251,7 @@ impl Arrivals {
     }
 
     /// Queues a request. A large request for which there is no memory ends the stream. A small one is always accepted,
-    /// so that other clients cannot end the stream by using up the budget.
+    /// so that other clients cannot end the stream by using up the budget. That does not apply without a login.
     fn keep(&mut self, mut message: Result<Option<WatchRequest>, Status>, arrival: Arrival) {
         let mut bytes = 0;
         if let Ok(Some(request)) = &mut message
@@ -261,9 +261,9 @@ impl Arrivals {
             bytes = request_bytes(create);
         }
         let mut charge = self.inbound.remote.memory.charge(Kind::Requests);
-        if bytes < SMALL_REQUEST_BYTES {
+        if bytes < SMALL_REQUEST_BYTES && !charge.account().lacks_user() {
             charge.set(size_of::<Arrived>() + bytes);
-        } else if let Err(error) = charge.resize(bytes) {
+        } else if let Err(error) = charge.resize(size_of::<Arrived>() + bytes) {
             message = Err(error.into());
         }
         self.ahead_bytes += bytes;

@@ -215,14 +215,14 @@ impl Requests {
         who: Result<Who, ApiError>,
         now: i64,
     ) -> Result<(), Status> {
-        let mut charge = self.outbox.watches.charge(Kind::Requests);
-        charge.set(request_bytes(&request));
         // Even a rejection takes memory. HTTP/2 moves it to its send buffer, so the outbox alone does not stop a client
         // that does not read.
         let is_full = || self.outbox.is_exhausted() || self.outbox.has_unread_rejections();
         while is_full() && !self.ended.is_cancelled() {
             tokio::time::sleep(outbox::RETRY_INTERVAL).await;
         }
+        let mut charge = self.outbox.watches.charge(Kind::Requests);
+        charge.set(request_bytes(&request));
         let asked = Box::new(CreateRequest {
             request,
             who,
