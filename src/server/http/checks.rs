@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use http::HeaderValue;
 use http::Response;
 use http::StatusCode;
+use tracing::debug;
 use tracing::warn;
 
 use super::NOSNIFF;
@@ -57,7 +58,7 @@ pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Respon
         .filter(|_| root.only.is_none())
         .collect();
     if let Some(unknown) = unknown(&excluded, root.checks) {
-        warn!(checks = unknown, "some health checks cannot be excluded");
+        debug!(checks = unknown, "some health checks cannot be excluded");
     }
     let chosen: Vec<&'static str> = match root.only {
         None => root.checks.to_vec(),
