@@ -192,7 +192,7 @@ pub async fn guard() {
                     "too many connections for the memory limit or the limit of open files: closing some; use fewer connections or less data, or raise --memory-limit or ulimit -n"
                 );
             }
-            let is_full = size > BUDGET.working_limit() / 20 * 19;
+            let is_full = size > limit / 20 * 19;
             let was_full = BUDGET.is_full.swap(is_full, SeqCst);
             if is_full && !was_full {
                 warn!(

@@ -153,6 +153,7 @@ pub struct Budget {
     /// The bytes that have to stay free for work that cannot be rejected.
     reserved: AtomicUsize,
     reserved_at_once: AtomicUsize,
+    second_indexes: AtomicUsize,
     /// True while clients need a user.
     needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
@@ -168,6 +169,15 @@ struct Pool {
     released: Notify,
 }
 
+/// See [`Budget::second_index`].
+pub struct SecondIndex<'a>(&'a Budget);
+
+impl Drop for SecondIndex<'_> {
+    fn drop(&mut self) {
+        self.0.second_indexes.fetch_sub(1, SeqCst);
+    }
+}
+
 impl Budget {
     pub const fn new(capacity: usize) -> Budget {
         Budget {
@@ -176,6 +186,7 @@ impl Budget {
             is_full: AtomicBool::new(false),
             reserved: AtomicUsize::new(0),
             reserved_at_once: AtomicUsize::new(0),
+            second_indexes: AtomicUsize::new(0),
             needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
@@ -216,9 +227,18 @@ impl Budget {
         self.limit_without(&self.reserved)
     }
 
-    /// The limit near which connections are closed. A second index can use its reserve without that.
+    /// The limit near which connections are closed and writes are rejected. A second index can use its reserve without that.
     fn closing_limit(&self) -> usize {
-        self.limit_without(&self.reserved_at_once)
+        match self.second_indexes.load(SeqCst) {
+            0 => self.working_limit(),
+            _ => self.limit_without(&self.reserved_at_once),
+        }
+    }
+
+    /// Lets the process grow into the reserve for a second index, until the result is dropped.
+    pub fn second_index(&self) -> SecondIndex<'_> {
+        self.second_indexes.fetch_add(1, SeqCst);
+        SecondIndex(self)
     }
 
     fn limit_without(&self, reserved: &AtomicUsize) -> usize {

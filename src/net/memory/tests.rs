@@ -331,3 +331,16 @@ fn connections_without_a_user_leave_half_of_the_requests() {
     client.note_user();
     assert!(client.try_charge(Kind::Requests, 110 * MIB).is_ok());
 }
+
+#[test]
+fn only_a_second_index_may_use_its_reserve() {
+    let budget = Budget::new(MIB);
+    budget.limit.store(1000, SeqCst);
+    budget.reserve(100, 300);
+    let limits = || (budget.working_limit(), budget.closing_limit());
+    assert_eq!(limits(), (750, 750));
+    let index = budget.second_index();
+    assert_eq!(limits(), (750, 950));
+    drop(index);
+    assert_eq!(limits(), (750, 750));
+}

@@ -22,6 +22,7 @@ use crate::machine::Machine;
 use crate::machine::snapshot::Import;
 use crate::metrics;
 use crate::net::memory;
+use crate::net::memory::SecondIndex;
 use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::MembershipRecord;
 use crate::raft::log::entry;
@@ -109,6 +110,7 @@ pub struct Receiver {
     start: Instant,
     _active: ActiveTransfer,
     durations: Histogram,
+    memory: SecondIndex<'static>,
     /// The directory lock. Dropped last, because the next owner of the directory may use the same file names.
     lock: Arc<DirLock>,
 }
@@ -136,6 +138,7 @@ pub struct Received {
     pub ready: Ready,
     /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
     pub committed: CancellationToken,
+    _memory: SecondIndex<'static>,
     /// The directory lock. Dropped last, as in [`Receiver`].
     _lock: Arc<DirLock>,
 }
@@ -192,6 +195,7 @@ impl Receiver {
                 metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[from]),
             ),
             durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[from]),
+            memory: memory::BUDGET.second_index(),
             lock,
         })
     }
@@ -263,6 +267,7 @@ impl Receiver {
             machine,
             ready,
             committed: CancellationToken::new(),
+            _memory: self.memory,
             _lock: self.lock,
         };
         Ok((meta, received))

@@ -337,7 +337,7 @@ impl Sled {
 
     /// Closes and reopens sled, which frees the leaves that it holds in memory.
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
-        let start = Instant::now();
+        let (start, _memory) = (Instant::now(), memory::BUDGET.second_index());
         self.flush_until_idle(COMPACT_ROUNDS)?;
         let direct = self.load_direct(writer.sequence).inspect_err(|error| {
             tracing::warn!(%error, "reads from disk wait until the storage engine is reopened");
