@@ -196,8 +196,22 @@ impl State {
         }
     }
 
-    /// Of the connections that are not light, evicts first those without a verified user, then the heaviest, then the newest.
-    /// Leaves half of their weight if `is_half`. Returns their clients in that order.
+    /// Evicts all connections that lack a login, whatever their weight: their buffers are not charged. Returns their clients.
+    fn evict_anonymous(&mut self) -> Vec<Arc<Remote>> {
+        let mut evicted = Vec::new();
+        for source in Vec::from_iter(self.clients.keys().copied()) {
+            self.update(source, |client| {
+                let anonymous = client
+                    .admitted
+                    .extract_if(.., |_, it| it.remote.memory.lacks_user());
+                evicted.extend(anonymous.map(|(_, it)| it.remote));
+            });
+        }
+        evicted
+    }
+
+    /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
+    /// weight if `is_half`. Returns their clients, heaviest first.
     fn evict_by_weight(&mut self, is_half: bool) -> Vec<Arc<Remote>> {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
@@ -206,15 +220,15 @@ impl State {
                 if weight > LIGHT_BYTES
                     || entry.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
                 {
-                    ranked.push((!entry.remote.memory.has_user(), weight, *number, *source));
+                    ranked.push((weight, *number, *source));
                 }
             }
         }
         ranked.sort_unstable_by_key(|it| Reverse(*it));
-        let mut left: usize = ranked.iter().map(|it| it.1).sum();
+        let mut left: usize = ranked.iter().map(|it| it.0).sum();
         let kept = if is_half { left / 2 } else { 0 };
         let mut evicted = Vec::new();
-        for (_, weight, number, source) in ranked {
+        for (weight, number, source) in ranked {
             if left <= kept {
                 break;
             }
@@ -414,7 +428,10 @@ impl Connections {
         };
         let mut heaviest = Vec::new();
         if is_due {
-            if round < ROUNDS || is_paused {
+            if round == 0 {
+                heaviest = state.evict_anonymous();
+            }
+            if heaviest.is_empty() && (round < ROUNDS || is_paused) {
                 heaviest = state.evict_by_weight(round + 1 < ROUNDS);
             }
             if round >= ROUNDS || size > limit {
@@ -510,6 +527,7 @@ mod tests {
 
     use super::*;
     use crate::net::memory::Charge;
+    use crate::net::memory::tests::account_without_login;
     use crate::net::memory::tests::accounts;
 
     const LIMIT: usize = 50 * BUSY_BYTES;
@@ -584,9 +602,12 @@ mod tests {
     #[test]
     fn anonymous_connections_are_closed_before_a_heavier_user() {
         let connections = Connections::new();
-        let open = [900, 500, 600].map(|kib| charged(&connections, kib));
-        open[0].1.account().note_user();
-        assert_eq!(measure(&connections, 94), [600, 500]);
+        let _user = charged(&connections, 900);
+        let mut anonymous = remote(FLOOD);
+        let account = account_without_login(anonymous.client);
+        Arc::get_mut(&mut anonymous).expect("not shared").memory = account;
+        let _idle = connections.insert(&anonymous, false, usize::MAX, 0);
+        assert_eq!(measure(&connections, 94), [0]);
     }
 
     #[test]

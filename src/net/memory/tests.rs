@@ -17,6 +17,13 @@ pub fn accounts<const N: usize>(capacity: usize) -> [Arc<Account>; N] {
     [(); N].map(|()| Arc::new(Account::new(budget)))
 }
 
+/// Returns an account in a budget of its own, for which authentication is on.
+pub fn account_without_login(client: ClientKey) -> Arc<Account> {
+    let budget = Box::leak(Box::new(Budget::new(1000 * MIB)));
+    budget.set_needs_users(true);
+    Arc::new(Account::of(client, budget))
+}
+
 /// Takes as many charges of this size as the account gets.
 pub fn fill(account: &Arc<Account>, kind: Kind, bytes: usize) -> Vec<Charge> {
     std::iter::from_fn(|| account.try_charge(kind, bytes).ok()).collect()
