@@ -351,11 +351,12 @@ impl Node {
         !self.responds(id) && self.majority_responds(&voters)
     }
 
-    /// Returns true if `id` votes, and no majority of the other Raft voters responds. etcd's check is not enough: it also
-    /// counts members that are still joining, and these cannot get their vote before the removal is committed.
+    /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is not
+    /// enough: it also counts members that lag far behind, have a full disk, or are still joining.
     fn is_needed_for_quorum(&self, id: u64) -> bool {
         let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|it| *it == id);
-        !removed.is_empty() && !self.majority_responds(&others)
+        let able = others.iter().filter(|id| self.takes_entries(**id));
+        !removed.is_empty() && able.count() <= others.len() / 2
     }
 
     fn majority_responds(&self, voters: &[u64]) -> bool {
@@ -380,8 +381,16 @@ impl Node {
     /// new voter at once, and a tenth of an old log can be a whole snapshot.
     fn has_caught_up(&self, id: u64) -> bool {
         let (matched, last) = self.progress_of(id);
-        let is_close = matched > 0 && matched * 10 >= last * 9 && last <= matched + MAX_LAG_ENTRIES;
-        is_close && self.responds(id) && !self.peers().is_disk_low(id)
+        matched > 0 && matched * 10 >= last * 9 && self.takes_entries(id)
+    }
+
+    /// Returns true if a quorum that needs this member would commit the next entry soon.
+    fn takes_entries(&self, id: u64) -> bool {
+        let (matched, last) = self.progress_of(id);
+        id == self.identity().member_id
+            || self.responds(id)
+                && last <= matched + MAX_LAG_ENTRIES
+                && !self.peers().is_disk_low(id)
     }
 
     /// Returns true if the member replicates fast enough not to delay a quorum that needs it.

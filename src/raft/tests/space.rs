@@ -125,6 +125,37 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
     }
 }
 
+#[tokio::test]
+async fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let disks = [1, 2, 3].map(SimDisk::new);
+    let mut nodes = Vec::new();
+    for (number, disk) in (1..).zip(&disks) {
+        nodes.push(start_on(disk, &net, founder(&scratch, number, 3)).await);
+    }
+    join_all(nodes.iter().map(super::restore::publish)).await;
+    let first = leader(&nodes).await;
+    let (full, healthy) = ((first + 1) % 3, (first + 2) % 3);
+    leave_free(&disks[full], 0);
+    let (peers, clock) = (nodes[first].peers(), nodes[first].clock());
+    let ids = [full, healthy].map(|at| nodes[at].identity().member_id);
+    until("the leader knows both members", || {
+        peers.is_disk_low(ids[0]) && ids.iter().all(|id| peers.is_settled(*id, clock.uptime()))
+    })
+    .await;
+
+    let refused = nodes[first].change_members(removal(&nodes[healthy])).await;
+    assert!(
+        matches!(refused, Err(Error::Api(ApiError::Unhealthy))),
+        "{refused:?}"
+    );
+    let removed = nodes[first].change_members(removal(&nodes[full])).await;
+    removed.expect("the others have space");
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
 /// Starts a member that has an index checkpoint, and a later tombstone that is compacted but not reclaimed yet.
 async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) -> Node {
     let mut options = scratch.options(Kind::Sled);
