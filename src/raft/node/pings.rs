@@ -107,11 +107,12 @@ impl Node {
                 self.links().learn(id, urls);
             }
         };
-        for member in cluster.members() {
-            learn(member.id, &member.peer_ur_ls);
-        }
+        // The log can have a newer address than the applied state.
         for (id, peer) in effective.nodes() {
             learn(*id, &peer.peer_urls);
+        }
+        for member in cluster.members() {
+            learn(member.id, &member.peer_ur_ls);
         }
         others
     }
