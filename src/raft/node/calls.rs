@@ -65,6 +65,9 @@ const MAX_UNADMITTED: usize = 2048;
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
+/// While it waits, a deletion may grow by its own size, and by these bytes for 2048 keys.
+const DELETION_SLACK_BYTES: usize = 1 << 20;
+
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
 
@@ -292,6 +295,16 @@ impl Node {
             }
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let checked = self.check_size(command);
+            // A deletion that has grown during the wait lacks the admission for its size.
+            let (charged, deletion) = (
+                deletion,
+                admitted
+                    .as_ref()
+                    .map_or(deletion, |_| self.deletion_bytes(command)),
+            );
+            if deletion > 2 * charged + DELETION_SLACK_BYTES {
+                return Some(Err(ApiError::TooManyRequests.into()));
+            }
             let min_keys = match checked.and_then(|()| self.admit_deletion(deletion)) {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
