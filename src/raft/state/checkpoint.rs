@@ -448,9 +448,7 @@ impl Checkpointer {
             Err(fault) => {
                 warn!(error = %fault, "cannot save the index checkpoint; the next start takes longer");
                 schedule.again = Instant::now() + RETRY_AFTER_FAILURE;
-                if fault.is_full() {
-                    self.discard_if_it_holds_tombstones();
-                }
+                self.discard_if_it_holds_tombstones();
             }
         }
         // Wake the task that deletes the tombstones which the previous checkpoint needed.
