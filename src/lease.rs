@@ -236,7 +236,8 @@ impl Lessor {
     /// Gives all leases their full TTL again, including those that have expired.
     pub fn renew_all(&mut self, batch: &mut Batch, now: Uptime) {
         let checkpointed = self.leases.iter().filter(|(_, lease)| lease.remaining > 0);
-        for id in checkpointed.map(|(id, _)| *id).collect::<Vec<_>>() {
+        // Sort them: the state hash depends on the order of the writes, and each member has another order of leases.
+        for id in checkpointed.map(|(id, _)| *id).collect::<BTreeSet<_>>() {
             self.checkpoint(batch, id, 0);
         }
         if self.primary {

@@ -67,6 +67,17 @@ fn pause_of_the_leader_postpones_expiry_once() {
 }
 
 #[test]
+fn all_members_renew_their_leases_with_the_same_writes() {
+    let writes = [(); 2].map(|()| {
+        let mut lessor = granted(&Vec::from_iter((1..=20).map(|id| (id, 600))));
+        drafted(|batch| (1..=20).for_each(|id| lessor.checkpoint(batch, LeaseId(id), 300)));
+        drafted(|batch| lessor.renew_all(batch, at(0))).1
+    });
+    assert_eq!(writes[0].len(), 20);
+    assert_eq!(writes[0], writes[1]);
+}
+
+#[test]
 fn slow_promotion_leaves_time_to_renew() {
     let mut lessor = granted(&[(1, 2)]);
     lessor.promote(at(0), Duration::ZERO);
