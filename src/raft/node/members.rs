@@ -328,7 +328,7 @@ impl Node {
         let own = format!("{:x}", self.identity().member_id);
         let linked = self.responds(id);
         let mut safe = cluster.strict_remove(id, linked, connected);
-        if safe.is_ok() && linked && self.is_needed_for_quorum(id) {
+        if safe.is_ok() && self.is_needed_for_quorum(id) {
             safe = Err(ApiError::Unhealthy);
         }
         safe.inspect_err(|error| {
@@ -388,9 +388,7 @@ impl Node {
     fn takes_entries(&self, id: u64) -> bool {
         let (matched, last) = self.progress_of(id);
         id == self.identity().member_id
-            || self.responds(id)
-                && last <= matched + MAX_LAG_ENTRIES
-                && !self.peers().is_disk_low(id)
+            || self.peers().is_fit(id) && last <= matched + MAX_LAG_ENTRIES
     }
 
     /// Returns true if the member replicates fast enough not to delay a quorum that needs it.

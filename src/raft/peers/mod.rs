@@ -75,6 +75,8 @@ struct Peer {
     unanswered: bool,
     /// True if the peer's disk is nearly full.
     is_disk_low: bool,
+    /// True if the peer reports that its disk hangs, or that it is far behind with applying entries.
+    is_slow: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
     /// The [start number](crate::raft::start::starts) of the process that last responded at the peer's address; 0 if
@@ -99,6 +101,7 @@ impl Peers {
         peer.last = pong.last;
         peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
+        peer.is_slow = pong.slow;
         peer.has_reported_removal = false;
         peer.process = pong.process;
         peer.applied = pong.applied.unwrap_or_default();
@@ -182,6 +185,13 @@ impl Peers {
     /// Returns true if the disk of the member is nearly full.
     pub(super) fn is_disk_low(&self, id: u64) -> bool {
         self.is(id, |peer| peer.is_disk_low)
+    }
+
+    /// Returns true if the member responds to pings, and reports nothing that would delay new entries.
+    pub(super) fn is_fit(&self, id: u64) -> bool {
+        self.is(id, |peer| {
+            peer.active_since.is_some() && !peer.is_disk_low && !peer.is_slow
+        })
     }
 
     /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
