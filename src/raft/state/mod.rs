@@ -178,8 +178,9 @@ impl State {
     /// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
     /// data at that time.
     pub fn urgent_compaction(&self, before: u64) -> Option<i64> {
-        let (live, machine) = (self.tables.live(), self.machine.read());
-        let is_urgent = machine.is_over_quota(live.saturating_sub(before) / 3, live);
+        let (growth, size) = (self.tables.live().saturating_sub(before), self.size());
+        let machine = self.machine.read();
+        let is_urgent = machine.is_over_quota(growth / 3, size);
         (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
     }
 
