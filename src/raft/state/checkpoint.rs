@@ -212,7 +212,7 @@ struct Schedule {
     min_records: u64,
     /// The earliest time at which a failed checkpoint is retried.
     again: Instant,
-    /// The earliest time for the next checkpoint while a compaction is in progress.
+    /// The earliest time for the next checkpoint while a compaction is in progress, or waits for one.
     rested: Instant,
     /// True if a compaction may cancel the next checkpoint. Never true twice in a row, because compactions may never
     /// stop.
@@ -245,7 +245,7 @@ impl Schedule {
         } = *store;
         let idle = std::mem::replace(&mut self.revision, revision) == revision;
         let is_wanted = since >= self.min_records || holds;
-        if !is_wanted || now < self.again || (reclaims && now < self.rested) {
+        if !is_wanted || now < self.again || ((reclaims || holds) && now < self.rested) {
             return false;
         }
         let records = u32::try_from(records).unwrap_or(u32::MAX);
