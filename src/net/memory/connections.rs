@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::Instant;
 
 use super::Kind;
 use crate::net::ClientKey;
@@ -46,6 +47,9 @@ const MAX_WAITING: usize = 8192;
 
 /// A client's first connections to essential listeners never wait for memory. Members and probes need fewer than this.
 const ESSENTIAL_CONNECTIONS: usize = 16;
+
+/// While memory is short, a connection that has no verified user after this time is closed.
+const LOGIN_TIME: Duration = Duration::from_secs(5);
 
 /// 1/32 of the sockets is reserved for evicted connections that their thread has not closed yet. Another 1/32 is
 /// reserved for essential listeners, in case that thread is blocked.
@@ -96,6 +100,7 @@ struct Entry {
     remote: Arc<Remote>,
     /// The bytes that the connection can buffer even without a call. They add to its weight.
     buffer_bytes: usize,
+    opened: Instant,
 }
 
 /// The connections of one [`Source`], numbered from oldest to newest.
@@ -196,14 +201,15 @@ impl State {
         }
     }
 
-    /// Evicts all connections that lack a login, whatever their weight: their buffers are not charged. Returns their clients.
-    fn evict_anonymous(&mut self) -> Vec<Arc<Remote>> {
-        let mut evicted = Vec::new();
-        for source in Vec::from_iter(self.clients.keys().copied()) {
+    /// Evicts the connections of clients that have had `time` to log in, and have not. Their weight does not matter,
+    /// because their buffers are not charged. Returns their clients.
+    fn evict_anonymous(&mut self, time: Duration) -> Vec<Arc<Remote>> {
+        let (mut evicted, now) = (Vec::new(), Instant::now());
+        let is_due = |entry: &Entry| entry.remote.memory.lacks_user() && entry.opened + time <= now;
+        let sources = self.clients.keys().filter(|it| !it.is_essential);
+        for source in Vec::from_iter(sources.copied()) {
             self.update(source, |client| {
-                let anonymous = client
-                    .admitted
-                    .extract_if(.., |_, it| it.remote.memory.lacks_user());
+                let anonymous = client.admitted.extract_if(.., |_, it| is_due(it));
                 evicted.extend(anonymous.map(|(_, it)| it.remote));
             });
         }
@@ -319,6 +325,7 @@ impl Connections {
             _close: sender,
             remote: remote.clone(),
             buffer_bytes,
+            opened: Instant::now(),
         };
         let mut state = self.state.lock();
         let number = state.next_number;
@@ -360,6 +367,10 @@ impl Connections {
         let excess = state.admitted.saturating_sub(limit / 5 / BUSY_BYTES);
         if size <= max_size {
             state.tolerated = max_size;
+        } else if size > state.tolerated
+            && let count @ 1.. = state.evict_anonymous(LOGIN_TIME).len()
+        {
+            state.closed += count;
         } else if size > state.tolerated && excess <= MIN_ADMISSIONS {
             // The memory is used by stored data, not by connections. So leave new connections open: an operator needs
             // one to delete keys.
@@ -375,6 +386,7 @@ impl Connections {
     /// budget is too small for other clients. Connections with calls are evicted only if closing them is sure to help.
     pub(super) fn reduce_largest(&self, limit: usize) {
         let mut state = self.state.lock();
+        state.closed += state.evict_anonymous(LOGIN_TIME).len();
         let Some(&(.., source)) = state.ranks.last() else {
             return;
         };
@@ -429,7 +441,7 @@ impl Connections {
         let mut heaviest = Vec::new();
         if is_due {
             if round == 0 {
-                heaviest = state.evict_anonymous();
+                heaviest = state.evict_anonymous(Duration::ZERO);
             }
             if heaviest.is_empty() && (round < ROUNDS || is_paused) {
                 heaviest = state.evict_by_weight(round + 1 < ROUNDS);
@@ -608,6 +620,20 @@ mod tests {
         Arc::get_mut(&mut anonymous).expect("not shared").memory = account;
         let _idle = connections.insert(&anonymous, false, usize::MAX, 0);
         assert_eq!(measure(&connections, 94), [0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_budget_closes_connections_that_do_not_log_in() {
+        let connections = Connections::new();
+        let mut anonymous = remote(FLOOD);
+        let account = account_without_login(anonymous.client);
+        Arc::get_mut(&mut anonymous).expect("not shared").memory = account;
+        let mut idle = connections.insert(&anonymous, false, usize::MAX, 0);
+        for is_closed in [false, true] {
+            connections.reduce_largest(LIMIT);
+            assert_eq!(is_evicted(&mut idle), is_closed);
+            tokio::time::advance(LOGIN_TIME).await;
+        }
     }
 
     #[test]

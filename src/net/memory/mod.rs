@@ -672,7 +672,9 @@ impl Charge {
             |part: usize| group.is_some() && siblings.saturating_add(after) <= share / part;
         let extra = usize::from(is_within(LIGHT_ADDRESS_SHARE)) * (share / 4);
         match self.kind {
-            Kind::Requests | Kind::Responses if self.account.lacks_user() => share / 2 + extra,
+            Kind::Requests | Kind::Responses | Kind::Unread if self.account.lacks_user() => {
+                share / 2 + extra
+            }
             Kind::Requests | Kind::Responses | Kind::Watches if extra > 0 => share + extra,
             // Another address may leave less memory free than a large charge must leave.
             Kind::Responses if is_within(ADDRESS_HEADROOM) => share,
