@@ -20,7 +20,6 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::Instant;
 
 use super::Kind;
 use crate::net::ClientKey;
@@ -48,8 +47,8 @@ const MAX_WAITING: usize = 8192;
 /// A client's first connections to essential listeners never wait for memory. Members and probes need fewer than this.
 const ESSENTIAL_CONNECTIONS: usize = 16;
 
-/// While memory is short, a connection that has no verified user after this time is closed.
-const LOGIN_TIME: Duration = Duration::from_secs(5);
+/// While memory is short, at least this many of the newest connections without a login stay open, for logins and probes.
+const MIN_ANONYMOUS: usize = 4;
 
 /// 1/32 of the sockets is reserved for evicted connections that their thread has not closed yet. Another 1/32 is
 /// reserved for essential listeners, in case that thread is blocked.
@@ -100,7 +99,6 @@ struct Entry {
     remote: Arc<Remote>,
     /// The bytes that the connection can buffer even without a call. They add to its weight.
     buffer_bytes: usize,
-    opened: Instant,
 }
 
 /// The connections of one [`Source`], numbered from oldest to newest.
@@ -201,19 +199,24 @@ impl State {
         }
     }
 
-    /// Evicts the connections of clients that have had `time` to log in, and have not. Their weight does not matter,
-    /// because their buffers are not charged. Returns their clients.
-    fn evict_anonymous(&mut self, time: Duration) -> Vec<Arc<Remote>> {
-        let (mut evicted, now) = (Vec::new(), Instant::now());
-        let is_due = |entry: &Entry| entry.remote.memory.lacks_user() && entry.opened + time <= now;
-        let sources = self.clients.keys().filter(|it| !it.is_essential);
-        for source in Vec::from_iter(sources.copied()) {
-            self.update(source, |client| {
-                let anonymous = client.admitted.extract_if(.., |_, it| is_due(it));
-                evicted.extend(anonymous.map(|(_, it)| it.remote));
-            });
+    /// Evicts the connections that lack a login, except for the newest few. Their weight does not matter, because their
+    /// buffers are not charged. Returns their clients.
+    fn evict_anonymous(&mut self, limit: usize) -> Vec<Arc<Remote>> {
+        let mut anonymous = Vec::new();
+        for (source, client) in &self.clients {
+            let found = client
+                .admitted
+                .iter()
+                .filter(|(_, it)| it.remote.memory.lacks_user());
+            anonymous.extend(found.map(|(number, _)| (Reverse(*number), *source)));
         }
-        evicted
+        anonymous.sort_unstable();
+        let older = anonymous
+            .into_iter()
+            .skip(MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES));
+        let evict =
+            |(Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
+        older.filter_map(evict).map(|it| it.remote).collect()
     }
 
     /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
@@ -325,7 +328,6 @@ impl Connections {
             _close: sender,
             remote: remote.clone(),
             buffer_bytes,
-            opened: Instant::now(),
         };
         let mut state = self.state.lock();
         let number = state.next_number;
@@ -368,7 +370,7 @@ impl Connections {
         if size <= max_size {
             state.tolerated = max_size;
         } else if size > state.tolerated
-            && let count @ 1.. = state.evict_anonymous(LOGIN_TIME).len()
+            && let count @ 1.. = state.evict_anonymous(limit).len()
         {
             state.closed += count;
         } else if size > state.tolerated && excess <= MIN_ADMISSIONS {
@@ -386,7 +388,7 @@ impl Connections {
     /// budget is too small for other clients. Connections with calls are evicted only if closing them is sure to help.
     pub(super) fn reduce_largest(&self, limit: usize) {
         let mut state = self.state.lock();
-        state.closed += state.evict_anonymous(LOGIN_TIME).len();
+        state.closed += state.evict_anonymous(limit).len();
         let Some(&(.., source)) = state.ranks.last() else {
             return;
         };
@@ -441,7 +443,7 @@ impl Connections {
         let mut heaviest = Vec::new();
         if is_due {
             if round == 0 {
-                heaviest = state.evict_anonymous(Duration::ZERO);
+                heaviest = state.evict_anonymous(limit);
             }
             if heaviest.is_empty() && (round < ROUNDS || is_paused) {
                 heaviest = state.evict_by_weight(round + 1 < ROUNDS);
@@ -611,28 +613,32 @@ mod tests {
         );
     }
 
+    /// Opens ten idle connections without a login.
+    fn anonymous(connections: &Connections, is_essential: bool) -> Vec<Slot<'_>> {
+        let open = |_| {
+            let mut remote = remote(FLOOD);
+            let account = account_without_login(remote.client);
+            Arc::get_mut(&mut remote).expect("not shared").memory = account;
+            connections.insert(&remote, is_essential, usize::MAX, 0)
+        };
+        (0..10).map(open).collect()
+    }
+
     #[test]
     fn anonymous_connections_are_closed_before_a_heavier_user() {
         let connections = Connections::new();
-        let _user = charged(&connections, 900);
-        let mut anonymous = remote(FLOOD);
-        let account = account_without_login(anonymous.client);
-        Arc::get_mut(&mut anonymous).expect("not shared").memory = account;
-        let _idle = connections.insert(&anonymous, false, usize::MAX, 0);
-        assert_eq!(measure(&connections, 94), [0]);
+        let _open = (charged(&connections, 900), anonymous(&connections, false));
+        assert_eq!(measure(&connections, 94), [0; 10 - MIN_ANONYMOUS]);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_small_budget_closes_connections_that_do_not_log_in() {
-        let connections = Connections::new();
-        let mut anonymous = remote(FLOOD);
-        let account = account_without_login(anonymous.client);
-        Arc::get_mut(&mut anonymous).expect("not shared").memory = account;
-        let mut idle = connections.insert(&anonymous, false, usize::MAX, 0);
-        for is_closed in [false, true] {
+    #[test]
+    fn a_small_budget_closes_all_but_the_newest_connections_without_a_login() {
+        for is_essential in [false, true] {
+            let connections = Connections::new();
+            let mut open = anonymous(&connections, is_essential);
             connections.reduce_largest(LIMIT);
-            assert_eq!(is_evicted(&mut idle), is_closed);
-            tokio::time::advance(LOGIN_TIME).await;
+            let first_open = open.iter_mut().position(|it| !is_evicted(it));
+            assert_eq!(first_open, Some(10 - MIN_ANONYMOUS));
         }
     }
 
