@@ -183,7 +183,10 @@ impl Front {
                 body::relay(method, answer.await?, self.max_receive, remote).await
             }
             Method::Observe | Method::HealthWatch => {
-                let (client, ticket) = self.hub.lane();
+                let (client, ticket) = match method {
+                    Method::HealthWatch => self.hub.anonymous_lane(),
+                    _ => self.hub.lane(),
+                };
                 let answer = client.relay(method, head.headers, frame);
                 Ok(body::follow(
                     method,

@@ -15,7 +15,11 @@ use crate::client::Client;
 const STREAMS_PER_LANE: usize = 128;
 
 /// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
-pub struct Lanes(Mutex<Vec<Lane>>);
+pub struct Lanes {
+    lanes: Mutex<Vec<Lane>>,
+    /// False if streams must not use the first lane, which the short calls use.
+    shares_first: bool,
+}
 
 /// A client with its own connections to the cluster. Each open stream holds a clone of `ticket`, so the reference count
 /// of `ticket` shows how many streams use these connections.
@@ -26,22 +30,26 @@ struct Lane {
 
 impl Lanes {
     /// Creates the pool with the connections of `client`, which short calls also use.
-    pub fn new(client: Client) -> Lanes {
+    pub fn new(client: Client, shares_first: bool) -> Lanes {
         let ticket = Arc::new(());
-        Lanes(Mutex::new(vec![Lane { client, ticket }]))
+        let lanes = Mutex::new(vec![Lane { client, ticket }]);
+        Lanes {
+            lanes,
+            shares_first,
+        }
     }
 
     /// Returns the clients that the pool has added for long-lived calls.
     pub fn others(&self) -> Vec<Client> {
-        let lanes = self.0.lock();
+        let lanes = self.lanes.lock();
         lanes[1..].iter().map(|lane| lane.client.clone()).collect()
     }
 
     /// Reserves a stream slot until the returned ticket is dropped. Opens another set of connections if all are full.
     pub fn take(&self) -> (Client, Arc<()>) {
-        let mut lanes = self.0.lock();
+        let mut lanes = self.lanes.lock();
         let is_free = |lane: &Lane| Arc::strong_count(&lane.ticket) <= STREAMS_PER_LANE;
-        let free = lanes.iter().position(is_free);
+        let free = (usize::from(!self.shares_first)..lanes.len()).find(|at| is_free(&lanes[*at]));
         let at = free.unwrap_or_else(|| {
             if let Ok(client) = lanes[0].client.with_new_connections() {
                 let ticket = Arc::new(());
@@ -68,9 +76,12 @@ mod tests {
     #[tokio::test]
     async fn lanes_open_when_full_and_close_when_unused() {
         let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
-        let lanes = Lanes::new(client.expect("connecting without a login cannot fail"));
+        let lanes = Lanes::new(
+            client.expect("connecting without a login cannot fail"),
+            true,
+        );
         let mut tickets: Vec<_> = (0..2 * STREAMS_PER_LANE).map(|_| lanes.take().1).collect();
-        assert_eq!(lanes.0.lock().len(), 2);
+        assert_eq!(lanes.lanes.lock().len(), 2);
         tickets.pop();
         assert!(Arc::ptr_eq(&lanes.take().1, &tickets[STREAMS_PER_LANE]));
         tickets.remove(0);
@@ -78,6 +89,6 @@ mod tests {
         assert!(Arc::ptr_eq(&tickets[0], &tickets[2 * STREAMS_PER_LANE - 2]));
         tickets.truncate(1);
         drop(lanes.take());
-        assert_eq!(lanes.0.lock().len(), 1);
+        assert_eq!(lanes.lanes.lock().len(), 1);
     }
 }
