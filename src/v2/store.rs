@@ -91,6 +91,8 @@ pub struct Store {
     nodes: Nodes,
     /// The lengths of all stored paths, and [`PATH_OVERHEAD_BYTES`] for each.
     stored_path_bytes: usize,
+    /// The lengths of all stored values.
+    value_bytes: usize,
     /// The nodes with a TTL, ordered by expiration time.
     deadlines: BTreeSet<(i64, NodePath)>,
     index: u64,
@@ -112,6 +114,7 @@ impl Default for Store {
         Store {
             nodes,
             stored_path_bytes: 0,
+            value_bytes: 0,
             deadlines: BTreeSet::new(),
             index: FIRST_INDEX,
             history: History::default(),
@@ -220,6 +223,13 @@ impl Store {
     /// its event or its error repeats.
     pub fn copied_bytes(&self, request: &V2Request) -> usize {
         path_bytes(request) + self.read(&request.path).map_or(0, str::len)
+    }
+
+    /// Returns true if the request makes a key's value longer, and all values already take `max_bytes` or more.
+    pub fn lacks_space_for_value(&self, request: &V2Request, max_bytes: usize) -> bool {
+        self.value_bytes >= max_bytes
+            && request.path.starts_with(KEYS)
+            && request.value.len() > self.read(&request.path).map_or(0, str::len)
     }
 
     /// Returns true if the request can add a node, and the stored paths already take `max_bytes` or more.
@@ -521,6 +531,8 @@ impl Store {
 
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
         let before = self.nodes.get(&node_path);
+        self.value_bytes += value_len(&node);
+        self.value_bytes -= before.map_or(0, |it| value_len(it));
         if before.is_none() {
             self.stored_path_bytes += node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
         }
@@ -545,6 +557,7 @@ impl Store {
             let was_listed = self.deadlines.remove(&(node.expires_ms, node_path.clone()));
             debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
+        self.value_bytes -= value_len(node);
         self.nodes.remove(node_path);
         self.stored_path_bytes -= node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
     }
@@ -663,6 +676,10 @@ fn event(
         time_ms: now_ms,
         quiet: request.refresh,
     }
+}
+
+fn value_len(node: &V2Node) -> usize {
+    node.value.as_ref().map_or(0, String::len)
 }
 
 /// The expiration time in milliseconds since the Unix epoch; 0 without a TTL.

@@ -233,6 +233,30 @@ fn new_keys_are_rejected_before_their_deletion_exceeds_the_memory_limit() {
 }
 
 #[test]
+fn v2_values_leave_memory_for_v3_writes() {
+    let dir = TempDir::new("v2-values");
+    let server = Server::start(
+        dir.path(),
+        &["--memory-limit=384MiB", "--storage-engine=redb"],
+    );
+    let form = format!("value={}", "a".repeat(1 << 20));
+    let put = |key| {
+        ask(
+            &server,
+            &format!("PUT /v2/keys/{key}?noValueOnSuccess=true"),
+            &form,
+        )
+    };
+    let refused = (0..130).map(put).find(|it| !it.starts_with("HTTP/1.1 201"));
+    let refused = refused.expect("a rejected write");
+    assert!(refused.contains("values of all v2 keys"), "{refused}");
+    assert!(put(0).starts_with("HTTP/1.1 200"), "it is not longer");
+    assert!(ask(&server, "POST /v3/kv/put", r#"{"key":"aw=="}"#).starts_with("HTTP/1.1 200"));
+    ask(&server, "DELETE /v2/keys/0", "");
+    assert!(put(0).starts_with("HTTP/1.1 201"));
+}
+
+#[test]
 fn form_may_have_a_large_value_but_a_limited_number_of_fields() {
     let dir = TempDir::new("v2-long");
     let server = Server::start(dir.path(), &[]);

@@ -367,6 +367,14 @@ impl Node {
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
             }
+            // They stay in memory, and must leave some for v3 writes.
+            if self
+                .machine()
+                .v2
+                .lacks_space_for_value(request, BUDGET.limit() / 3)
+            {
+                return Err(Unlisted::V2ValuesTooLong);
+            }
             let has_space = |bytes| self.has_space_to_delete(bytes);
             if request.action() == V2Action::Delete
                 && request.recursive
