@@ -668,13 +668,15 @@ fn event(
     previous: Option<Arc<V2Node>>,
     now_ms: i64,
 ) -> V2Event {
+    // A refresh that creates a node, or makes a file a directory, is a change like any other.
+    let quiet = request.refresh && previous.as_ref().is_some_and(|it| it.dir == node.dir);
     V2Event {
         action: request.action,
         path: node_path.to_string(),
         node: Some(node),
         previous: previous.map(|node| (*node).clone()),
         time_ms: now_ms,
-        quiet: request.refresh,
+        quiet,
     }
 }
 

@@ -393,8 +393,8 @@ async fn serialize<T: Send + 'static>(
 }
 
 /// Builds a response body that sends each of `pieces` as soon as it is ready.
-fn streamed_body(pieces: impl Stream<Item = Data> + Send + 'static) -> Body {
-    let frames = pieces.map(|piece| Ok(Frame::data(piece)));
+fn streamed_body(pieces: impl Stream<Item = Result<Data, ApiError>> + Send + 'static) -> Body {
+    let frames = pieces.map(|piece| Ok(Frame::data(piece?)));
     Body::Stream(StreamBody::new(frames).boxed_unsync())
 }
 
@@ -475,7 +475,8 @@ fn watch(
     let events = Box::pin(watch_events(watch, events, listener.memory.account()));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
-        let page = charged_page(event, listener.memory.account()).await.ok()?;
+        // Without memory, abort the response. After a normal end, the client would wait again, and miss this event.
+        let page = charged_page(event, listener.memory.account()).await;
         let may_read = listener.may_read().await;
         may_read.then_some((page, (events, listener)))
     });
