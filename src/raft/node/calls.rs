@@ -74,6 +74,9 @@ const LIMIT_PER_LEASE: usize = 512;
 /// A new leader schedules all leases in one step. With many more, that would count as a stall on each leader in turn.
 const MAX_LEASES: usize = 1 << 21;
 
+/// The expiry of a lease is one step too, and cannot be rejected. This many keys take 1 to 3 s.
+const MAX_LEASE_KEYS: usize = 1 << 20;
+
 /// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
@@ -398,8 +401,9 @@ impl Node {
         let overfills = |put: &PutRequest| {
             let id = LeaseId(put.lease);
             let keys = lessor.key_count(id);
-            let is_full = keys >= KEYS_AT_ONCE
-                && store.deletion_bytes(keys) + long_key_bytes >= BUDGET.limit() / 5;
+            let is_full = keys >= MAX_LEASE_KEYS
+                || keys >= KEYS_AT_ONCE
+                    && store.deletion_bytes(keys) + long_key_bytes >= BUDGET.limit() / 5;
             u64::from(is_full && lessor.holder(&put.key) != Some(id))
         };
         if command::sum_puts(command, overfills) > 0 {
