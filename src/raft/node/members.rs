@@ -328,7 +328,7 @@ impl Node {
         let own = format!("{:x}", self.identity().member_id);
         let linked = self.responds(id);
         let mut safe = cluster.strict_remove(id, linked, connected);
-        if safe.is_ok() && self.is_needed_for_quorum(id) {
+        if safe.is_ok() && linked && self.is_needed_for_quorum(id) {
             safe = Err(ApiError::Unhealthy);
         }
         safe.inspect_err(|error| {

@@ -235,7 +235,7 @@ impl Node {
         match self.stall()? {
             // A member that cannot write to disk cannot vote, so the other voters must form a quorum without it.
             Stall::Log => self
-                .has_quorum_without_self()
+                .other_voters_are_majority(|id| self.peers().is_active(id))
                 .then_some("disk writes of this leader hang"),
             Stall::Thread | Stall::Engine | Stall::Apply => Some("this leader is stalled"),
         }

@@ -107,10 +107,15 @@ impl Node {
         self.0.state.tables.stop_on_damage(may);
     }
 
-    /// Returns true if a majority of the voters is reachable without this member. The caller may hold the store's lock.
+    /// Returns true if a majority of the voters can commit without this member. The caller may hold the store's lock.
     pub(in crate::raft) fn has_quorum_without_self(&self) -> bool {
+        self.other_voters_are_majority(|id| self.0.peers.is_fit(id))
+    }
+
+    /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.
+    pub(super) fn other_voters_are_majority(&self, test: impl Fn(u64) -> bool) -> bool {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);
-        let is_here = |id: u64| id != own && peers.is_connected(id) && peers.is_active(id);
+        let is_here = |id: u64| id != own && peers.is_connected(id) && test(id);
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         voters.iter().filter(|id| is_here(**id)).count() > voters.len() / 2
     }
