@@ -178,6 +178,11 @@ impl FreeSpace {
         if is_free { reserved } else { 0 }
     }
 
+    /// Returns false if a file system does not report its free space.
+    pub fn is_known(&self) -> bool {
+        self.is_known
+    }
+
     /// Returns true while a disk has little free space.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)

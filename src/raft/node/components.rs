@@ -65,6 +65,7 @@ impl Components {
             engine: options.engine,
             disk: environment.disk.clone(),
             dir: opened.dir.snap.clone(),
+            is_space_known: opened.free_space.is_known(),
             clock: environment.clock.clone(),
             fatal: environment.fatal.clone(),
             failures: Mutex::default(),

@@ -36,6 +36,8 @@ pub struct Space {
     pub engine: Kind,
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
+    /// False if the file system does not report its free space. Some always report 0.
+    pub is_space_known: bool,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
     /// The failures of earlier snapshot transfers. They need a lock, because one transfer may end while the next one
@@ -97,7 +99,10 @@ impl Space {
     pub fn check(&self, bytes: u64) -> Result<(), Fault> {
         let free = match self.engine {
             Kind::Memory => None,
-            _ => self.disk.free(&self.dir),
+            _ => self
+                .disk
+                .free(&self.dir)
+                .filter(|(free, _)| *free > 0 || self.is_space_known),
         };
         let Some((free, _)) = free.filter(|&(free, size)| free < free_space::low(size)) else {
             return Ok(());
@@ -158,6 +163,7 @@ mod tests {
             engine: Kind::Sled,
             disk: Arc::new(disk.clone()),
             dir: "/member/snap".into(),
+            is_space_known: true,
             clock: clock.clone(),
             fatal,
             failures: Mutex::default(),
