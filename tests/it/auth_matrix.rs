@@ -247,8 +247,9 @@ fn txns() -> Vec<Row> {
     inner.extend(deletes.map(|(request, needs)| (Request::RequestDeleteRange(request), needs)));
     let mut rows = vec![
         row(TxnRequest::default(), NOTHING),
+        row(nest_in_untaken_branches(TxnRequest::default(), 2), NOTHING),
         row(
-            nest_in_untaken_branches(TxnRequest::default(), 2),
+            nest_in_untaken_branches(TxnRequest::default(), 60),
             [Authenticated],
         ),
     ];
