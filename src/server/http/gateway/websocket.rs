@@ -178,14 +178,14 @@ pub fn accept(
     parts.method = http::Method::POST;
     let (owner, stop) = (gateway.clone(), gateway.member.stop.clone());
     gateway.member.streams.spawn("websocket", async move {
-        let serve = pin!(async {
+        let serve = async {
             match upgrade.await {
                 Ok(socket) => serve(&owner, &path, parts, TokioIo::new(socket), &remote).await,
                 Err(error) => debug!(error = %error, "WebSocket upgrade failed"),
             }
-        });
+        };
         tokio::select! {
-            () = remote.turns.clone().run(serve) => {}
+            () = serve => {}
             () = remote.memory.stalled() => {}
             () = CONNECTIONS.evicted(&remote, MAX_MESSAGE_BYTES) => {}
             () = slot.taken.cancelled() => {}
@@ -264,9 +264,13 @@ async fn serve(
             _ => CloseCode::Normal,
         }
     };
-    let code = tokio::select! {
-        code = read(input, sender, remote) => code,
-        code = answer => code,
+    // Run them in separate turns: the call is exempt while it waits for a permit, but reading must never be.
+    let code = {
+        let (reading, answer) = (pin!(read(input, sender, remote)), pin!(answer));
+        tokio::select! {
+            code = remote.turns.clone().run(reading) => code,
+            code = remote.turns.clone().run(answer) => code,
+        }
     };
     let reason = "".into();
     let close = Message::Close(Some(CloseFrame { code, reason }));
