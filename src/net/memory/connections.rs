@@ -208,14 +208,16 @@ impl State {
                 .admitted
                 .iter()
                 .filter(|(_, it)| it.remote.memory.lacks_user());
-            anonymous.extend(found.map(|(number, _)| (Reverse(*number), *source)));
+            // Take the newest of each address first, so that a flood does not displace the logins of other addresses.
+            let ranked = found.rev().enumerate();
+            anonymous.extend(ranked.map(|(rank, (number, _))| (rank, Reverse(*number), *source)));
         }
         anonymous.sort_unstable();
         let older = anonymous
             .into_iter()
             .skip(MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES));
         let evict =
-            |(Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
+            |(_, Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
         older.filter_map(evict).map(|it| it.remote).collect()
     }
 
