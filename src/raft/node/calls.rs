@@ -65,6 +65,9 @@ const MAX_UNADMITTED: usize = 2048;
 /// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
 const PUT_BYTES: u64 = 512;
 
+/// The largest request that is accepted while the disks are nearly full. Transactions of many deletions still fit.
+const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
+
 /// While it waits, a deletion may grow by its own size, and by these bytes for 2048 keys.
 const DELETION_SLACK_BYTES: usize = 1 << 20;
 
@@ -246,6 +249,10 @@ impl Node {
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
         if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge);
+        }
+        // A request that adds no data still takes space in the log.
+        if length > MAX_BYTES_WITHOUT_SPACE && self.lacks_space() {
+            return Err(ApiError::NoSpace);
         }
         Ok((proposal, length + copied + kept))
     }

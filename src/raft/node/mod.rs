@@ -395,6 +395,8 @@ impl Node {
             state: inner.state.clone(),
             schedule: components.applier.schedule.clone(),
             retention: components.retention,
+            peers: inner.peers.clone(),
+            free_space: inner.free_space.clone(),
             clock: inner.clock.clone(),
         };
         let (tasks, leaders) = (&inner.tasks, &inner.leaders);

@@ -15,7 +15,9 @@ use crate::raft::log::Log;
 use crate::raft::log::entry::Types;
 use crate::raft::log::retention;
 use crate::raft::log::retention::Retention;
+use crate::raft::peers::Peers;
 use crate::runtime::clock::Clock;
+use crate::storage::free_space::FreeSpace;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,6 +31,8 @@ pub struct Purger {
     pub state: Arc<State>,
     pub schedule: Arc<SnapshotSchedule>,
     pub retention: Arc<Retention>,
+    pub peers: Arc<Peers>,
+    pub free_space: Arc<FreeSpace>,
     pub clock: Arc<dyn Clock>,
 }
 
@@ -39,13 +43,11 @@ impl Purger {
     }
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
-        // Retry a purge, because openraft delays it while sending those entries, and forgets it when taking a snapshot.
-        let timeout = match self.purge().await? {
-            true => PURGE_AGAIN_AFTER,
-            false => Duration::MAX,
-        };
+        // Repeat the purge, because openraft delays it while sending those entries, and forgets it when taking a snapshot.
+        // The disk may also have become low.
+        self.purge().await?;
         let due = self.schedule.due.notified();
-        if tokio::time::timeout(timeout, due).await.is_err() {
+        if tokio::time::timeout(PURGE_AGAIN_AFTER, due).await.is_err() {
             return Ok(());
         }
         // Delay the snapshot for a follower that catches up, unless the log is too large: only a snapshot allows a
@@ -72,16 +74,25 @@ impl Purger {
     /// Requests a purge of the log beyond openraft's automatic one, which keeps some entries for slow followers.
     ///
     /// A cluster of one has no followers, so all entries are purged. In a larger cluster, the oldest entries are purged
-    /// until the log fits its size limit. Entries after the last snapshot always stay. Returns true if a purge was
-    /// requested.
-    async fn purge(&self) -> Result<bool, Ended<Types>> {
-        let upto = self.surplus().min(self.snapshot());
+    /// until the log fits its size limit. Entries after the last snapshot always stay.
+    async fn purge(&self) -> Result<(), Ended<Types>> {
+        let upto = self.surplus().max(self.unneeded()).min(self.snapshot());
         let (_, purged) = self.log.bounds();
-        let Some(upto) = upto.filter(|upto| *upto > purged.map_or(0, |id| id.index())) else {
-            return Ok(false);
-        };
-        self.raft.trigger().purge_log(upto).await?;
-        Ok(true)
+        match upto.filter(|upto| *upto > purged.map_or(0, |id| id.index())) {
+            Some(upto) => self.raft.trigger().purge_log(upto).await,
+            None => Ok(()),
+        }
+    }
+
+    /// On a disk that is low on space, returns the last index that all other members have applied.
+    fn unneeded(&self) -> Option<u64> {
+        let metrics = self.raft.server_metrics();
+        let members = metrics.borrow_watched().membership_config.clone();
+        let others = members
+            .nodes()
+            .filter(|(id, _)| **id != self.log.member_id());
+        let applied = others.map(|(id, _)| self.peers.applied(*id).index);
+        applied.min().filter(|_| self.free_space.is_low())
     }
 
     /// Returns the index up to which the log is purged regardless of openraft's settings. In a cluster of one, that is

@@ -47,6 +47,12 @@ async fn full_disk_rejects_writes_until_there_is_space() {
     let refused = node.propose(put("k", "w"), Caller::default()).await;
     assert!(is_no_space(&refused), "{refused:?}");
     assert_eq!(get(&node, "k"), "v");
+    let long = Command::DeleteRange(DeleteRangeRequest {
+        key: vec![b'k'; 1 << 20],
+        ..DeleteRangeRequest::default()
+    });
+    let refused = node.propose(long, Caller::default()).await;
+    assert!(is_no_space(&refused), "{refused:?}");
     let delete = Command::DeleteRange(DeleteRangeRequest {
         key: "k".into(),
         ..DeleteRangeRequest::default()
@@ -120,6 +126,27 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
     put_at(others[1], "k", "w").await;
     disks[first].set_others(0);
     until("all data", || get(&nodes[first], "k") == "w").await;
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
+async fn member_with_a_low_disk_purges_the_entries_that_all_have_applied() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let disks = [1, 2].map(SimDisk::new);
+    let mut nodes = Vec::new();
+    for (number, disk) in (1..).zip(&disks) {
+        let mut options = founder(&scratch, number, 2);
+        (options.engine, options.snapshot_count) = (Kind::Sled, 10);
+        nodes.push(start_on(disk, &net, options).await);
+    }
+    for _ in 0..30 {
+        put_at(&nodes[0], "k", "v").await;
+    }
+    assert_eq!(nodes[0].log_bounds().1, None);
+    leave_free(&disks[0], 40 << 20);
+    until("the log is purged", || nodes[0].log_bounds().1.is_some()).await;
     for node in nodes {
         net.stop(node).await;
     }
