@@ -219,10 +219,11 @@ impl Store {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()
     }
 
-    /// Estimates the bytes that applying a request allocates beyond its own size: its paths, and the stored value that
-    /// its event or its error repeats.
+    /// Estimates the bytes that applying a request allocates beyond its own size: the paths of its parents, and the stored
+    /// value that its event or its error repeats. A request that stores no path still looks them up.
     pub fn copied_bytes(&self, request: &V2Request) -> usize {
-        path_bytes(request) + self.read(&request.path).map_or(0, str::len)
+        let levels = request.path.matches('/').count().min(MAX_LEVELS);
+        levels * request.path.len() + self.read(&request.path).map_or(0, str::len)
     }
 
     /// Returns true if the request makes a key's value longer, and all values already take `max_bytes` or more.
@@ -235,6 +236,7 @@ impl Store {
     /// Returns true if the request can add a node, and the stored paths already take `max_bytes` or more.
     pub fn lacks_space_for_path(&self, request: &V2Request, max_bytes: usize) -> bool {
         self.stored_path_bytes >= max_bytes
+            && request.path.starts_with(KEYS)
             && matches!(request.action(), V2Action::Set | V2Action::Create)
             && (request.in_order || self.nodes.get(&NodePath::new(&request.path)).is_none())
     }
