@@ -1,6 +1,7 @@
 //! `/v2/keys`: parses reads, writes and watches, and builds their responses.
 
 use std::sync::Arc;
+use std::sync::Weak;
 
 use bytes::Bytes;
 use futures_util::Stream;
@@ -76,7 +77,13 @@ const QUEUED_EVENTS_ONCE: usize = 1;
 const BACKLOG_EVENTS: usize = 100_000;
 
 /// An event in the queue of a watcher, and the charge for its memory.
-type Queued = (Arc<V2Event>, Charge);
+type Queued = (QueuedEvent, Charge);
+
+enum QueuedEvent {
+    Kept(Arc<V2Event>),
+    /// A large event without a charge. It is lost once the store's history drops it.
+    InHistory(Weak<V2Event>),
+}
 
 pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
     let method = request.method().clone();
@@ -475,8 +482,8 @@ fn watch(
     let events = Box::pin(watch_events(watch, events, listener.memory.account()));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
-        // Without memory, abort the response. After a normal end, the client would wait again, and miss this event.
-        let page = charged_page(event, listener.memory.account()).await;
+        // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss it.
+        let page = async { charged_page(event?, listener.memory.account()).await }.await;
         let may_read = listener.may_read().await;
         may_read.then_some((page, (events, listener)))
     });
@@ -497,7 +504,11 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
         false => (BUDGET.share(Kind::Events) / BACKLOG_EVENTS).max(event.encoded_len()),
     };
     let charge = account.try_charge(Kind::Events, bytes);
-    charge.is_ok_and(|charge| queue.try_send((event.clone(), charge)).is_ok())
+    let queued = match is_empty && page::event_bytes(event) >= SMALL_BYTES {
+        true => QueuedEvent::InHistory(Arc::downgrade(event)),
+        false => QueuedEvent::Kept(event.clone()),
+    };
+    charge.is_ok_and(|charge| queue.try_send((queued, charge)).is_ok())
 }
 
 /// Waits for memory, then serializes an event for a watcher.
@@ -535,11 +546,12 @@ fn watch_events(
     watch: Watch,
     events: mpsc::Receiver<Queued>,
     account: &Arc<Account>,
-) -> impl Stream<Item = Arc<V2Event>> + Send + use<> {
+) -> impl Stream<Item = Result<Arc<V2Event>, ApiError>> + Send + use<> {
     let count = watch.past.len();
     let charged = watch.past.into_iter().enumerate().map_while(|(at, event)| {
         let bytes = if at == 0 { 0 } else { event.encoded_len() };
-        Some((event, account.try_charge(Kind::Events, bytes).ok()?))
+        let charge = account.try_charge(Kind::Events, bytes).ok()?;
+        Some((QueuedEvent::Kept(event), charge))
     });
     let past: Vec<Queued> = charged.collect();
     let queue = (past.len() == count).then_some((events, watch.registration));
@@ -549,7 +561,10 @@ fn watch_events(
     });
     stream::iter(past).chain(next).map(|(event, charge)| {
         charge.account().note_sent(charge.bytes());
-        event
+        match event {
+            QueuedEvent::Kept(event) => Ok(event),
+            QueuedEvent::InHistory(event) => event.upgrade().ok_or(ApiError::TooManyRequests),
+        }
     })
 }
 
@@ -597,6 +612,28 @@ mod tests {
         let (queue, events) = mpsc::channel(QUEUED_EVENTS);
         assert!(enqueue(&queue, &account, &event));
         assert_eq!(watch_events(watch, events, &account).count().await, 2);
+    }
+
+    #[tokio::test]
+    async fn unread_watch_does_not_keep_a_large_event_without_a_charge() {
+        let [account] = accounts(10_000_000);
+        let event = Arc::new(V2Event {
+            node: Some(V2Node {
+                value: Some("x".repeat(SMALL_BYTES)),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        let (queue, events) = mpsc::channel(QUEUED_EVENTS);
+        assert!(enqueue(&queue, &account, &event));
+        drop((event, queue));
+        let watch = Watch {
+            index: 0,
+            past: Vec::new(),
+            registration: None,
+        };
+        let sent: Vec<_> = watch_events(watch, events, &account).collect().await;
+        assert!(matches!(sent[..], [Err(_)]));
     }
 
     #[test]
