@@ -399,7 +399,8 @@ impl Checkpointer {
             unread.from = loop {
                 let start = Instant::now();
                 let compared = self.compare(&mut audit, unread.engine)?;
-                thread::sleep(start.elapsed() * PAUSE_PER_SLICE);
+                // The slice includes waits for the disk, which must not delay a compaction or a shutdown several times.
+                thread::sleep(CHECK_INTERVAL.min(start.elapsed() * PAUSE_PER_SLICE));
                 match compared {
                     Some(next) => break next,
                     None if self.stop.is_cancelled() => return Ok(Some(unread)),
