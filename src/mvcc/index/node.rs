@@ -18,6 +18,7 @@ use super::Freed;
 use super::Handle;
 use super::Version;
 use super::Visit;
+use super::bytes;
 use super::entry::Entry;
 use super::leaf::Leaf;
 use super::log::Log;
@@ -107,6 +108,14 @@ impl Allowance {
 }
 
 impl<const N: usize> Node<N> {
+    /// Returns the first or the last key. `pick` chooses one of the children or keys of each node, which has at least one.
+    fn edge_key<'a>(&'a self, pick: fn(usize) -> usize, buffer: &'a mut Vec<u8>) -> &'a [u8] {
+        match self {
+            Node::Leaf(leaf) => leaf.key(pick(leaf.len()), buffer),
+            Node::Inner(inner) => inner.children[pick(inner.children.len())].edge_key(pick, buffer),
+        }
+    }
+
     pub(super) fn new() -> Node<N> {
         Node::Leaf(Box::new(Leaf::new()))
     }
@@ -665,7 +674,22 @@ impl<const N: usize> Inner<N> {
             self.children[index].compact(revision, allowed, freed);
             self.garbage[index] = self.children[index].garbage();
             index = self.tidy(index);
+            (index.saturating_sub(1)..=index).for_each(|at| self.shorten_separator(at));
         }
+    }
+
+    /// Replaces a long separator by the shortest one for the keys that are left. It could otherwise keep a copy of a
+    /// deleted key.
+    fn shorten_separator(&mut self, index: usize) {
+        if index + 1 >= self.children.len() || !self.separators.is_long(index) {
+            return;
+        }
+        let (mut low, mut high) = (Vec::new(), Vec::new());
+        let left = self.children[index].edge_key(|len| len - 1, &mut low);
+        let right = self.children[index + 1].edge_key(|_| 0, &mut high);
+        let separator = bytes::separator(left, right);
+        self.separators.remove(index);
+        self.separators.insert(index, &separator);
     }
 
     /// Removes child `index` if it is empty, or merges it with a sibling if both fit in three quarters of a node.

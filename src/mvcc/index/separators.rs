@@ -72,6 +72,10 @@ impl<const N: usize> Separators<N> {
         &self.heap[self.start(index)..self.ends[index] as usize]
     }
 
+    pub(super) fn is_long(&self, index: usize) -> bool {
+        self.in_heap(index).len() == LONG
+    }
+
     /// The number of long separators before `index`. Each long separator has its own allocation.
     #[cold]
     fn long_before(&self, index: usize) -> usize {

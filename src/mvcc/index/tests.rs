@@ -813,6 +813,24 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
 }
 
 #[test]
+fn compaction_frees_the_separator_between_two_long_keys() {
+    const LONG: usize = 100_000;
+    let mut index = Index::<4>::with_nodes();
+    let long = [b'1', b'2'].map(|last| [&[b'b'; LONG][..], &[last]].concat());
+    // In this order, the leaf splits between the long keys.
+    let keys = [&b"c1"[..], &long[1], &long[0], b"a2", b"a1", b"c2"];
+    for (main, key) in (2..).zip(keys) {
+        index.put(key, at(main), Handle::BARE);
+    }
+    assert!(index.root.bytes() > 3 * LONG);
+    index.delete(&long[0], at(10));
+    index.delete(&long[1], at(11));
+    while !index.compact(12, 100, &mut Vec::new()) {}
+    index.check(12);
+    assert!(index.root.bytes() < LONG, "{} bytes", index.root.bytes());
+}
+
+#[test]
 fn a_range_deletion_equals_the_deletion_of_each_key() {
     let mut pair = Pair::<4>::new(1, 300);
     // Some keys get more than 1 KiB, so that `check` covers their excess bytes.
