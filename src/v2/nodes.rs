@@ -68,8 +68,13 @@ impl Nodes {
     pub fn remove(&mut self, node_path: &NodePath) {
         let (first, part) = self.change(node_path);
         part.remove(node_path);
-        if part.is_empty() && first != NodePath::new("/") {
-            Arc::make_mut(&mut self.0).remove(&first);
+        // A part must not keep a deleted path as its start, because that path can be long.
+        if first == *node_path && first != NodePath::new("/") {
+            let parts = Arc::make_mut(&mut self.0);
+            let part = parts.remove(&first).expect("it was found");
+            if let Some(next) = part.keys().next().cloned() {
+                parts.insert(next, part);
+            }
         }
     }
 
@@ -155,5 +160,30 @@ impl Iterator for Walk {
             self.refill();
         }
         self.ready.next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_start_with_paths_that_exist() {
+        let (mut nodes, path) = (Nodes::default(), |number| {
+            NodePath::new(&format!("/{number:04}"))
+        });
+        (0..1000).for_each(|number| nodes.insert(path(number), V2Node::default()));
+        (0..1000)
+            .step_by(2)
+            .for_each(|number| nodes.remove(&path(number)));
+        assert!(nodes.0.len() > 2);
+        assert!(
+            nodes
+                .0
+                .keys()
+                .skip(1)
+                .all(|first| nodes.get(first).is_some())
+        );
+        assert!((0..1000).all(|number| nodes.get(&path(number)).is_some() == (number % 2 == 1)));
     }
 }
