@@ -177,7 +177,7 @@ refusals! {
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client stopped reading it; start it again",
     SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
     KeysTooLong ResourceExhausted "etcdserver: keys of more than 1 KiB exceed their total size limit; use shorter keys, or delete long keys first",
-    V2PathsTooLong ResourceExhausted "etcdserver: the paths of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit if it is under 8GiB",
+    V2PathsTooLong ResourceExhausted "etcdserver: the paths of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit if it is under 2GiB",
     V2ValuesTooLong ResourceExhausted "etcdserver: the values of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit",
     DeletionTooLarge ResourceExhausted "etcdserver: not enough memory to delete this many keys at once; delete them in smaller ranges, or raise --memory-limit",
     DeletionLacksSpace ResourceExhausted "etcdserver: not enough disk space to delete this many keys at once; delete fewer keys and compact, or free disk space",

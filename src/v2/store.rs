@@ -228,15 +228,13 @@ impl Store {
 
     /// Returns true if the request makes a key's value longer, and all values already take `max_bytes` or more.
     pub fn lacks_space_for_value(&self, request: &V2Request, max_bytes: usize) -> bool {
-        self.value_bytes >= max_bytes
-            && request.path.starts_with(KEYS)
+        self.value_bytes >= limit_for(request, max_bytes)
             && request.value.len() > self.read(&request.path).map_or(0, str::len)
     }
 
     /// Returns true if the request can add a node, and the stored paths already take `max_bytes` or more.
     pub fn lacks_space_for_path(&self, request: &V2Request, max_bytes: usize) -> bool {
-        self.stored_path_bytes >= max_bytes
-            && request.path.starts_with(KEYS)
+        self.stored_path_bytes >= limit_for(request, max_bytes)
             && matches!(request.action(), V2Action::Set | V2Action::Create)
             && (request.in_order || self.nodes.get(&NodePath::new(&request.path)).is_none())
     }
@@ -679,6 +677,14 @@ fn event(
         previous: previous.map(|node| (*node).clone()),
         time_ms: now_ms,
         quiet,
+    }
+}
+
+/// Users and roles may exceed a limit by a quarter, so that the keys of a guest cannot lock out root.
+fn limit_for(request: &V2Request, max_bytes: usize) -> usize {
+    match request.path.starts_with(KEYS) {
+        true => max_bytes,
+        false => max_bytes + max_bytes / 4,
     }
 }
 

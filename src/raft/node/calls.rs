@@ -54,7 +54,7 @@ const MAX_BACKLOG: u64 = 5000;
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
 /// The maximum bytes of all v2 paths. One deletion can copy and compare them all while it locks the store.
-const MAX_V2_PATH_BYTES: usize = 256 << 20;
+const MAX_V2_PATH_BYTES: usize = 64 << 20;
 
 /// A smaller proposal usually needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
 const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
