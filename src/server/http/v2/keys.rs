@@ -512,10 +512,14 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
 }
 
 /// Waits for memory, then serializes an event for a watcher.
-async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Data, ApiError> {
+async fn charged_page(mut event: Arc<V2Event>, account: &Arc<Account>) -> Result<Data, ApiError> {
     let (bytes, mut charge) = (page::event_bytes(&event), account.charge(Kind::Responses));
     if reserve(&mut charge, bytes).is_err() {
+        // Nothing is charged during the wait, so leave the event to the store's history.
+        let waiting = Arc::downgrade(&event);
+        drop(event);
         charge.retry().await?;
+        event = waiting.upgrade().ok_or(ApiError::TooManyRequests)?;
     } else if charge.bytes() == 0 {
         // `reserve` ignores a short text, but HTTP/2 buffers thousands of short events for each watch.
         let most = BUFFERED_FRAME_BYTES + bytes * page::MAX_EXPANSION;
@@ -769,7 +773,8 @@ mod tests {
         let _unread = account
             .try_charge(Kind::Responses, 4_000_000)
             .expect("fits");
-        let waiting = charged_page(event, &account).now_or_never();
-        assert!(waiting.is_none());
+        let mut waiting = Box::pin(charged_page(event.clone(), &account));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&event), 1, "it is not charged");
     }
 }
