@@ -121,9 +121,9 @@ impl Session {
         }
         let allowed = |machine: &Machine| {
             machine.check_access(&self.who, &command)?;
-            match (&self.who, &command) {
+            match (self.who.name(), &command) {
                 // Empty nested transactions need no permission, but would still take a log entry.
-                (Who::Anonymous, Command::Txn(txn)) if txn.encoded_len() > ANONYMOUS_TXN_BYTES => {
+                ("", Command::Txn(txn)) if txn.encoded_len() > ANONYMOUS_TXN_BYTES => {
                     machine.auth.check_user(&self.who)
                 }
                 _ => Ok(()),
