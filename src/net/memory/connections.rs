@@ -101,6 +101,16 @@ struct Entry {
     buffer_bytes: usize,
 }
 
+impl Entry {
+    fn weight(&self) -> usize {
+        self.remote.memory.total() + self.buffer_bytes
+    }
+
+    fn is_heavy(&self) -> bool {
+        self.weight() > LIGHT_BYTES || self.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
+    }
+}
+
 /// The connections of one [`Source`], numbered from oldest to newest.
 struct Client {
     waiting: BTreeMap<u64, Entry>,
@@ -199,8 +209,8 @@ impl State {
         }
     }
 
-    /// Evicts the connections that lack a login, except for the newest few. Their weight does not matter, because their
-    /// buffers are not charged. Returns their clients.
+    /// Evicts the connections that lack a login, except for a few new and light ones. Idle ones are evicted too, because
+    /// their buffers are not charged. Returns their clients.
     fn evict_anonymous(&mut self, limit: usize) -> Vec<Arc<Remote>> {
         let mut anonymous = Vec::new();
         for (source, client) in &self.clients {
@@ -210,15 +220,17 @@ impl State {
                 .filter(|(_, it)| it.remote.memory.lacks_user());
             // Take the newest of each address first, so that a flood does not displace the logins of other addresses.
             let ranked = found.rev().enumerate();
-            anonymous.extend(ranked.map(|(rank, (number, _))| (rank, Reverse(*number), *source)));
+            anonymous.extend(
+                ranked.map(|(rank, (number, it))| (it.is_heavy(), rank, Reverse(*number), *source)),
+            );
         }
         anonymous.sort_unstable();
-        let older = anonymous
-            .into_iter()
-            .skip(MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES));
+        let light = anonymous.partition_point(|(is_heavy, ..)| !is_heavy);
+        let kept = light.min(MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES));
         let evict =
-            |(_, Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
-        older.filter_map(evict).map(|it| it.remote).collect()
+            |(_, _, Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
+        let evicted = anonymous.into_iter().skip(kept).filter_map(evict);
+        evicted.map(|it| it.remote).collect()
     }
 
     /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
@@ -227,11 +239,8 @@ impl State {
         let mut ranked = Vec::new();
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
-                let weight = entry.remote.memory.total() + entry.buffer_bytes;
-                if weight > LIGHT_BYTES
-                    || entry.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
-                {
-                    ranked.push((weight, *number, *source));
+                if entry.is_heavy() {
+                    ranked.push((entry.weight(), *number, *source));
                 }
             }
         }
@@ -631,6 +640,19 @@ mod tests {
         let connections = Connections::new();
         let _open = (charged(&connections, 900), anonymous(&connections, false));
         assert_eq!(measure(&connections, 94), [0; 10 - MIN_ANONYMOUS]);
+    }
+
+    #[test]
+    fn a_small_budget_closes_a_single_heavy_connection_without_a_login() {
+        let (connections, mut heavy) = (Connections::new(), remote(FLOOD));
+        let account = account_without_login(heavy.client);
+        let _held = account
+            .try_charge(Kind::Requests, 2 * LIGHT_BYTES)
+            .expect("it fits");
+        Arc::get_mut(&mut heavy).expect("not shared").memory = account;
+        let mut slot = connections.insert(&heavy, false, usize::MAX, 0);
+        connections.reduce_largest(LIMIT);
+        assert!(is_evicted(&mut slot));
     }
 
     #[test]
