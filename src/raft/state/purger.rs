@@ -65,6 +65,8 @@ impl Purger {
         // openraft builds one snapshot at a time, and ignores triggers meanwhile.
         while self.snapshot() < Some(applied) {
             self.raft.trigger().snapshot().await?;
+            // The snapshot may wait for the space that this frees.
+            self.purge().await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         info!("snapshot-index" = self.snapshot(), "saved snapshot to disk");
@@ -84,15 +86,19 @@ impl Purger {
         }
     }
 
-    /// On a disk that is low on space, returns the last index that all other members have applied.
+    /// On a disk that is low on space, returns the last index that all running members have applied. A full disk keeps no
+    /// entries for others.
     fn unneeded(&self) -> Option<u64> {
-        let metrics = self.raft.server_metrics();
-        let members = metrics.borrow_watched().membership_config.clone();
-        let others = members
-            .nodes()
-            .filter(|(id, _)| **id != self.log.member_id());
-        let applied = others.map(|(id, _)| self.peers.applied(*id).index);
-        applied.min().filter(|_| self.free_space.is_low())
+        if !self.free_space.is_low() {
+            return None;
+        }
+        let running = self
+            .peers
+            .active()
+            .into_iter()
+            .filter(|_| !self.free_space.is_full());
+        let applied = running.map(|(id, _)| self.peers.applied(id).index);
+        Some(applied.min().unwrap_or(u64::MAX))
     }
 
     /// Returns the index up to which the log is purged regardless of openraft's settings. In a cluster of one, that is

@@ -132,12 +132,13 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
 }
 
 #[tokio::test]
-async fn member_with_a_low_disk_purges_the_entries_that_all_have_applied() {
+async fn member_with_a_low_disk_purges_the_entries_that_no_running_member_needs() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let disks = [1, 2].map(SimDisk::new);
     let mut nodes = Vec::new();
     for (number, disk) in (1..).zip(&disks) {
-        let mut options = founder(&scratch, number, 2);
+        // The third member never starts.
+        let mut options = founder(&scratch, number, 3);
         (options.engine, options.snapshot_count) = (Kind::Sled, 10);
         nodes.push(start_on(disk, &net, options).await);
     }
