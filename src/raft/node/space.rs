@@ -19,7 +19,7 @@ use crate::storage::free_space::FreeSpace;
 use crate::storage::free_space::RESERVE_ROOM;
 use crate::telemetry::raw;
 
-/// A deletion of at most these bytes, or 2048 keys, is accepted even on a full disk.
+/// A deletion of at most these bytes, or 2048 keys, is accepted even on a nearly full disk.
 const SMALL_DELETION_BYTES: usize = 1 << 20;
 
 /// How often free disk space is measured. A fast disk writes 20 MB in this time, less than the threshold for low space.
@@ -90,6 +90,9 @@ impl Node {
     pub fn has_space_to_delete(&self, bytes: usize) -> bool {
         // Half of the bytes are buffered for the disk. During an alarm, other members may have only their reserve.
         let buffered = bytes as u64 / 2;
+        if bytes > 0 && self.0.free_space.is_last_room() && self.lacks_space() {
+            return false;
+        }
         bytes <= SMALL_DELETION_BYTES
             || buffered <= self.0.free_space.room()
                 && (buffered <= RESERVE_ROOM || !self.lacks_space())

@@ -70,6 +70,33 @@ async fn full_disk_rejects_writes_until_there_is_space() {
 }
 
 #[tokio::test]
+async fn deletions_leave_the_last_room_to_a_compaction() {
+    let (disk, scratch) = (SimDisk::new(1), Scratch::new());
+    let node = start_on(&disk, &Net::default(), scratch.options(Kind::Sled)).await;
+    let revision = put_at(&node, "k", "v").await;
+    leave_free(&disk, 0);
+    until("the reserve is freed", || {
+        node.free_space().free() > 0 && node.lacks_space()
+    })
+    .await;
+    leave_free(&disk, 19 << 20);
+    until("little room", || node.free_space().is_last_room()).await;
+    let delete = Command::DeleteRange(DeleteRangeRequest {
+        key: "k".into(),
+        ..DeleteRangeRequest::default()
+    });
+    let refused = node.propose(delete, Caller::default()).await;
+    assert!(refused.is_err(), "{refused:?}");
+    let compaction = Command::Compaction(CompactionRequest {
+        revision,
+        ..CompactionRequest::default()
+    });
+    let compacted = node.propose(compaction, Caller::default()).await;
+    compacted.expect("there is room for it");
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn member_starts_without_any_free_space() {
     let (disk, scratch) = (SimDisk::new(1), Scratch::new());
     let options = scratch.options(Kind::Sled);
