@@ -108,8 +108,11 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
         let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
-        // The limits for deletions depend on their keys, which a follower that lags does not know yet.
-        if deletes_range(&command) && !self.is_leader() {
+        // The limits depend on the stored data, which a follower that lags does not know yet. For a deletion, a single
+        // missing entry can matter.
+        let is_far_behind =
+            self.0.is_far_behind.load(Ordering::Relaxed) && command::cost(&command) > 0;
+        if (is_far_behind || deletes_range(&command)) && !self.is_leader() {
             Box::pin(self.read_index()).await?;
         }
         self.count_values(&command)?;

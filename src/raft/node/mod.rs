@@ -24,6 +24,7 @@ mod view;
 mod watches;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 
 use openraft::Config;
@@ -134,6 +135,8 @@ struct Inner {
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
+    /// True if the log of another member was far longer at the last round of pings.
+    is_far_behind: AtomicBool,
     /// The IDs of the members that have an alarm for a full disk. [`Node::watch_free_space`] updates them.
     disk_alarms: RwLock<Vec<u64>>,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
@@ -306,6 +309,7 @@ impl Node {
             handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
             free_space: opened.free_space,
+            is_far_behind: AtomicBool::new(false),
             disk_alarms: RwLock::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),

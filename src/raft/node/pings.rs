@@ -3,6 +3,7 @@
 //! to vote.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -13,6 +14,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
+use super::election::MAX_LAG_ENTRIES;
 use crate::error::Fault;
 use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
@@ -66,6 +68,8 @@ impl Node {
                         self.campaign(&mut campaigned).await;
                     }
                     self.log_foreign();
+                    let is_far_behind = self.lacks_entries_beyond(MAX_LAG_ENTRIES);
+                    self.0.is_far_behind.store(is_far_behind, Ordering::Relaxed);
                     let others = self.others();
                     self.peers().retain(&others);
                     self.links().retain(|id| others.contains(&id) || self.peers().is_connected(id));

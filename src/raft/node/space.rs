@@ -100,9 +100,14 @@ impl Node {
 
     /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.
     pub fn misses_entries(&self) -> bool {
-        let own = self.log_end().map(|it| it.index);
+        self.0.free_space.is_full() && self.lacks_entries_beyond(0)
+    }
+
+    /// Returns true if a running member has more than `count` entries after the end of this member's log.
+    pub(super) fn lacks_entries_beyond(&self, count: u64) -> bool {
+        let own = self.log_end().map(|it| it.index + count);
         let is_longer = |(_, last): &(u64, Option<LogId>)| last.map(|it| it.index) > own;
-        self.0.free_space.is_full() && self.peers().active().iter().any(is_longer)
+        self.peers().active().iter().any(is_longer)
     }
 
     pub fn free_space(&self) -> &FreeSpace {
