@@ -18,6 +18,7 @@ use crate::raft::log::retention::Retention;
 use crate::raft::peers::Peers;
 use crate::runtime::clock::Clock;
 use crate::storage::free_space::FreeSpace;
+use crate::storage::free_space::RESERVE_ROOM;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -86,18 +87,19 @@ impl Purger {
         }
     }
 
-    /// On a disk that is low on space, returns the last index that all running members have applied. A full disk keeps no
-    /// entries for others.
+    /// On a disk that is low on space, returns the last index that the other members have applied. A stopped member
+    /// counts until only the reserve is left, because it may have no space for a snapshot either.
     fn unneeded(&self) -> Option<u64> {
         if !self.free_space.is_low() {
             return None;
         }
-        let running = self
-            .peers
-            .active()
-            .into_iter()
-            .filter(|_| !self.free_space.is_full());
-        let applied = running.map(|(id, _)| self.peers.applied(id).index);
+        let is_urgent = self.free_space.room() <= RESERVE_ROOM || self.free_space.is_full();
+        let metrics = self.raft.server_metrics();
+        let members = metrics.borrow_watched().membership_config.clone();
+        let counts =
+            |id: &u64| *id != self.log.member_id() && (!is_urgent || self.peers.is_active(*id));
+        let others = members.nodes().map(|(id, _)| *id).filter(counts);
+        let applied = others.map(|id| self.peers.applied(id).index);
         Some(applied.min().unwrap_or(u64::MAX))
     }
 

@@ -159,7 +159,7 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
 }
 
 #[tokio::test]
-async fn member_with_a_low_disk_purges_the_entries_that_no_running_member_needs() {
+async fn member_with_a_full_disk_purges_the_entries_that_no_running_member_needs() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let disks = [1, 2].map(SimDisk::new);
     let mut nodes = Vec::new();
@@ -173,7 +173,7 @@ async fn member_with_a_low_disk_purges_the_entries_that_no_running_member_needs(
         put_at(&nodes[0], "k", "v").await;
     }
     assert_eq!(nodes[0].log_bounds().1, None);
-    leave_free(&disks[0], 40 << 20);
+    leave_free(&disks[0], 0);
     until("the log is purged", || nodes[0].log_bounds().1.is_some()).await;
     for node in nodes {
         net.stop(node).await;
