@@ -174,7 +174,7 @@ refusals! {
     DiskFull Unavailable "etcdserver: the disk of this member is full, and it misses recent changes; use another member",
     DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
     TooManyChanges InvalidArgument "etcdserver: too many changes in the request; ask for at most 1000 origins at a time",
-    SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client stopped reading it; start it again",
+    SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client read it too slowly; start it again",
     SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
     KeysTooLong ResourceExhausted "etcdserver: keys of more than 1 KiB exceed their total size limit; use shorter keys, or delete long keys first",
     V2PathsTooLong ResourceExhausted "etcdserver: the paths of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit if it is under 2GiB",

@@ -283,7 +283,8 @@ impl Machine {
         self.seal(batch, context)
     }
 
-    /// Returns true if `who` may add a lease, of which there can be `most`. Half of them are kept for users who may write.
+    /// Returns true if `who` may add a lease, of which there can be `most`. Half of them are kept for users who may
+    /// write.
     pub fn may_grant(&self, who: &Who, most: usize) -> bool {
         let count = self.lessor.len();
         count < most / 2

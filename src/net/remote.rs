@@ -47,8 +47,8 @@ impl ClientKey {
         }))
     }
 
-    /// Returns a number below [`ClientKey::GROUPS`]. Neighbouring addresses never share a group. The groups of others are
-    /// random, so that a client cannot choose the group of another.
+    /// Returns a number below [`ClientKey::GROUPS`]. The addresses of one /22 never share a group. The groups of others
+    /// are random, so that a client cannot choose the group of another.
     pub(super) fn group(self) -> usize {
         static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         const GROUPS: u64 = ClientKey::GROUPS as u64;

@@ -73,8 +73,8 @@ const SWEEPS_PER_SECOND: usize = 32;
 /// One poll of a connection stops reading after this many new calls. The decoded headers of a call can take 36 KiB.
 const CALLS_PER_POLL: usize = 64;
 
-/// Headers count as one more call for this many bytes. Each byte can be a field, which the HTTP/2 library decodes even if
-/// the headers are already invalid.
+/// Headers count as one more call for this many bytes. Each byte can be a field, which the HTTP/2 library decodes even
+/// if the headers are already invalid.
 const HEADER_BYTES_PER_CALL: usize = 1 << 10;
 
 /// One poll also stops after this many DATA frames, so that the calls can take them. The HTTP/2 library closes a

@@ -68,8 +68,8 @@ pub struct FreeSpace {
     free: AtomicU64,
     /// The bytes that could still be buffered and written, with the reserve, when last measured.
     room: AtomicU64,
-    /// True if the room was so small that only a compaction may use it.
-    is_last_room: AtomicBool,
+    /// True if so little space was left that only a compaction may use it.
+    is_nearly_exhausted: AtomicBool,
     is_low: AtomicBool,
     is_full: AtomicBool,
     /// False until this process has allocated the disk blocks of the reserve file. In a copy of a data directory, that
@@ -94,7 +94,7 @@ impl FreeSpace {
             reserve: reserve.flatten(),
             free: AtomicU64::new(0),
             room: AtomicU64::new(u64::MAX),
-            is_last_room: AtomicBool::new(false),
+            is_nearly_exhausted: AtomicBool::new(false),
             is_low: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             is_allocated: AtomicBool::new(false),
@@ -122,7 +122,7 @@ impl FreeSpace {
             let reserved = self.reserved();
             let room = (free + reserved).saturating_sub(full(size));
             self.room.store(room, Ordering::Relaxed);
-            self.is_last_room
+            self.is_nearly_exhausted
                 .store(room < full(size) / 4, Ordering::Relaxed);
             is_low = free + reserved < needed(size) + reserve(size);
             is_full = (free < full(size)).then_some(&*self.data);
@@ -212,8 +212,8 @@ impl FreeSpace {
     }
 
     /// Returns true if further deletions would leave no [room](FreeSpace::room) for a compaction.
-    pub fn is_last_room(&self) -> bool {
-        self.is_last_room.load(Ordering::Relaxed)
+    pub fn is_nearly_exhausted(&self) -> bool {
+        self.is_nearly_exhausted.load(Ordering::Relaxed)
     }
 
     /// Returns true if the disk of the data may lack the space that ends an alarm, but has the little that an engine needs

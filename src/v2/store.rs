@@ -219,8 +219,8 @@ impl Store {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()
     }
 
-    /// Estimates the bytes that applying a request allocates beyond its own size: the paths of its parents, and the stored
-    /// value that its event or its error repeats. A request that stores no path still looks them up.
+    /// Estimates the bytes that applying a request allocates beyond its own size: the paths of its parents, and the
+    /// stored value that its event or its error repeats. A request that stores no path still looks them up.
     pub fn copied_bytes(&self, request: &V2Request) -> usize {
         let levels = request.path.matches('/').count().min(MAX_LEVELS);
         levels * request.path.len() + self.read(&request.path).map_or(0, str::len)
@@ -680,7 +680,7 @@ fn event(
     }
 }
 
-/// Users and roles may exceed a limit by a quarter, so that the keys of a guest cannot lock out root.
+/// Users and roles may exceed a limit by a quarter, so that root can still add them when keys fill it.
 fn limit_for(request: &V2Request, max_bytes: usize) -> usize {
     match request.path.starts_with(KEYS) {
         true => max_bytes,

@@ -108,7 +108,8 @@ impl Allowance {
 }
 
 impl<const N: usize> Node<N> {
-    /// Returns the first or the last key. `pick` chooses one of the children or keys of each node, which has at least one.
+    /// Returns the first or the last key. `pick` chooses one of the children or keys of each node, which has at least
+    /// one.
     fn edge_key<'a>(&'a self, pick: fn(usize) -> usize, buffer: &'a mut Vec<u8>) -> &'a [u8] {
         match self {
             Node::Leaf(leaf) => leaf.key(pick(leaf.len()), buffer),

@@ -9,6 +9,8 @@
 //! unknown, but every call is charged. So if the process grows further, the connections with the highest charges are
 //! closed ([`Connections::close_heaviest`]). If that does not help either, nearly all others are closed too: a hostile
 //! client can make the HTTP/2 library keep megabytes for a connection without calls.
+//!
+//! While authentication is on, connections without a login are closed before those of users.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -47,7 +49,8 @@ const MAX_WAITING: usize = 8192;
 /// A client's first connections to essential listeners never wait for memory. Members and probes need fewer than this.
 const ESSENTIAL_CONNECTIONS: usize = 16;
 
-/// While memory is short, at least this many of the newest connections without a login stay open, for logins and probes.
+/// While memory is short, at least this many of the newest connections without a login stay open, for logins and
+/// probes.
 const MIN_ANONYMOUS: usize = 4;
 
 /// 1/32 of the sockets is reserved for evicted connections that their thread has not closed yet. Another 1/32 is
@@ -209,8 +212,8 @@ impl State {
         }
     }
 
-    /// Evicts the connections that lack a login, except for a few new and light ones. Idle ones are evicted too, because
-    /// their buffers are not charged. Returns their clients.
+    /// Evicts the connections that lack a login, except for a few new and light ones. Idle ones are evicted too,
+    /// because their buffers are not charged. Returns their clients.
     fn evict_anonymous(&mut self, limit: usize) -> Vec<Arc<Remote>> {
         let mut anonymous = Vec::new();
         for (source, client) in &self.clients {

@@ -221,13 +221,14 @@ impl Budget {
         self.reserved.store(at_once.max(gradually), SeqCst);
     }
 
-    /// The limit for data, caches and clients. It is lower than [`Budget::limit`] if the last twentieth, in which writes
-    /// are rejected, is less than the [reserve](Budget::reserve).
+    /// The limit for data, caches and clients. It is lower than [`Budget::limit`] if the last twentieth, in which
+    /// writes are rejected, is less than the [reserve](Budget::reserve).
     pub fn working_limit(&self) -> usize {
         self.limit_without(&self.reserved)
     }
 
-    /// The limit near which connections are closed and writes are rejected. A second index can use its reserve without that.
+    /// The limit near which connections are closed and writes are rejected. A second index can use its reserve without
+    /// that.
     fn closing_limit(&self) -> usize {
         match self.second_indexes.load(SeqCst) {
             0 => self.working_limit(),

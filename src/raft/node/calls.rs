@@ -217,8 +217,9 @@ impl Node {
             return Err(ApiError::NoSpace);
         }
         // A lease takes more memory on the leader than on this member, so `is_full` is not enough.
-        let most = MAX_LEASES.min(BUDGET.limit() / LIMIT_PER_LEASE);
-        if matches!(command, Command::LeaseGrant(_)) && !self.machine().may_grant(&caller.who, most)
+        let leases = MAX_LEASES.min(BUDGET.limit() / LIMIT_PER_LEASE);
+        if matches!(command, Command::LeaseGrant(_))
+            && !self.machine().may_grant(&caller.who, leases)
         {
             return Err(ApiError::TooManyRequests);
         }
@@ -309,16 +310,13 @@ impl Node {
             // Check this after the wait, so that waiting proposals cannot all pass at once.
             let checked = self.check_size(command);
             // A deletion that has grown during the wait lacks the admission for its size.
-            let (charged, deletion) = (
-                deletion,
-                admitted
-                    .as_ref()
-                    .map_or(deletion, |_| self.deletion_bytes(command)),
-            );
-            if deletion > 2 * charged + DELETION_SLACK_BYTES {
+            let recounted = admitted
+                .as_ref()
+                .map_or(deletion, |_| self.deletion_bytes(command));
+            if recounted > 2 * deletion + DELETION_SLACK_BYTES {
                 return Some(Err(ApiError::TooManyRequests.into()));
             }
-            let min_keys = match checked.and_then(|()| self.admit_deletion(deletion)) {
+            let min_keys = match checked.and_then(|()| self.admit_deletion(recounted)) {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
             };
@@ -380,7 +378,7 @@ impl Node {
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
             }
-            // They stay in memory, and must leave some for v3 writes.
+            // v2 values stay in memory, and must not take all of it from v3 writes.
             if self
                 .machine()
                 .v2

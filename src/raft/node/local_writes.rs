@@ -38,7 +38,8 @@ impl Node {
         (progress, machine.store.compaction_finished())
     }
 
-    /// Deletes up to `records` tombstones that an older index checkpoint needed. Returns false if none can be deleted now.
+    /// Deletes up to `records` tombstones that an older index checkpoint needed. Returns false if none can be deleted
+    /// now.
     pub fn release_tombstones(&self, records: usize) -> bool {
         let mut machine = self.machine_mut();
         if !self.tables().has_capacity() {

@@ -348,19 +348,16 @@ impl Node {
     /// must then be committed.
     fn can_replace(&self, id: u64) -> bool {
         let voters: Vec<u64> = self.raft().voter_ids().collect();
-        !self.responds(id) && self.majority_responds(&voters)
+        let responding = voters.iter().filter(|id| self.responds(**id));
+        !self.responds(id) && responding.count() > voters.len() / 2
     }
 
-    /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is not
-    /// enough: it also counts members that lag far behind, have a full disk, or are still joining.
+    /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
+    /// not enough: it also counts members that lag far behind, have a full disk, or are still joining.
     fn is_needed_for_quorum(&self, id: u64) -> bool {
         let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|it| *it == id);
         let able = others.iter().filter(|id| self.takes_entries(**id));
         !removed.is_empty() && able.count() <= others.len() / 2
-    }
-
-    fn majority_responds(&self, voters: &[u64]) -> bool {
-        voters.iter().filter(|id| self.responds(**id)).count() > voters.len() / 2
     }
 
     /// Returns true for this member, and for a member that responds to pings.
@@ -377,8 +374,8 @@ impl Node {
         voters.filter(|voter| healthy(voter.id)).count()
     }
 
-    /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need the
-    /// new voter at once, and a tenth of an old log can be a whole snapshot.
+    /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need
+    /// the new voter at once, and a tenth of an old log can be a whole snapshot.
     fn has_caught_up(&self, id: u64) -> bool {
         let (matched, last) = self.progress_of(id);
         matched > 0 && matched * 10 >= last * 9 && self.takes_entries(id)

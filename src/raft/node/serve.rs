@@ -459,8 +459,8 @@ impl Connection {
             return Ok(refuse("this member was removed by --force-new-cluster"));
         }
         let is_founded = self.node.state().incarnation() != 0;
-        // After a change of members that this member has missed, it may not know the candidate's address. A majority may
-        // still need its vote.
+        // After a change of members that this member has missed, it may not know the candidate's address. A majority
+        // may still need its vote.
         let (membership, _) = self.node.effective();
         let has_missed =
             is_founded && request_vote.membership.as_ref().map(entry::log_id_from) > membership;

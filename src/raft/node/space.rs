@@ -90,7 +90,7 @@ impl Node {
     pub fn has_space_to_delete(&self, bytes: usize) -> bool {
         // Half of the bytes are buffered for the disk. During an alarm, other members may have only their reserve.
         let buffered = bytes as u64 / 2;
-        if bytes > 0 && self.0.free_space.is_last_room() && self.lacks_space() {
+        if bytes > 0 && self.0.free_space.is_nearly_exhausted() && self.lacks_space() {
             return false;
         }
         bytes <= SMALL_DELETION_BYTES

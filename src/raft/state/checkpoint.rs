@@ -429,7 +429,7 @@ impl Checkpointer {
         audit.feed(&machine.store)
     }
 
-    /// Writes a checkpoint. A failure is only logged, because it only slows down the next start.
+    /// Writes a checkpoint. A failure slows down the next start, and can discard the last checkpoint.
     fn write_or_warn(&self, pause: u32, schedule: &mut Schedule) {
         let (start, is_damaged) = (Instant::now(), self.is_damaged());
         match self.write(pause, schedule.yields) {

@@ -174,9 +174,9 @@ impl State {
         measured.max(self.tables.live())
     }
 
-    /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
-    /// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
-    /// data at that time.
+    /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent
+    /// once the data has grown by three quarters of the quota that was free when the transfer began. `before` is the
+    /// size of the data at that time.
     pub fn urgent_compaction(&self, before: u64) -> Option<i64> {
         let (growth, size) = (self.tables.live().saturating_sub(before), self.size());
         let machine = self.machine.read();

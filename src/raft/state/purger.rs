@@ -44,8 +44,8 @@ impl Purger {
     }
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
-        // Repeat the purge, because openraft delays it while sending those entries, and forgets it when taking a snapshot.
-        // The disk may also have become low.
+        // Repeat the purge, because openraft delays it while sending those entries, and forgets it when taking a
+        // snapshot. The disk may also have become low.
         self.purge().await?;
         let due = self.schedule.due.notified();
         if tokio::time::timeout(PURGE_AGAIN_AFTER, due).await.is_err() {

@@ -622,8 +622,8 @@ async fn voter_that_missed_a_change_of_members_votes_without_the_address_check()
     let mut nodes = net.found_with(&scratch, 3, lenient).await;
     until_equal(&nodes).await;
     net.stop(nodes.remove(2)).await;
-    put_at(&nodes[0], "k", "v").await;
     let failing = nodes.remove(leader(&nodes).await);
+    put_at(&failing, "k", "v").await;
     let moved = nodes.remove(0);
     let update = MemberUpdateRequest {
         id: moved.identity().member_id,

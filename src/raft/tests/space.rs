@@ -70,7 +70,7 @@ async fn full_disk_rejects_writes_until_there_is_space() {
 }
 
 #[tokio::test]
-async fn deletions_leave_the_last_room_to_a_compaction() {
+async fn deletions_leave_the_last_space_to_a_compaction() {
     let (disk, scratch) = (SimDisk::new(1), Scratch::new());
     let node = start_on(&disk, &Net::default(), scratch.options(Kind::Sled)).await;
     let revision = put_at(&node, "k", "v").await;
@@ -80,19 +80,20 @@ async fn deletions_leave_the_last_room_to_a_compaction() {
     })
     .await;
     leave_free(&disk, 19 << 20);
-    until("little room", || node.free_space().is_last_room()).await;
+    until("little space", || node.free_space().is_nearly_exhausted()).await;
     let delete = Command::DeleteRange(DeleteRangeRequest {
         key: "k".into(),
         ..DeleteRangeRequest::default()
     });
     let refused = node.propose(delete, Caller::default()).await;
-    assert!(refused.is_err(), "{refused:?}");
+    let reason = refused.expect_err("rejected").to_string();
+    assert!(reason.contains("not enough disk space"), "{reason}");
     let compaction = Command::Compaction(CompactionRequest {
         revision,
         ..CompactionRequest::default()
     });
     let compacted = node.propose(compaction, Caller::default()).await;
-    compacted.expect("there is room for it");
+    compacted.expect("there is space for it");
     node.shutdown().await;
 }
 

@@ -78,7 +78,7 @@ pub async fn snapshot(
     let timer = give_up_slow(export.clone(), move || node.has_urgent_compaction(size));
     let sender = Sender {
         session,
-        _idle_timer: spawn("snapshot idle timer", timer),
+        _timer: spawn("snapshot timer", timer),
         export,
         gathered: BytesMut::new(),
         drained: false,
@@ -143,9 +143,9 @@ async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) 
 
 struct Sender {
     session: Session,
-    /// Shared with the idle timer, and with the blocking threads that read the export.
+    /// Shared with the timer, and with the blocking threads that read the export.
     export: Arc<Mutex<Export>>,
-    _idle_timer: Task,
+    _timer: Task,
     gathered: BytesMut,
     /// True once all data of the snapshot has been read from the export.
     drained: bool,

@@ -212,7 +212,8 @@ fn checks_per_address(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }
 
-/// Every address can have its checks in the queue. So a cached password waits only for the guesses of its own group of addresses.
+/// Every address can have its checks in the queue. So a cached password waits only for the guesses of its own group of
+/// addresses.
 fn all_checks() -> usize {
     ClientKey::GROUPS * checks_per_address(threads())
 }

@@ -482,7 +482,8 @@ fn watch(
     let events = Box::pin(watch_events(watch, events, listener.memory.account()));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
-        // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss it.
+        // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
+        // it.
         let page = async { charged_page(event?, listener.memory.account()).await }.await;
         let may_read = listener.may_read().await;
         may_read.then_some((page, (events, listener)))
@@ -544,8 +545,8 @@ fn page_of(event: &Arc<V2Event>) -> Bytes {
     page
 }
 
-/// Yields past events, then new ones. Ends early if the budget has no memory for the past events, or when the store drops
-/// the watcher, for example because its queue is full.
+/// Yields past events, then new ones. Ends early if the budget has no memory for the past events, or when the store
+/// drops the watcher, for example because its queue is full.
 fn watch_events(
     watch: Watch,
     events: mpsc::Receiver<Queued>,

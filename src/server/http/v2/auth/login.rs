@@ -30,7 +30,7 @@ const FEW_ROLES: usize = 8;
 /// The credentials of a request. They are not verified yet.
 pub struct Login {
     user: Claim,
-    /// These count while v2 authentication is off.
+    /// The v3 credentials, which are checked while v2 authentication is off.
     v3: Credentials,
     client: Arc<Account>,
 }
