@@ -165,7 +165,7 @@ impl Batch {
 }
 
 fn encode_proposals(proposals: &[kvpb::Proposal]) -> Vec<u8> {
-    let mut data = Vec::new();
+    let mut data = Vec::with_capacity(prost::encoding::message::encoded_len_repeated(1, proposals));
     for proposal in proposals {
         prost::encoding::message::encode(1, proposal, &mut data);
     }

@@ -274,9 +274,11 @@ impl Node {
         self.admit(&command, &caller)?;
         // Count again, because keys may have been added while a heavy write waited.
         let values = self.count_values(&command)?;
-        let loaded =
-            tokio::time::timeout(inner.timing.request(), self.load_stored(&command, client));
-        loaded.await.map_err(|_| ApiError::Timeout)??;
+        if values > 0 {
+            let loaded = Box::pin(self.load_stored(&command, client));
+            let loaded = tokio::time::timeout(inner.timing.request(), loaded);
+            loaded.await.map_err(|_| ApiError::Timeout)??;
+        }
         let deletion = self.deletion_bytes(&command);
         let (mut proposal, written) = self.build_proposal(command, caller)?;
         // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.

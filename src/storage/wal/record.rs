@@ -201,12 +201,15 @@ impl Group {
     pub fn push(&mut self, record: &Record) -> Location {
         let (fixed, bytes) = record.payload();
         let len = fixed.as_slice().len() + bytes.len();
-        let mut head = [0; HEAD];
-        head[..4].copy_from_slice(&(len as u32).to_le_bytes());
-        head[4] = record.kind();
-        let crc = crc32c::crc32c_append(self.chain, &head[..8]);
-        let crc = crc32c::crc32c_append(crc, fixed.as_slice());
+        // Each call of the checksum has a fixed cost, so the short parts share one.
+        let mut start = [0; 8 + 16];
+        start[..4].copy_from_slice(&(len as u32).to_le_bytes());
+        start[4] = record.kind();
+        start[8..].copy_from_slice(&fixed.bytes);
+        let crc = crc32c::crc32c_append(self.chain, &start[..8 + fixed.len]);
         let crc = crc32c::crc32c_append(crc, bytes);
+        let mut head = [0; HEAD];
+        head[..8].copy_from_slice(&start[..8]);
         head[8..].copy_from_slice(&crc.to_le_bytes());
 
         let location = Location {
@@ -268,8 +271,10 @@ pub fn seal_sector(sector: &mut [u8], index: u64, group: u64, following: u32) {
 
 fn sector_crc(sector: &[u8], index: u64, group: u64) -> u32 {
     let crc = crc32c::crc32c_append(index as u32, &sector[..BODY]);
-    let crc = crc32c::crc32c_append(crc, &group.to_le_bytes());
-    crc32c::crc32c_append(crc, &sector[BODY + 8..BODY + 12])
+    let mut trailer = [0; 12];
+    trailer[..8].copy_from_slice(&group.to_le_bytes());
+    trailer[8..].copy_from_slice(&sector[BODY + 8..BODY + 12]);
+    crc32c::crc32c_append(crc, &trailer)
 }
 
 /// The classification of a sector on disk.
