@@ -267,11 +267,17 @@ pub(super) async fn run<S: Service>(connection: Connection<S>, accepted: Accepte
     // A connection that wakes itself would run 61 times before tokio checks the other sockets. It has separate turns, so
     // that its responses do not wait behind its HTTP/2 calls.
     let turns = Turns::new(&connection.remote.memory);
+    // The connection may wait for the turn of its address. Until then, its buffers are not part of the measured size.
+    let unserved = slot.take_unserved();
+    let serve = |stream| async move {
+        drop(unserved);
+        connection.run(stream).await
+    };
     let served = match socket.register() {
         Ok(stream) => tokio::select! {
             biased;
             () = slot.evicted() => Ok(()),
-            served = turns.run(boxed(connection.run(stream))) => served,
+            served = turns.run(boxed(serve(stream))) => served,
         },
         Err(error) => Err(error.into()),
     };

@@ -361,7 +361,7 @@ impl Connections {
             source,
             number,
             queue,
-            is_unserved: false,
+            unserved: None,
             evicted,
         }
     }
@@ -493,12 +493,20 @@ pub struct Slot<'a> {
     number: u64,
     /// The client's queue, if the connection has to wait for an admission.
     queue: Option<Arc<Semaphore>>,
-    /// True while the connection counts in [`State::unserved`].
-    is_unserved: bool,
+    unserved: Option<Unserved<'a>>,
     evicted: oneshot::Receiver<()>,
 }
 
-impl Slot<'_> {
+/// Counts an admitted connection in [`State::unserved`] until it is dropped.
+pub struct Unserved<'a>(&'a Connections);
+
+impl Drop for Unserved<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().unserved -= 1;
+    }
+}
+
+impl<'a> Slot<'a> {
     /// Waits until there is memory for the connection. Returns `None` if the connection is evicted meanwhile.
     pub async fn admit(mut self) -> Option<Self> {
         let Some(queue) = self.queue.take() else {
@@ -523,15 +531,17 @@ impl Slot<'_> {
             client.admitted.extend(client.waiting.remove_entry(&number));
         });
         state.unserved += 1;
-        self.is_unserved = true;
+        self.unserved = Some(Unserved(connections));
         Some(self)
+    }
+
+    /// Drop the result when the connection runs for the first time.
+    pub fn take_unserved(&mut self) -> Option<Unserved<'a>> {
+        self.unserved.take()
     }
 
     /// Poll this while the connection is served. Completes when the connection must be closed.
     pub async fn evicted(&mut self) {
-        if std::mem::take(&mut self.is_unserved) {
-            self.connections.state.lock().unserved -= 1;
-        }
         let _ = (&mut self.evicted).await;
     }
 }
@@ -540,7 +550,6 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let mut state = self.connections.state.lock();
         state.sockets -= 1;
-        state.unserved -= usize::from(self.is_unserved);
         state.update(self.source, |client| {
             client.waiting.remove(&self.number);
             client.admitted.remove(&self.number);
@@ -807,6 +816,8 @@ mod tests {
         let mut unserved = admit_all(0);
         assert_eq!((unserved.len(), admit_all(0).len()), (45, 1));
         assert!(!unserved.iter_mut().any(is_evicted));
+        assert_eq!(admit_all(0).len(), 1, "they still wait for their turns");
+        unserved.iter_mut().for_each(|it| drop(it.take_unserved()));
         assert_eq!(
             admit_all(0).len(),
             45,
