@@ -93,7 +93,11 @@ impl Purger {
         if !self.free_space.is_low() {
             return None;
         }
-        let is_urgent = self.free_space.room() <= RESERVE_ROOM || self.free_space.is_full();
+        // A full disk takes no entries, so it cannot wait for a member that lags either.
+        if self.free_space.is_full() {
+            return Some(u64::MAX);
+        }
+        let is_urgent = self.free_space.room() <= RESERVE_ROOM;
         let metrics = self.raft.server_metrics();
         let members = metrics.borrow_watched().membership_config.clone();
         let counts =
