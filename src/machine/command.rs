@@ -167,6 +167,9 @@ pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> 
 /// write 72 MiB.
 const V2_VALUE_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 16;
 
+/// The [`weight`] of a change to a user or a role. Even a short one writes the whole record again, up to 1 MiB.
+const AUTH_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 8;
+
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
@@ -174,6 +177,7 @@ pub fn weight(proposal: &Proposal) -> usize {
         Some(Command::Put(request)) => mvcc::txn::put_weight(request),
         Some(Command::Txn(request)) => mvcc::txn::weight(request),
         Some(Command::V2(request)) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
+        Some(changes_users!()) => AUTH_WEIGHT,
         _ => 0,
     }
 }
