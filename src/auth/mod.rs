@@ -62,6 +62,9 @@ const MAX_BYTES: usize = 64 << 20;
 const MAX_RECORD_BYTES: usize = 1 << 20;
 const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
 
+/// The memory in bytes that a user or a role takes besides its encoded record.
+const RECORD_OVERHEAD_BYTES: usize = 256;
+
 /// Stores whether authentication is on, and the auth revision.
 pub fn write_state(batch: &mut Batch, record: &AuthRecord) {
     batch.put(Table::Meta, AUTH, record.encode_to_vec());
@@ -189,7 +192,8 @@ impl Auth {
     pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
-        self.bytes + bytes <= MAX_BYTES && user.max(role) + bytes <= MAX_RECORD_BYTES
+        let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
+        self.bytes + overhead + bytes <= MAX_BYTES && user.max(role) + bytes <= MAX_RECORD_BYTES
     }
 
     /// Turns authentication on. The auth revision stays the same.
