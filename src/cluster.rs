@@ -35,6 +35,9 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
+/// The most peer URLs of one member. The consensus thread dials all of them at once.
+const MAX_PEER_URLS: usize = 16;
+
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
 
@@ -368,6 +371,9 @@ impl Cluster {
     }
 
     fn check_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), ApiError> {
+        if peer_urls.len() > MAX_PEER_URLS {
+            return Err(ApiError::MemberBadURLs);
+        }
         let others = self.members.values().filter(|member| member.id != id);
         let taken = |url: &String| others.clone().any(|other| other.peer_ur_ls.contains(url));
         if peer_urls.iter().any(taken) {
