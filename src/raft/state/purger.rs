@@ -88,7 +88,8 @@ impl Purger {
     }
 
     /// On a disk that is low on space, returns the last index that the other members have applied. A stopped member
-    /// counts until only the reserve is left, because it may have no space for a snapshot either.
+    /// counts until only the reserve is left, because it may have no space for a snapshot either. On a full disk, no
+    /// member counts.
     fn unneeded(&self) -> Option<u64> {
         if !self.free_space.is_low() {
             return None;

@@ -11,7 +11,7 @@ use crate::proto::kvpb::member_change::Change;
 use crate::rpc::message;
 use crate::server::session::Session;
 
-/// Maximum size of a request that adds a member: enough for thousands of addresses.
+/// Maximum size of a request that adds a member.
 const MAX_ADD_BYTES: usize = 64 << 10;
 
 /// Validates a new member. As in etcd, this happens before authentication, so the size of the request is limited.
