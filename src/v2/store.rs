@@ -187,6 +187,12 @@ impl Store {
         first.is_some_and(|(deadline, _)| *deadline <= now_ms)
     }
 
+    /// Estimates the memory of all nodes.
+    pub fn bytes(&self) -> usize {
+        // With its place in the map, a short node takes about three times the bytes that its path counts as.
+        3 * self.stored_path_bytes + self.value_bytes
+    }
+
     /// The bytes that the deletion of the whole tree needs.
     pub fn deletion_bytes(&self) -> usize {
         self.stored_path_bytes * DELETED_PATH_COPIES

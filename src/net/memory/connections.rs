@@ -100,17 +100,12 @@ struct Source {
 struct Entry {
     _close: oneshot::Sender<()>,
     remote: Arc<Remote>,
-    /// The bytes that the connection can buffer even without a call. They add to its weight.
-    buffer_bytes: usize,
 }
 
 impl Entry {
-    fn weight(&self) -> usize {
-        self.remote.memory.total() + self.buffer_bytes
-    }
-
     fn is_heavy(&self) -> bool {
-        self.weight() > LIGHT_BYTES || self.remote.memory.used(Kind::Unread) > LIGHT_UNREAD_BYTES
+        let account = &self.remote.memory;
+        account.weight() > LIGHT_BYTES || account.used(Kind::Unread) > LIGHT_UNREAD_BYTES
     }
 }
 
@@ -243,7 +238,7 @@ impl State {
         for (source, client) in &self.clients {
             for (number, entry) in &client.admitted {
                 if entry.is_heavy() {
-                    ranked.push((entry.weight(), *number, *source));
+                    ranked.push((entry.remote.memory.weight(), *number, *source));
                 }
             }
         }
@@ -301,7 +296,7 @@ impl Connections {
         } else {
             0
         };
-        let mut slot = self.insert(remote, is_essential, exempt, 0);
+        let mut slot = self.insert(remote, is_essential, exempt);
         let reserved = max_sockets.div_ceil(RESERVED_SHARE);
         let mut state = self.state.lock();
         while state.waiting + state.admitted > max_sockets.saturating_sub(2 * reserved) {
@@ -321,18 +316,13 @@ impl Connections {
     /// Counts a connection that has left its listener, such as a WebSocket, while this future runs. The future completes
     /// when the connection must be closed. The connection can hold `buffer_bytes` without a charge.
     pub async fn evicted(&self, remote: &Arc<Remote>, buffer_bytes: usize) {
-        let mut slot = self.insert(remote, false, usize::MAX, buffer_bytes);
+        let _weight = remote.memory.add_weight(buffer_bytes);
+        let mut slot = self.insert(remote, false, usize::MAX);
         slot.evicted().await;
     }
 
     /// Adds a connection. It has to wait for an admission, unless its source has fewer than `exempt` connections.
-    fn insert(
-        &self,
-        remote: &Arc<Remote>,
-        is_essential: bool,
-        exempt: usize,
-        buffer_bytes: usize,
-    ) -> Slot<'_> {
+    fn insert(&self, remote: &Arc<Remote>, is_essential: bool, exempt: usize) -> Slot<'_> {
         let source = Source {
             client: remote.client,
             is_essential,
@@ -341,7 +331,6 @@ impl Connections {
         let entry = Entry {
             _close: sender,
             remote: remote.clone(),
-            buffer_bytes,
         };
         let mut state = self.state.lock();
         let number = state.next_number;
@@ -594,7 +583,7 @@ mod tests {
         let mut charge = account.charge(Kind::Requests);
         charge.set(kib << 10);
         Arc::get_mut(&mut remote).expect("not shared").memory = account;
-        (connections.insert(&remote, false, usize::MAX, 0), charge)
+        (connections.insert(&remote, false, usize::MAX), charge)
     }
 
     /// Measures `percent` of the limit for as long as one pause lasts. Returns the closed weights in KiB.
@@ -609,7 +598,7 @@ mod tests {
         let (most_idle, most) = (LIMIT / 5 / BUSY_BYTES, LIMIT / 4 / MIN_BYTES);
         for (with_calls, left) in [(100, 100), (1000, most - most_idle)] {
             let connections = Connections::new();
-            let connect = |_| connections.insert(&remote(FLOOD), false, usize::MAX, 0);
+            let connect = |_| connections.insert(&remote(FLOOD), false, usize::MAX);
             let mut idle: Vec<_> = (0..100).map(connect).collect();
             let mut busy: Vec<_> = (0..with_calls).map(|_| charged(&connections, 8)).collect();
             (0..200).for_each(|_| connections.reduce_largest(LIMIT));
@@ -642,7 +631,7 @@ mod tests {
             let mut remote = remote(FLOOD);
             let account = account_without_login(remote.client);
             Arc::get_mut(&mut remote).expect("not shared").memory = account;
-            connections.insert(&remote, is_essential, usize::MAX, 0)
+            connections.insert(&remote, is_essential, usize::MAX)
         };
         (0..10).map(open).collect()
     }
@@ -662,7 +651,7 @@ mod tests {
             .try_charge(Kind::Requests, 2 * LIGHT_BYTES)
             .expect("it fits");
         Arc::get_mut(&mut heavy).expect("not shared").memory = account;
-        let mut slot = connections.insert(&heavy, false, usize::MAX, 0);
+        let mut slot = connections.insert(&heavy, false, usize::MAX);
         connections.reduce_largest(LIMIT);
         assert!(is_evicted(&mut slot));
     }
@@ -681,7 +670,7 @@ mod tests {
     #[test]
     fn light_connections_of_the_client_with_the_most_are_closed_until_that_helps() {
         let connections = Connections::new();
-        let connect = |from| connections.insert(&remote(from), false, usize::MAX, 0);
+        let connect = |from| connections.insert(&remote(from), false, usize::MAX);
         let mut slots: Vec<_> = (0..40).map(|_| connect(FLOOD)).collect();
         let mut operator = connect(OPERATOR);
         // Each step has the size of the process in percent, and the connections of the flood that stay.
@@ -830,7 +819,7 @@ mod tests {
         let (connections, remote) = (Connections::new(), remote(FLOOD));
         let mut unread = remote.memory.charge(Kind::Unread);
         unread.set(100 << 10);
-        let _slot = connections.insert(&remote, false, usize::MAX, 0);
+        let _slot = connections.insert(&remote, false, usize::MAX);
         assert_eq!(measure(&connections, 95), [100]);
     }
 

@@ -280,6 +280,8 @@ pub struct Account {
     held: Mutex<Held>,
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
+    /// The sum of this connection's [`Weight`]s.
+    uncharged: AtomicUsize,
     /// True once a call of this connection had valid credentials.
     has_user: AtomicBool,
     released: Notify,
@@ -288,6 +290,19 @@ pub struct Account {
     queue: Semaphore,
     /// Permits for [`Account::next_step`].
     steps: Semaphore,
+}
+
+/// An upper bound for memory that a connection can keep without a charge. It takes nothing from the budget, but the
+/// heaviest connections are closed first if the process gets too large.
+pub struct Weight {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+impl Drop for Weight {
+    fn drop(&mut self) {
+        self.account.uncharged.fetch_sub(self.bytes, SeqCst);
+    }
 }
 
 #[derive(Default)]
@@ -325,6 +340,7 @@ impl Account {
             group: None,
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
+            uncharged: AtomicUsize::new(0),
             has_user: AtomicBool::new(false),
             released: Notify::new(),
             queue: Semaphore::new(1),
@@ -387,6 +403,17 @@ impl Account {
 
     pub fn used(&self, kind: Kind) -> usize {
         self.held.lock().bytes[kind as usize]
+    }
+
+    pub fn add_weight(self: &Arc<Account>, bytes: usize) -> Weight {
+        self.uncharged.fetch_add(bytes, SeqCst);
+        let account = self.clone();
+        Weight { account, bytes }
+    }
+
+    /// Returns the bytes of all charges and [`Weight`]s.
+    pub fn weight(&self) -> usize {
+        self.total() + self.uncharged.load(SeqCst)
     }
 
     /// Returns the charged bytes of all kinds.

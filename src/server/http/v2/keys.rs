@@ -40,6 +40,7 @@ use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::net::memory::Weight;
 use crate::net::memory::call_bytes;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
@@ -332,33 +333,39 @@ async fn get(
         account.next_step().await;
     }
     let now_ms = member.node.clock().wall_ms();
-    let (listing, index) = member.node.query_local(|machine| {
+    let (listing, index, tree_bytes) = member.node.query_local(|machine| {
         let listing = machine.v2.get(path, recursive, now_ms);
-        listing.map(|listing| (listing, machine.v2.index()))
+        listing.map(|listing| (listing, machine.v2.index(), machine.v2.bytes()))
     })?;
+    // Until its last chunk, the listing keeps each node of the tree that is replaced.
+    let weight = account.add_weight(tree_bytes);
     let listing = listing.with_values_of_children(reads_children);
-    Ok(match listing_body(listing, account).await {
+    Ok(match listing_body(listing, weight, account).await {
         Ok(body) => respond(member, index, body),
         Err(error) => unavailable(error),
     })
 }
 
 /// Returns the body for the listing of a v2 directory, which is serialized while it is sent.
-async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, ApiError> {
+async fn listing_body(
+    listing: Listing,
+    weight: Weight,
+    account: &Arc<Account>,
+) -> Result<Body, ApiError> {
     let (first, listing) = next_chunk(listing, account.charge(Kind::Responses)).await?;
     // Stream the body only if the JSON of the directory listing has more than one chunk. Most listings have one.
     if listing.is_done() {
         return Ok(Body::Text(Some(first)));
     }
-    let state = (listing, account.clone());
-    let rest = stream::try_unfold(state, |(listing, account)| async move {
+    let state = (listing, weight, account.clone());
+    let rest = stream::try_unfold(state, |(listing, weight, account)| async move {
         if listing.is_done() {
             return Ok(None);
         }
         // A fast client would otherwise keep this thread busy for the whole listing.
         account.next_step().await;
         let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
-        Ok::<_, Status>(Some((chunk, (listing, account))))
+        Ok::<_, Status>(Some((chunk, (listing, weight, account))))
     });
     Ok(streamed(first, Box::pin(rest)))
 }
@@ -666,13 +673,38 @@ mod tests {
         let mut batch = crate::storage::Batch::default();
         store.apply(&mut batch, &request, 0).expect("a new key");
         let listing = store.get("/1/a", false, 0).expect("the key");
-        let unread = listing_body(listing.clone(), &account).await;
-        let mut waiting = Box::pin(listing_body(listing.clone(), &account));
+        let unread = listing_body(listing.clone(), account.add_weight(0), &account).await;
+        let mut waiting = Box::pin(listing_body(
+            listing.clone(),
+            account.add_weight(0),
+            &account,
+        ));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(unread);
         let body = waiting.await.expect("free memory");
         let sent = body.collect().await.expect("all chunks").to_bytes();
         assert!(sent == listing.collect::<String>());
+    }
+
+    #[tokio::test]
+    async fn unread_listing_weighs_as_much_as_the_whole_tree() {
+        with_member("v2-weight", async |node, _| {
+            let (server, [account]) = (server(node), accounts(1 << 30));
+            for (path, bytes) in [("/1/a/a", 40_000), ("/1/a/b", 40_000), ("/1/b", 1_000_000)] {
+                let request = V2Request {
+                    action: V2Action::Set as i32,
+                    path: path.into(),
+                    value: "x".repeat(bytes),
+                    ..Default::default()
+                };
+                propose(&server.member, request).await.expect("a new key");
+            }
+            let unread = get(&server.member, "/1/a", false, false, true, &account).await;
+            assert!(account.weight() > 1_000_000);
+            drop(unread);
+            assert_eq!(account.weight(), 0);
+        })
+        .await;
     }
 
     /// Returns true if `work` needs more than a few yields.
