@@ -61,8 +61,9 @@ const OVERHEAD_BYTES: u64 = 256;
 /// The bytes that each copy of a deleted path needs in addition to its length.
 const PATH_OVERHEAD_BYTES: usize = 64;
 
-/// A deletion needs about this many times the bytes of its stored paths, as measured with short keys and the default engine.
-const DELETED_PATH_COPIES: usize = 7;
+/// A deletion needs at most this many times the bytes of its stored paths. Short keys and the default engine took a
+/// little more than seven times.
+const DELETED_PATH_COPIES: usize = 9;
 
 /// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {
