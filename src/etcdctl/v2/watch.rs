@@ -60,8 +60,10 @@ impl<'a> Changes<'a> {
             let reply = self.client.wait(ask).await;
             let reply = reply.map_err(|error| error.end(SERVER_ERROR))?;
             if reply.body.is_empty() {
-                // The server ended the long poll without an event. Poll again.
-                self.next = self.next.max(reply.index + 1);
+                // The server ended the long poll without an event. It may have had one, so never skip an index.
+                if self.next == 0 {
+                    self.next = reply.index + 1;
+                }
                 continue;
             }
             let answer = serde_json::from_slice::<Answer>(&reply.body);
