@@ -80,6 +80,11 @@ const PAUSE_MEASUREMENTS: usize = 10;
 
 pub static CONNECTIONS: Connections = Connections::new();
 
+/// The number of connections without a login that stay open while memory is short, but not yet exhausted.
+fn spared_anonymous(limit: usize) -> usize {
+    MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES)
+}
+
 pub struct Connections {
     /// One permit for each connection that may be admitted before the process's size is measured again.
     admissions: Semaphore,
@@ -207,9 +212,9 @@ impl State {
         }
     }
 
-    /// Evicts the connections that lack a login, except for a few new and light ones. Idle ones are evicted too,
+    /// Evicts the connections that lack a login, except for `spared` new and light ones. Idle ones are evicted too,
     /// because their buffers are not charged. Returns their clients.
-    fn evict_anonymous(&mut self, limit: usize) -> Vec<Arc<Remote>> {
+    fn evict_anonymous(&mut self, spared: usize) -> Vec<Arc<Remote>> {
         let mut anonymous = Vec::new();
         for (source, client) in &self.clients {
             let found = client
@@ -224,7 +229,7 @@ impl State {
         }
         anonymous.sort_unstable();
         let light = anonymous.partition_point(|(is_heavy, ..)| !is_heavy);
-        let kept = light.min(MIN_ANONYMOUS.max(limit / 16 / IDLE_BYTES));
+        let kept = light.min(spared);
         let evict =
             |(_, _, Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
         let evicted = anonymous.into_iter().skip(kept).filter_map(evict);
@@ -373,7 +378,7 @@ impl Connections {
         if size <= max_size {
             state.tolerated = max_size;
         } else if size > state.tolerated
-            && let count @ 1.. = state.evict_anonymous(limit).len()
+            && let count @ 1.. = state.evict_anonymous(spared_anonymous(limit)).len()
         {
             state.closed += count;
         } else if size > state.tolerated && excess <= MIN_ADMISSIONS {
@@ -391,7 +396,7 @@ impl Connections {
     /// budget is too small for other clients. Connections with calls are evicted only if closing them is sure to help.
     pub(super) fn reduce_largest(&self, limit: usize) {
         let mut state = self.state.lock();
-        state.closed += state.evict_anonymous(limit).len();
+        state.closed += state.evict_anonymous(spared_anonymous(limit)).len();
         let Some(&(.., source)) = state.ranks.last() else {
             return;
         };
@@ -445,11 +450,10 @@ impl Connections {
         };
         let mut heaviest = Vec::new();
         if is_due {
-            if round == 0 {
-                heaviest = state.evict_anonymous(limit);
-            }
-            if heaviest.is_empty() && (round < ROUNDS || is_paused) {
-                heaviest = state.evict_by_weight(round + 1 < ROUNDS);
+            // Spare none here: a few idle ones can keep a quarter of a small limit.
+            heaviest = state.evict_anonymous(0);
+            if (round > 0 || heaviest.is_empty()) && (round < ROUNDS || is_paused) {
+                heaviest.splice(..0, state.evict_by_weight(round + 1 < ROUNDS));
             }
             if round >= ROUNDS || size > limit {
                 let half = if round + 1 < 2 * ROUNDS {
@@ -640,7 +644,7 @@ mod tests {
     fn anonymous_connections_are_closed_before_a_heavier_user() {
         let connections = Connections::new();
         let _open = (charged(&connections, 900), anonymous(&connections, false));
-        assert_eq!(measure(&connections, 94), [0; 10 - MIN_ANONYMOUS]);
+        assert_eq!(measure(&connections, 94), [0; 10]);
     }
 
     #[test]
