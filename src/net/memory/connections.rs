@@ -53,6 +53,9 @@ const ESSENTIAL_CONNECTIONS: usize = 16;
 /// probes.
 const MIN_ANONYMOUS: usize = 4;
 
+/// If sockets run out, connections without a login keep an eighth of them.
+const ANONYMOUS_SHARE: usize = 8;
+
 /// 1/32 of the sockets is reserved for evicted connections that their thread has not closed yet. Another 1/32 is
 /// reserved for essential listeners, in case that thread is blocked.
 const RESERVED_SHARE: usize = 32;
@@ -156,6 +159,8 @@ struct State {
     tolerated: usize,
     overload: Overload,
     next_number: u64,
+    /// The number of the first connection for which a lack of sockets evicts anonymous connections again.
+    next_search: u64,
     clients: BTreeMap<Source, Client>,
     ranks: BTreeSet<Rank>,
     /// The waiting and the admitted connections of all `clients`.
@@ -277,6 +282,7 @@ impl Connections {
                     pause: 0,
                 },
                 next_number: 0,
+                next_search: 0,
                 clients: BTreeMap::new(),
                 ranks: BTreeSet::new(),
                 waiting: 0,
@@ -304,7 +310,13 @@ impl Connections {
         let mut slot = self.insert(remote, is_essential, exempt);
         let reserved = max_sockets.div_ceil(RESERVED_SHARE);
         let mut state = self.state.lock();
-        while state.waiting + state.admitted > max_sockets.saturating_sub(2 * reserved) {
+        let most = max_sockets.saturating_sub(2 * reserved);
+        // The search visits all connections, so do not repeat it for each new one.
+        if state.waiting + state.admitted > most && state.next_number >= state.next_search {
+            state.next_search = state.next_number + reserved as u64;
+            state.closed += state.evict_anonymous(most / ANONYMOUS_SHARE).len();
+        }
+        while state.waiting + state.admitted > most {
             state.evict();
         }
         let is_evicted = slot.evicted.try_recv() == Err(TryRecvError::Closed);
@@ -645,6 +657,22 @@ mod tests {
         let connections = Connections::new();
         let _open = (charged(&connections, 900), anonymous(&connections, false));
         assert_eq!(measure(&connections, 94), [0; 10]);
+    }
+
+    #[test]
+    fn anonymous_connections_from_many_addresses_do_not_take_the_sockets_of_a_user() {
+        const SOCKETS: usize = 128;
+        let connections = Connections::new();
+        let connect = |_| connections.insert(&remote(OPERATOR), false, usize::MAX);
+        let (mut user, mut flood): (Vec<_>, Vec<_>) = ((0..20).map(connect).collect(), Vec::new());
+        for number in 0..1000 {
+            let mut remote = remote(&format!("10.1.{}.{}:1", number / 256, number % 256));
+            let account = account_without_login(remote.client);
+            Arc::get_mut(&mut remote).expect("not shared").memory = account;
+            flood.extend(connections.open(&remote, false, SOCKETS).and_then(admit));
+            flood.retain_mut(|slot| !is_evicted(slot));
+        }
+        assert!(!user.iter_mut().any(is_evicted));
     }
 
     #[test]
