@@ -6,6 +6,7 @@ use super::LongKeys;
 use super::Version;
 use super::bytes;
 use super::entry::Entry;
+use super::huge_bytes;
 use super::key_bytes;
 use super::leaf::Keys;
 use super::leaf::Leaf;
@@ -64,6 +65,7 @@ impl<const N: usize> Builder<N> {
             }
             self.keys.push(key);
             self.key_bytes += key_bytes(key.len());
+            self.long_keys.excess += huge_bytes(key.len());
             self.entries.push(Entry::new(version, Handle::BARE));
         } else {
             return false;

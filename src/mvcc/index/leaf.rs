@@ -10,7 +10,6 @@ use std::mem;
 
 use super::bytes;
 use super::entry::Entry;
-use super::key_bytes;
 
 /// A key of more than this many bytes gets its own allocation. The suffixes of the other keys in a leaf then fit in one
 /// buffer with 16-bit offsets.
@@ -391,21 +390,25 @@ impl<const N: usize> Leaf<N> {
         self.lay_out(&mut keys, 0);
     }
 
-    /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Returns the
-    /// [`key_bytes`] of the removed keys.
-    pub(super) fn remove_if(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) -> usize {
+    /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Calls `removed` with
+    /// the length of each removed key.
+    pub(super) fn remove_if(
+        &mut self,
+        mut gone: impl FnMut(&mut Entry) -> bool,
+        removed: impl FnMut(usize),
+    ) {
         let mut dropped = 0u64;
         for (index, entry) in self.entries.iter_mut().enumerate() {
             dropped |= u64::from(gone(entry)) << index;
         }
         if dropped == 0 {
-            return 0;
+            return;
         }
         let stays = |index: &usize| dropped & 1 << index == 0;
-        let removed = (0..self.len()).filter(|index| !stays(index));
-        let freed = removed
-            .map(|index| key_bytes(self.prefix().len() + self.suffix(index).len()))
-            .sum();
+        (0..self.len())
+            .filter(|index| !stays(index))
+            .map(|index| self.prefix().len() + self.suffix(index).len())
+            .for_each(removed);
         let (mut keys, mut live) = (Keys::for_keys_of(self), 0u64);
         for (to, index) in (0..self.len()).filter(stays).enumerate() {
             live |= (self.live >> index & 1) << to;
@@ -418,7 +421,6 @@ impl<const N: usize> Leaf<N> {
             .shrink_to(self.entries.len().next_multiple_of(8));
         self.live = live;
         self.lay_out(&mut keys, 0);
-        freed
     }
 }
 

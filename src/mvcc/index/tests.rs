@@ -7,6 +7,7 @@ use fastrand::Rng;
 
 use super::Builder;
 use super::Freed;
+use super::HUGE_KEY_BYTES;
 use super::Handle;
 use super::Index;
 use super::Version;
@@ -29,17 +30,15 @@ impl<const N: usize> Index<N> {
         self.root.check(span, self.compacted, now, true);
         let all = KeyRange::new(b"\0", b"\0");
         assert_eq!(self.live, self.count(&all, i64::MAX));
-        let mut expected = 0;
+        let (mut expected, mut excess) = (0, 0);
         self.export(b"", i64::MAX, &mut |key, _| {
             expected += key_bytes(key.len());
+            if key.len() > HUGE_KEY_BYTES || self.get(key).is_some() {
+                excess += excess_bytes(key);
+            }
             ControlFlow::Continue(())
         });
         assert_eq!(self.key_bytes, expected);
-        let mut excess = 0;
-        self.walk(&all, i64::MAX, &mut |key, _, _| {
-            excess += excess_bytes(key);
-            ControlFlow::Continue(())
-        });
         assert_eq!(self.long_keys.excess, excess);
     }
 }
@@ -865,4 +864,17 @@ fn memory_of_a_deletion_grows_with_the_length_of_live_keys() {
     assert_eq!(index.long_keys().deletion_bytes(2), 1024 + 3 * 936);
     index.delete(&[2; 1000], at(4));
     assert_eq!(index.long_keys().deletion_bytes(2), 1024);
+}
+
+#[test]
+fn a_deleted_huge_key_counts_until_it_is_compacted() {
+    let mut index = Index::new();
+    let keys = [vec![1; HUGE_KEY_BYTES], vec![2; HUGE_KEY_BYTES + 1]];
+    for (main, key) in [2, 4].into_iter().zip(&keys) {
+        index.put(key, at(main), Handle::BARE);
+        index.delete(key, at(main + 1));
+    }
+    assert_eq!(index.long_keys().excess, excess_bytes(&keys[1]));
+    while !index.compact(6, 100, &mut Vec::new()) {}
+    assert_eq!(index.long_keys().excess, 0);
 }
