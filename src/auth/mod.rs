@@ -84,6 +84,8 @@ pub struct Auth {
     roles: BTreeMap<String, Role>,
     /// The encoded size of all users and roles.
     bytes: usize,
+    /// The limit for `bytes`.
+    max_bytes: usize,
     tokens: Tokens,
 }
 
@@ -105,6 +107,7 @@ impl Auth {
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
             bytes: 0,
+            max_bytes: MAX_BYTES,
             tokens: Tokens::new(token_ttl),
         };
         let name =
@@ -120,6 +123,13 @@ impl Auth {
             auth.users.insert(name(&key)?, User::new(record));
         }
         Ok(auth)
+    }
+
+    /// Lowers the limits for users, roles and tokens to what a process with this memory limit can keep.
+    pub fn within(mut self, memory_limit: usize) -> Auth {
+        self.max_bytes = MAX_BYTES.min(memory_limit / 16);
+        self.tokens.fit_into(memory_limit);
+        self
     }
 
     /// Returns all users and roles, with the password hashes, for [`Auth::replace`] in another cluster.
@@ -193,7 +203,8 @@ impl Auth {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
         let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
-        self.bytes + overhead + bytes <= MAX_BYTES && user.max(role) + bytes <= MAX_RECORD_BYTES
+        self.bytes + overhead + bytes <= self.max_bytes
+            && user.max(role) + bytes <= MAX_RECORD_BYTES
     }
 
     /// Turns authentication on. The auth revision stays the same.

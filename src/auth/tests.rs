@@ -527,8 +527,8 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
 
 #[test]
 fn roles_with_short_names_count_with_their_overhead() {
-    let mut auth = Bench::new().auth;
-    auth.bytes = MAX_BYTES - 2 * RECORD_OVERHEAD_BYTES;
+    let mut auth = Bench::new().auth.within(16 << 20);
+    auth.bytes = (1 << 20) - 2 * RECORD_OVERHEAD_BYTES;
     for (name, has_capacity) in [("a", true), ("b", false)] {
         auth.role_add(&mut Batch::default(), name).expect("a role");
         assert_eq!(auth.has_capacity("", "c", 1), has_capacity);

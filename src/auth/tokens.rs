@@ -22,9 +22,12 @@ const TTL: Duration = Duration::from_secs(300);
 /// clients authenticate again.
 const MAX_TOKENS: usize = 1 << 20;
 
-/// Beyond this many tokens of one user, its old tokens are dropped. A client that logs in for every request then takes
-/// about 25 MB, and does not displace the tokens of other users.
-const MAX_TOKENS_PER_USER: usize = 1 << 17;
+/// One token may exist for this many bytes of the memory limit. They then take about a tenth of it.
+const LIMIT_PER_TOKEN: usize = 2 << 10;
+
+/// One user may have an eighth of all tokens. A client that logs in for every request then loses its old tokens, and
+/// does not displace those of other users.
+const USER_SHARE: usize = 8;
 
 /// How many old tokens are checked for expiry when a token is added. More than one, so that expired tokens cannot pile
 /// up.
@@ -63,6 +66,11 @@ impl Tokens {
         }
     }
 
+    /// Lowers the number of tokens to what a process with this memory limit can keep.
+    pub fn fit_into(&mut self, memory_limit: usize) {
+        self.limit = MAX_TOKENS.min(memory_limit / LIMIT_PER_TOKEN);
+    }
+
     pub fn add(&mut self, text: &str, user: &str, revision: u64, now: Uptime) {
         self.sweep(now);
         let text: Arc<str> = text.into();
@@ -91,7 +99,7 @@ impl Tokens {
             };
             let lives = |token: &Token| {
                 token.deadline.load(Ordering::Relaxed) > millis(now)
-                    && self.counts.get(&token.user) < Some(&MAX_TOKENS_PER_USER)
+                    && self.counts.get(&token.user) < Some(&(self.limit / USER_SHARE))
             };
             if self.queue.len() < self.limit && self.tokens.get(&text).is_some_and(lives) {
                 self.queue.push_back(text);
@@ -163,7 +171,7 @@ mod tests {
 
         tokens.limit = 50;
         for number in 1000..2000 {
-            tokens.add(&number.to_string(), "u", 1, at(1000));
+            tokens.add(&number.to_string(), &number.to_string(), 1, at(1000));
         }
         assert!(tokens.tokens.len() <= 51);
         assert!(tokens.find("1999", at(1000)).is_some());
@@ -172,11 +180,12 @@ mod tests {
     #[test]
     fn a_user_with_many_logins_loses_only_its_own_tokens() {
         let mut tokens = Tokens::new(TTL);
+        tokens.fit_into(16 << 20);
         tokens.add("other", "v", 1, at(0));
-        for number in 0..MAX_TOKENS_PER_USER + 1000 {
+        for number in 0..10_000 {
             tokens.add(&number.to_string(), "u", 1, at(0));
         }
-        assert!(tokens.tokens.len() <= MAX_TOKENS_PER_USER + 1);
+        assert!(tokens.tokens.len() <= 1025);
         assert!(tokens.find("other", at(0)).is_some());
     }
 

@@ -99,6 +99,8 @@ pub struct Options {
     pub quota: command::Quota,
     /// How long a simple auth token stays valid after its last use. Zero means five minutes.
     pub token_ttl: Duration,
+    /// The memory limit of the process in bytes, which lowers the limits for users, roles and tokens.
+    pub memory_limit: Option<usize>,
 }
 
 /// The position of an entry in the log, and the local state of the member that applies it.
@@ -184,7 +186,8 @@ impl Machine {
             lessor,
             cluster: Arc::new(Cluster::restore(view)?),
             v2: v2::Store::restore(view)?,
-            auth: Auth::restore(view, options.token_ttl)?,
+            auth: Auth::restore(view, options.token_ttl)?
+                .within(options.memory_limit.unwrap_or(usize::MAX)),
             is_alone: false,
             quota: options.quota,
             applied,

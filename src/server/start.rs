@@ -383,6 +383,7 @@ fn raft_options(config: &Config, initial: raft::Initial) -> raft::Options {
             cache_bytes: config.cache_bytes,
             quota: config.quota,
             token_ttl: config.auth_token_ttl,
+            memory_limit: Some(BUDGET.limit()),
         },
         tables: buffer::Options {
             interval: config.batch_interval,
