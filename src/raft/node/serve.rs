@@ -236,11 +236,17 @@ impl Connection {
         if let Some(introduction) = request.introduction {
             self.introduction.get_or_init(|| introduction);
         }
+        // A leader that has removed itself still has to hand over, or writes would pause for an election timeout.
+        let hands_over = self.from == self.node.leader()
+            && matches!(
+                request.ask,
+                Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_))
+            );
         let answer = match request.ask {
             _ if let Some(refusal) = self.objection(request.incarnation) => {
                 Answer::Refusal(refusal)
             }
-            _ if self.is_removed() => Answer::Refusal(Refusal {
+            _ if self.is_removed() && !hands_over => Answer::Refusal(Refusal {
                 reason: "the member has been permanently removed from the cluster".into(),
                 removed: true,
                 ..Refusal::default()

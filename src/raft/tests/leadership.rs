@@ -383,6 +383,26 @@ async fn leader_without_peer_connections_does_not_assume_a_quorum() {
     net.stop(leader).await;
 }
 
+#[tokio::test]
+async fn removed_leader_hands_over_without_an_election_timeout() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (former, others) = three_members(&scratch, &net, |options| {
+        options.rules.strict = false;
+        options.timing.election = Duration::from_secs(5);
+    })
+    .await;
+    let removed = former.change_members(removal(&former)).await;
+    removed.expect("two members remain");
+    let start = Instant::now();
+    until("another one leads", || others.iter().any(Node::is_leader)).await;
+    assert!(start.elapsed() < Duration::from_secs(4));
+    put_at(&others[0], "k", "w").await;
+    former.removed().await;
+    for node in others.into_iter().chain([former]) {
+        net.stop(node).await;
+    }
+}
+
 /// For part of the election timeout, the removed leader does not know that another member leads.
 #[tokio::test]
 async fn removed_leader_rejects_lease_renewals() {
