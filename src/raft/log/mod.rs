@@ -198,6 +198,11 @@ impl Log {
         self.wal.surplus(bytes)
     }
 
+    /// See [`Wal::bytes_after`].
+    pub fn bytes_after(&self, index: u64) -> usize {
+        self.wal.bytes_after(index)
+    }
+
     /// Index up to which entries are durable on this member.
     pub fn durable(&self) -> u64 {
         self.wal.durable()

@@ -55,6 +55,9 @@ const DELAY_PER_RANK: Duration = Duration::from_millis(60);
 /// up, which takes only a moment.
 pub const MAX_LAG_ENTRIES: u64 = 1000;
 
+/// The same limit in bytes, because each entry can have megabytes. It exceeds the admitted writes of one address.
+const MAX_LAG_BYTES: usize = 64 << 20;
+
 /// The order in which voters campaign: the most up-to-date log first, then the smaller ID.
 type Rank = ((u64, u64), Reverse<u64>);
 
@@ -128,8 +131,14 @@ impl Node {
         let Ok(Answer::Pong(pong)) = asked.await else {
             return false;
         };
-        let index = |last: Option<LogId>| last.map_or(0, |last| last.index);
-        !pong.slow && index(pong.applied) + MAX_LAG_ENTRIES >= index(self.log_end())
+        !pong.slow && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
+    }
+
+    /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.
+    pub(super) fn is_near_log_end(&self, index: u64) -> bool {
+        let last = self.log_end().map_or(0, |it| it.index);
+        last.saturating_sub(index) <= MAX_LAG_ENTRIES
+            && self.log().bytes_after(index) <= MAX_LAG_BYTES
     }
 
     /// Begins a leadership transfer, without waiting for it.

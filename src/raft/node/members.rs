@@ -17,7 +17,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use super::election::MAX_LAG_ENTRIES;
 use super::pings;
 use crate::cluster::Cluster;
 use crate::error::ApiError;
@@ -383,9 +382,8 @@ impl Node {
 
     /// Returns true if a quorum that needs this member would commit the next entry soon.
     fn takes_entries(&self, id: u64) -> bool {
-        let (matched, last) = self.progress_of(id);
-        id == self.identity().member_id
-            || self.peers().is_fit(id) && last <= matched + MAX_LAG_ENTRIES
+        let (matched, _) = self.progress_of(id);
+        id == self.identity().member_id || self.peers().is_fit(id) && self.is_near_log_end(matched)
     }
 
     /// Returns true if the member replicates fast enough not to delay a quorum that needs it.

@@ -145,6 +145,12 @@ impl Index {
         })
     }
 
+    pub(super) fn bytes_after(&self, index: u64) -> usize {
+        let skipped = index.saturating_add(1).saturating_sub(self.first);
+        let slots = self.slots.iter().skip(skipped as usize);
+        slots.map(Slot::bytes).sum()
+    }
+
     pub(super) fn push(&mut self, index: u64, slot: Slot) {
         if self.slots.is_empty() {
             self.first = index;

@@ -301,6 +301,11 @@ impl Wal {
         self.shared.published.index.read().surplus(bytes)
     }
 
+    /// The bytes of the written entries after `index`, without purged ones. Visits each of them.
+    pub fn bytes_after(&self, index: u64) -> usize {
+        self.shared.published.index.read().bytes_after(index)
+    }
+
     /// Returns statistics of the writes since the log was opened.
     pub fn counters(&self) -> Counters {
         self.shared.writer.lock().counters()

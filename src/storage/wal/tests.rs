@@ -281,6 +281,15 @@ fn surplus_returns_the_purge_point_for_a_size_limit() {
 }
 
 #[test]
+fn bytes_after_an_index_include_only_later_entries() {
+    let dir = Scratch::new("bytes-after");
+    let (wal, _) = open(&dir);
+    append(&wal, (1..=3).map(|it| entry(it, 1, 1000)).collect(), true);
+    let thousands = [0, 1, 3, u64::MAX].map(|index| wal.bytes_after(index) / 1000);
+    assert_eq!(thousands, [3, 2, 0, 0]);
+}
+
+#[test]
 fn second_server_is_refused() {
     let dir = Scratch::new("twice");
     let (wal, _) = open(&dir);
