@@ -372,8 +372,15 @@ impl Node {
     }
 
     /// Fails if a command adds keys whose later deletion would not fit into memory. Also fails if it deletes more v2 keys
-    /// than the disk can take.
+    /// than the disk can take, or would take the last space from a compaction.
     fn check_size(&self, command: &Command) -> Result<(), Unlisted> {
+        // Even a deletion that finds no key takes space in the log.
+        if command::changes_data(command)
+            && !matches!(command, Command::Compaction(_))
+            && self.has_space_only_to_compact()
+        {
+            return Err(Unlisted::DeletionLacksSpace);
+        }
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
             let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 32);

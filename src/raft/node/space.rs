@@ -85,12 +85,17 @@ impl Node {
         !self.0.disk_alarms.read().is_empty()
     }
 
+    /// Returns true if the little space that is left on this member's disk is needed for a compaction.
+    pub(super) fn has_space_only_to_compact(&self) -> bool {
+        self.0.free_space.is_nearly_exhausted() && self.lacks_space()
+    }
+
     /// Returns true if the disks can take a deletion that needs `bytes` of memory. If it could not be flushed, no later
     /// compaction could be applied.
     pub fn has_space_to_delete(&self, bytes: usize) -> bool {
         // Half of the bytes are buffered for the disk. During an alarm, other members may have only their reserve.
         let buffered = bytes as u64 / 2;
-        if bytes > 0 && self.0.free_space.is_nearly_exhausted() && self.lacks_space() {
+        if bytes > 0 && self.has_space_only_to_compact() {
             return false;
         }
         bytes <= SMALL_DELETION_BYTES

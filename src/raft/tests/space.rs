@@ -81,13 +81,15 @@ async fn deletions_leave_the_last_space_to_a_compaction() {
     .await;
     leave_free(&disk, 19 << 20);
     until("little space", || node.free_space().is_nearly_exhausted()).await;
-    let delete = Command::DeleteRange(DeleteRangeRequest {
-        key: "k".into(),
-        ..DeleteRangeRequest::default()
-    });
-    let refused = node.propose(delete, Caller::default()).await;
-    let reason = refused.expect_err("rejected").to_string();
-    assert!(reason.contains("not enough disk space"), "{reason}");
+    for key in ["k", "missing"] {
+        let delete = Command::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            ..DeleteRangeRequest::default()
+        });
+        let refused = node.propose(delete, Caller::default()).await;
+        let reason = refused.expect_err("rejected").to_string();
+        assert!(reason.contains("not enough disk space"), "{reason}");
+    }
     let compaction = Command::Compaction(CompactionRequest {
         revision,
         ..CompactionRequest::default()
