@@ -223,6 +223,9 @@ impl Node {
         {
             return Err(ApiError::TooManyRequests);
         }
+        if matches!(command, Command::Alarm(request) if !self.cluster().has_room_for(request)) {
+            return Err(ApiError::TooManyRequests);
+        }
         if BUDGET.is_full() && command::cost(command) > 0 {
             return Err(ApiError::TooManyRequests);
         }

@@ -54,9 +54,6 @@ pub async fn wait_for_engine(
     done.map_err(Error::from)
 }
 
-/// Clients can raise no alarm while there are this many. They can name any member, and each list copies all alarms.
-const MAX_ALARMS: usize = 1024;
-
 pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<AlarmResponse> {
     let Ok(action) = AlarmAction::try_from(request.action) else {
         session
@@ -67,9 +64,6 @@ pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<Alarm
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
     };
     let kind = request.alarm();
-    if action == AlarmAction::Activate && session.member.node.alarms().len() >= MAX_ALARMS {
-        return Err(ApiError::TooManyRequests.into());
-    }
     let mut response = expect_reply!(session.submit(Command::Alarm(request)).await?, Alarm);
     if action == AlarmAction::Get && matches!(kind, AlarmType::None | AlarmType::Nospace) {
         session.member.node.add_disk_alarms(&mut response.alarms);
