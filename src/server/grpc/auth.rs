@@ -24,6 +24,9 @@ use crate::server::session::Session;
 /// Maximum length in bytes of a user name or a role name.
 const MAX_NAME_BYTES: usize = 4096;
 
+/// The length of a bcrypt hash in a request: 60 bytes in base64.
+const HASH_BYTES: usize = 80;
+
 /// Proposes a change of users, roles or authentication, and returns the header for the response.
 async fn change(session: &mut Session, command: Command) -> Result<Option<ResponseHeader>> {
     session.submit(command).await?;
@@ -100,7 +103,10 @@ pub async fn user_change_password(
     session: &mut Session,
     mut request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse> {
-    check_size(session, &request.name, "", request.encoded_len())?;
+    // One ordinary hash replaces another, so that must work even if the users exceed their limit.
+    if request.name.len() > MAX_NAME_BYTES || request.hashed_password.len() > HASH_BYTES {
+        check_size(session, &request.name, "", request.encoded_len())?;
+    }
     let password = std::mem::take(&mut request.password);
     if !password.is_empty() {
         request.hashed_password = hash(session, password).await?;
