@@ -303,6 +303,15 @@ mod tests {
         assert_eq!(entries, [vec![0, 1], vec![2], vec![3], vec![4]]);
     }
 
+    #[test]
+    fn eight_changes_of_roles_share_an_entry() {
+        let (mut queue, _responses) = queue([0; 10]);
+        for request in queue.own.iter_mut().flat_map(|it| &mut it.proposal.request) {
+            request.command = Some(Command::AuthRoleGrantPermission(Default::default()));
+        }
+        assert_eq!(next_ids(&mut queue).expect("an entry").len(), 8);
+    }
+
     /// A put with `ignore_value` is a small request, but writes the whole stored value again.
     #[test]
     fn puts_that_keep_a_value_are_spread_over_entries() {

@@ -104,11 +104,13 @@ impl Record {
 /// The encoded numbers, at most two, at the start of a record's payload.
 #[derive(Default)]
 struct Fixed {
-    bytes: [u8; 16],
+    bytes: [u8; Fixed::MAX_BYTES],
     len: usize,
 }
 
 impl Fixed {
+    const MAX_BYTES: usize = 16;
+
     fn two(first: u64, second: u64) -> Fixed {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&first.to_le_bytes());
@@ -202,7 +204,7 @@ impl Group {
         let (fixed, bytes) = record.payload();
         let len = fixed.as_slice().len() + bytes.len();
         // Each call of the checksum has a fixed cost, so the short parts share one.
-        let mut start = [0; 8 + 16];
+        let mut start = [0; 8 + Fixed::MAX_BYTES];
         start[..4].copy_from_slice(&(len as u32).to_le_bytes());
         start[4] = record.kind();
         start[8..].copy_from_slice(&fixed.bytes);
