@@ -659,8 +659,8 @@ mod tests {
         assert_eq!(measure(&connections, 94), [0; 10]);
     }
 
-    #[test]
-    fn anonymous_connections_from_many_addresses_do_not_take_the_sockets_of_a_user() {
+    #[tokio::test]
+    async fn anonymous_connections_from_many_addresses_do_not_take_the_sockets_of_a_user() {
         const SOCKETS: usize = 128;
         let connections = Connections::new();
         let connect = |_| connections.insert(&remote(OPERATOR), false, usize::MAX);
