@@ -211,7 +211,6 @@ impl<const N: usize> Index<N> {
         self.long_keys.add(key, outcome.delta.into());
         if outcome.is_new_key {
             self.key_bytes += key_bytes(key.len());
-            self.long_keys.excess += huge_bytes(key.len());
         }
         if let Some(split) = outcome.split {
             self.root.grow_root(split);
@@ -271,13 +270,11 @@ impl<const N: usize> Index<N> {
             nodes: leaves,
             versions: leaves.saturating_mul(blocks::BLOCK),
             freed_key_bytes: 0,
-            freed_huge_bytes: 0,
         };
         if self.root.garbage() <= revision {
             self.root.compact(revision, &mut allowed, freed);
             self.root.shrink_root();
             self.key_bytes -= allowed.freed_key_bytes;
-            self.long_keys.excess -= allowed.freed_huge_bytes;
         }
         self.root.garbage() > revision
     }
@@ -341,24 +338,12 @@ pub fn excess_bytes(key: &[u8]) -> u64 {
 const SHORT_KEY_BYTES: usize = 64;
 const LONG_KEY_BYTES: usize = 1 << 10;
 
-/// A key of more than this many bytes counts towards the limit until it is compacted, even if it is deleted. Any put can
-/// split a leaf between two such keys, and then copies their common prefix.
-const HUGE_KEY_BYTES: usize = 16 << 10;
-
-/// The [`excess_bytes`] of a huge key of `length` bytes; 0 for other keys.
-fn huge_bytes(length: usize) -> u64 {
-    match length > HUGE_KEY_BYTES {
-        true => (length - LONG_KEY_BYTES) as u64,
-        false => 0,
-    }
-}
-
 /// Sums over the live keys that are not short.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LongKeys {
     /// The bytes between [`SHORT_KEY_BYTES`] and [`LONG_KEY_BYTES`].
     middle: u64,
-    /// The sum of [`excess_bytes`]. It includes deleted keys of more than [`HUGE_KEY_BYTES`].
+    /// The sum of [`excess_bytes`].
     pub excess: u64,
 }
 
@@ -366,7 +351,7 @@ impl LongKeys {
     fn add(&mut self, key: &[u8], count: i64) {
         let middle = key.len().clamp(SHORT_KEY_BYTES, LONG_KEY_BYTES) - SHORT_KEY_BYTES;
         self.middle = self.middle.wrapping_add_signed(count * middle as i64);
-        let excess = count * (excess_bytes(key) - huge_bytes(key.len())) as i64;
+        let excess = count * excess_bytes(key) as i64;
         self.excess = self.excess.wrapping_add_signed(excess);
     }
 

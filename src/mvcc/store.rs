@@ -209,8 +209,7 @@ impl Store {
         self.index.bytes(self.records() as usize)
     }
 
-    /// The sum of [`excess_bytes`](super::index::excess_bytes) over the keys that exist now, and over huge keys that
-    /// are deleted but not compacted.
+    /// The sum of [`excess_bytes`](super::index::excess_bytes) over the keys that exist now.
     pub fn excess_key_bytes(&self) -> u64 {
         self.index.long_keys().excess
     }

@@ -6,7 +6,6 @@ use super::LongKeys;
 use super::Version;
 use super::bytes;
 use super::entry::Entry;
-use super::huge_bytes;
 use super::key_bytes;
 use super::leaf::Keys;
 use super::leaf::Leaf;
@@ -65,7 +64,6 @@ impl<const N: usize> Builder<N> {
             }
             self.keys.push(key);
             self.key_bytes += key_bytes(key.len());
-            self.long_keys.excess += huge_bytes(key.len());
             self.entries.push(Entry::new(version, Handle::BARE));
         } else {
             return false;

@@ -10,6 +10,7 @@ use std::mem;
 
 use super::bytes;
 use super::entry::Entry;
+use super::key_bytes;
 
 /// A key of more than this many bytes gets its own allocation. The suffixes of the other keys in a leaf then fit in one
 /// buffer with 16-bit offsets.
@@ -267,7 +268,7 @@ impl<const N: usize> Leaf<N> {
             self.insert_with_room(index, key, entry);
             return None;
         }
-        let cut = if run == APPEND_RUN { N } else { N / 2 };
+        let cut = if run == APPEND_RUN { N } else { self.middle() };
         let mut right = self.split_off(cut);
         right.appends = run;
         match index <= cut && cut < N {
@@ -278,6 +279,20 @@ impl<const N: usize> Leaf<N> {
         let last = self.key(self.len() - 1, &mut low);
         let separator = bytes::separator(last, right.key(0, &mut high));
         Some((separator, right))
+    }
+
+    /// Returns the position at which a full leaf is split. The separator is a prefix of the key there. So if that key is
+    /// long, take the shortest one in the middle half: a small put must not allocate megabytes.
+    fn middle(&self) -> usize {
+        let long_bytes = |index: usize| match self.suffixes[index].len {
+            LONG => self.suffix(index).len(),
+            _ => 0,
+        };
+        if long_bytes(N / 2) == 0 {
+            return N / 2;
+        }
+        let rank = |index: &usize| (long_bytes(*index), index.abs_diff(N / 2));
+        (N / 4..=N / 4 * 3).min_by_key(rank).unwrap_or(N / 2)
     }
 
     fn insert_with_room(&mut self, index: usize, key: &[u8], entry: Entry) {
@@ -390,25 +405,21 @@ impl<const N: usize> Leaf<N> {
         self.lay_out(&mut keys, 0);
     }
 
-    /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Calls `removed` with
-    /// the length of each removed key.
-    pub(super) fn remove_if(
-        &mut self,
-        mut gone: impl FnMut(&mut Entry) -> bool,
-        removed: impl FnMut(usize),
-    ) {
+    /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Returns the
+    /// [`key_bytes`] of the removed keys.
+    pub(super) fn remove_if(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) -> usize {
         let mut dropped = 0u64;
         for (index, entry) in self.entries.iter_mut().enumerate() {
             dropped |= u64::from(gone(entry)) << index;
         }
         if dropped == 0 {
-            return;
+            return 0;
         }
         let stays = |index: &usize| dropped & 1 << index == 0;
-        (0..self.len())
-            .filter(|index| !stays(index))
-            .map(|index| self.prefix().len() + self.suffix(index).len())
-            .for_each(removed);
+        let removed = (0..self.len()).filter(|index| !stays(index));
+        let freed = removed
+            .map(|index| key_bytes(self.prefix().len() + self.suffix(index).len()))
+            .sum();
         let (mut keys, mut live) = (Keys::for_keys_of(self), 0u64);
         for (to, index) in (0..self.len()).filter(stays).enumerate() {
             live |= (self.live >> index & 1) << to;
@@ -421,6 +432,7 @@ impl<const N: usize> Leaf<N> {
             .shrink_to(self.entries.len().next_multiple_of(8));
         self.live = live;
         self.lay_out(&mut keys, 0);
+        freed
     }
 }
 

@@ -20,8 +20,6 @@ use super::Version;
 use super::Visit;
 use super::bytes;
 use super::entry::Entry;
-use super::huge_bytes;
-use super::key_bytes;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::separators::Separators;
@@ -101,8 +99,6 @@ pub(super) struct Allowance {
     pub(super) versions: usize,
     /// The bytes of index memory that this compaction slice has freed by removing keys.
     pub(super) freed_key_bytes: usize,
-    /// The [`huge_bytes`] of the removed keys.
-    pub(super) freed_huge_bytes: u64,
 }
 
 impl Allowance {
@@ -380,13 +376,8 @@ impl<const N: usize> Node<N> {
         match self {
             Node::Leaf(leaf) => {
                 allowed.nodes = allowed.nodes.saturating_sub(1);
-                leaf.remove_if(
-                    |entry| entry.compact(revision, &mut allowed.versions, freed),
-                    |length| {
-                        allowed.freed_key_bytes += key_bytes(length);
-                        allowed.freed_huge_bytes += huge_bytes(length);
-                    },
-                );
+                allowed.freed_key_bytes +=
+                    leaf.remove_if(|entry| entry.compact(revision, &mut allowed.versions, freed));
             }
             Node::Inner(inner) => inner.compact(revision, allowed, freed),
         }

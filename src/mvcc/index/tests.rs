@@ -7,7 +7,6 @@ use fastrand::Rng;
 
 use super::Builder;
 use super::Freed;
-use super::HUGE_KEY_BYTES;
 use super::Handle;
 use super::Index;
 use super::Version;
@@ -30,15 +29,17 @@ impl<const N: usize> Index<N> {
         self.root.check(span, self.compacted, now, true);
         let all = KeyRange::new(b"\0", b"\0");
         assert_eq!(self.live, self.count(&all, i64::MAX));
-        let (mut expected, mut excess) = (0, 0);
+        let mut expected = 0;
         self.export(b"", i64::MAX, &mut |key, _| {
             expected += key_bytes(key.len());
-            if key.len() > HUGE_KEY_BYTES || self.get(key).is_some() {
-                excess += excess_bytes(key);
-            }
             ControlFlow::Continue(())
         });
         assert_eq!(self.key_bytes, expected);
+        let mut excess = 0;
+        self.walk(&all, i64::MAX, &mut |key, _, _| {
+            excess += excess_bytes(key);
+            ControlFlow::Continue(())
+        });
         assert_eq!(self.long_keys.excess, excess);
     }
 }
@@ -815,15 +816,16 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
 fn compaction_frees_the_separator_between_two_long_keys() {
     const LONG: usize = 100_000;
     let mut index = Index::<4>::with_nodes();
-    let long = [b'1', b'2'].map(|last| [&[b'b'; LONG][..], &[last]].concat());
+    let long = [b'1', b'2', b'3'].map(|last| [&[b'b'; LONG][..], &[last]].concat());
     // In this order, the leaf splits between the long keys.
-    let keys = [&b"c1"[..], &long[1], &long[0], b"a2", b"a1", b"c2"];
+    let keys = [&long[2], &long[1], &long[0], &b"a2"[..], b"a1", b"c1"];
     for (main, key) in (2..).zip(keys) {
         index.put(key, at(main), Handle::BARE);
     }
-    assert!(index.root.bytes() > 3 * LONG);
-    index.delete(&long[0], at(10));
-    index.delete(&long[1], at(11));
+    assert!(index.root.bytes() > 4 * LONG);
+    for (main, key) in (9..).zip(&long) {
+        index.delete(key, at(main));
+    }
     while !index.compact(12, 100, &mut Vec::new()) {}
     index.check(12);
     assert!(index.root.bytes() < LONG, "{} bytes", index.root.bytes());
@@ -867,14 +869,15 @@ fn memory_of_a_deletion_grows_with_the_length_of_live_keys() {
 }
 
 #[test]
-fn a_deleted_huge_key_counts_until_it_is_compacted() {
+fn a_leaf_is_not_split_between_two_long_keys_in_its_middle() {
+    const LONG: usize = 100_000;
     let mut index = Index::new();
-    let keys = [vec![1; HUGE_KEY_BYTES], vec![2; HUGE_KEY_BYTES + 1]];
-    for (main, key) in [2, 4].into_iter().zip(&keys) {
-        index.put(key, at(main), Handle::BARE);
-        index.delete(key, at(main + 1));
+    let short = |first| (0..31).map(move |last| vec![first, last]);
+    let long = [1, 2].map(|last| [&[2; LONG][..], &[last]].concat());
+    let keys = short(1).chain(long).chain(short(3)).chain([vec![0]]);
+    for (main, key) in (2..).zip(keys) {
+        index.put(&key, at(main), Handle::BARE);
     }
-    assert_eq!(index.long_keys().excess, excess_bytes(&keys[1]));
-    while !index.compact(6, 100, &mut Vec::new()) {}
-    assert_eq!(index.long_keys().excess, 0);
+    index.check(100);
+    assert!(index.root.bytes() < 3 * LONG, "{}", index.root.bytes());
 }
