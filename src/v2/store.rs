@@ -63,7 +63,7 @@ const PATH_OVERHEAD_BYTES: usize = 64;
 
 /// A deletion needs at most this many times the bytes of its stored paths. Short keys and the default engine took a
 /// little more than seven times.
-const DELETED_PATH_COPIES: usize = 9;
+pub const DELETED_PATH_COPIES: usize = 9;
 
 /// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {

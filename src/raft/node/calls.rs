@@ -45,6 +45,7 @@ use crate::raft::log::entry::Batch;
 use crate::raft::propose::admission;
 use crate::raft::propose::queue::Pending;
 use crate::runtime::blocking::Permit;
+use crate::v2::store::DELETED_PATH_COPIES;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
@@ -386,7 +387,8 @@ impl Node {
         }
         // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
         if let Command::V2(request) = command {
-            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 32);
+            // At most a fifth of the memory limit is reserved for that.
+            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 5 / DELETED_PATH_COPIES);
             if self.machine().v2.lacks_space_for_path(request, most) {
                 return Err(Unlisted::V2PathsTooLong);
             }
