@@ -85,7 +85,7 @@ pub struct Settings {
     /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
     /// True if the listener serves other members or health probes. The first connections of each address then
-    /// never wait for memory, and a flood on another listener does not close them.
+    /// never wait for memory, and do not count towards the connections of their address on other listeners.
     pub is_essential: bool,
 }
 

@@ -136,6 +136,11 @@ impl Client {
         self.waiting.len() + self.admitted.len()
     }
 
+    fn remove(&mut self, number: u64) -> Option<Entry> {
+        let admitted = self.admitted.remove(&number);
+        admitted.or_else(|| self.waiting.remove(&number))
+    }
+
     fn rank(&self, source: Source) -> Rank {
         (self.count(), !source.is_essential, self.newest, source)
     }
@@ -218,13 +223,16 @@ impl State {
     }
 
     /// Evicts the connections that lack a login, except for `spared` new and light ones. Idle ones are evicted too,
-    /// because their buffers are not charged. Returns their clients.
-    fn evict_anonymous(&mut self, spared: usize) -> Vec<Arc<Remote>> {
+    /// because their buffers are not charged. Waiting ones have only a socket, and are evicted if `needs_sockets`.
+    /// Returns their clients.
+    fn evict_anonymous(&mut self, spared: usize, needs_sockets: bool) -> Vec<Arc<Remote>> {
         let mut anonymous = Vec::new();
         for (source, client) in &self.clients {
+            let waiting = needs_sockets.then_some(&client.waiting);
             let found = client
                 .admitted
                 .iter()
+                .chain(waiting.into_iter().flatten())
                 .filter(|(_, it)| it.remote.memory.lacks_user());
             // Take the newest of each address first, so that a flood does not displace the logins of other addresses.
             let ranked = found.rev().enumerate();
@@ -235,8 +243,7 @@ impl State {
         anonymous.sort_unstable();
         let light = anonymous.partition_point(|(is_heavy, ..)| !is_heavy);
         let kept = light.min(spared);
-        let evict =
-            |(_, _, Reverse(number), source)| self.update(source, |it| it.admitted.remove(&number));
+        let evict = |(_, _, Reverse(number), source)| self.update(source, |it| it.remove(number));
         let evicted = anonymous.into_iter().skip(kept).filter_map(evict);
         evicted.map(|it| it.remote).collect()
     }
@@ -314,7 +321,7 @@ impl Connections {
         // The search visits all connections, so do not repeat it for each new one.
         if state.waiting + state.admitted > most && state.next_number >= state.next_search {
             state.next_search = state.next_number + reserved as u64;
-            state.closed += state.evict_anonymous(most / ANONYMOUS_SHARE).len();
+            state.closed += state.evict_anonymous(most / ANONYMOUS_SHARE, true).len();
         }
         while state.waiting + state.admitted > most {
             state.evict();
@@ -390,7 +397,7 @@ impl Connections {
         if size <= max_size {
             state.tolerated = max_size;
         } else if size > state.tolerated
-            && let count @ 1.. = state.evict_anonymous(spared_anonymous(limit)).len()
+            && let count @ 1.. = state.evict_anonymous(spared_anonymous(limit), false).len()
         {
             state.closed += count;
         } else if size > state.tolerated && excess <= MIN_ADMISSIONS {
@@ -408,7 +415,7 @@ impl Connections {
     /// budget is too small for other clients. Connections with calls are evicted only if closing them is sure to help.
     pub(super) fn reduce_largest(&self, limit: usize) {
         let mut state = self.state.lock();
-        state.closed += state.evict_anonymous(spared_anonymous(limit)).len();
+        state.closed += state.evict_anonymous(spared_anonymous(limit), false).len();
         let Some(&(.., source)) = state.ranks.last() else {
             return;
         };
@@ -463,7 +470,7 @@ impl Connections {
         let mut heaviest = Vec::new();
         if is_due {
             // Spare none here: a few idle ones can keep a quarter of a small limit.
-            heaviest = state.evict_anonymous(0);
+            heaviest = state.evict_anonymous(0, false);
             if (round > 0 || heaviest.is_empty()) && (round < ROUNDS || is_paused) {
                 heaviest.splice(..0, state.evict_by_weight(round + 1 < ROUNDS));
             }
@@ -555,10 +562,7 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let mut state = self.connections.state.lock();
         state.sockets -= 1;
-        state.update(self.source, |client| {
-            client.waiting.remove(&self.number);
-            client.admitted.remove(&self.number);
-        });
+        state.update(self.source, |client| drop(client.remove(self.number)));
     }
 }
 
@@ -669,7 +673,9 @@ mod tests {
             let mut remote = remote(&format!("10.1.{}.{}:1", number / 256, number % 256));
             let account = account_without_login(remote.client);
             Arc::get_mut(&mut remote).expect("not shared").memory = account;
-            flood.extend(connections.open(&remote, false, SOCKETS).and_then(admit));
+            let slot = connections.open(&remote, false, SOCKETS);
+            // The first half is admitted, and the second half waits.
+            flood.extend(slot.and_then(|it| if number < 500 { admit(it) } else { Some(it) }));
             flood.retain_mut(|slot| !is_evicted(slot));
         }
         assert!(!user.iter_mut().any(is_evicted));
