@@ -492,8 +492,11 @@ fn watch(
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.
         let page = async { charged_page(event?, listener.memory.account()).await }.await;
-        let may_read = listener.may_read().await;
-        may_read.then_some((page, (events, listener)))
+        let page = match listener.may_read().await {
+            true => page,
+            false => Err(ApiError::PermissionDenied),
+        };
+        Some((page, (events, listener)))
     });
     Ok(respond(
         &member,
