@@ -124,14 +124,16 @@ impl Node {
         self.leading_term() == Some(term)
     }
 
-    /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log.
+    /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log. Its
+    /// disk may be nearly full only if that of this member is too.
     pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
         let Ok(Answer::Pong(pong)) = asked.await else {
             return false;
         };
-        !pong.slow && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
+        let has_space = !pong.disk_low || self.is_disk_low();
+        has_space && !pong.slow && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
     }
 
     /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.

@@ -184,7 +184,7 @@ async fn member_with_a_full_disk_purges_the_entries_that_no_running_member_needs
 }
 
 #[tokio::test]
-async fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
+async fn member_with_a_full_disk_neither_leads_nor_becomes_needed_for_the_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let disks = [1, 2, 3].map(SimDisk::new);
     let mut nodes = Vec::new();
@@ -202,6 +202,11 @@ async fn voter_is_not_removed_if_the_quorum_would_need_a_full_disk() {
     })
     .await;
 
+    let refused = nodes[first].transfer_leader(ids[0]).await;
+    assert!(
+        matches!(refused, Err(Error::Api(ApiError::BadLeaderTransferee))),
+        "{refused:?}"
+    );
     let refused = nodes[first].change_members(removal(&nodes[healthy])).await;
     assert!(
         matches!(refused, Err(Error::Api(ApiError::Unhealthy))),
