@@ -49,7 +49,7 @@ macro_rules! changes_users {
             | Command::AuthRoleRevokePermission(_)
     };
 }
-pub(super) use changes_users;
+pub(crate) use changes_users;
 
 /// The result of a command. Only the revision is set in the headers.
 #[derive(Clone, Debug, PartialEq)]

@@ -217,6 +217,16 @@ impl Node {
         if self.lacks_space() && command::cost(command) > 0 {
             return Err(ApiError::NoSpace);
         }
+        // Every request takes space in the log, and a compaction needs only the login of root.
+        if self.has_space_only_to_compact()
+            && match command {
+                Command::Authenticate(_) => self.machine().auth.check_root(&caller.who).is_err(),
+                command::changes_users!() => true,
+                _ => false,
+            }
+        {
+            return Err(ApiError::NoSpace);
+        }
         // A lease takes more memory on the leader than on this member, so `is_full` is not enough.
         let leases = MAX_LEASES.min(BUDGET.limit() / LIMIT_PER_LEASE);
         if matches!(command, Command::LeaseGrant(_))

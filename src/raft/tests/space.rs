@@ -90,6 +90,8 @@ async fn deletions_leave_the_last_space_to_a_compaction() {
         let reason = refused.expect_err("rejected").to_string();
         assert!(reason.contains("not enough disk space"), "{reason}");
     }
+    let change = Command::AuthUserDelete(Default::default());
+    assert!(is_no_space(&node.propose(change, Caller::default()).await));
     let compaction = Command::Compaction(CompactionRequest {
         revision,
         ..CompactionRequest::default()

@@ -64,7 +64,19 @@ pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<Alarm
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
     };
     let kind = request.alarm();
-    let mut response = expect_reply!(session.submit(Command::Alarm(request)).await?, Alarm);
+    let (command, member) = (Command::Alarm(request), &session.member);
+    let is_short = member.node.lacks_space() && !member.node.misses_entries();
+    let mut response = if action == AlarmAction::Get && is_short {
+        // A monitor that polls the alarms must not fill the log of a nearly full disk.
+        let found = member.node.query(|machine| {
+            machine.check_access(&session.who, &command)?;
+            Ok::<_, ApiError>(machine.cluster.alarms(request.alarm))
+        });
+        let (alarms, header) = (found.await??, Some(member.header()));
+        AlarmResponse { header, alarms }
+    } else {
+        expect_reply!(session.submit(command).await?, Alarm)
+    };
     if action == AlarmAction::Get && matches!(kind, AlarmType::None | AlarmType::Nospace) {
         session.member.node.add_disk_alarms(&mut response.alarms);
     }
