@@ -21,9 +21,10 @@ mod users;
 mod who;
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::Weak;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 
 use crate::error::ApiError;
@@ -48,6 +49,7 @@ pub use who::Identity;
 pub use who::Who;
 
 use rights::Rights;
+use rights::RightsCache;
 use tokens::Tokens;
 
 /// The name of the role with all permissions, and of the user that must have it while authentication is on.
@@ -72,8 +74,8 @@ pub fn write_state(batch: &mut Batch, record: &AuthRecord) {
 
 struct User {
     record: UserRecord,
-    /// The user's permissions. Built on first use, and dropped when a role changes.
-    rights: OnceLock<Rights>,
+    /// The user's permissions, for as long as they are in [`Auth::rights`].
+    rights: Mutex<Weak<Rights>>,
 }
 
 /// All users, roles and simple tokens, and whether authentication is on.
@@ -84,8 +86,10 @@ pub struct Auth {
     roles: BTreeMap<String, Role>,
     /// The encoded size of all users and roles.
     bytes: usize,
-    /// The limit for `bytes`.
+    /// The limit for `bytes`, and also for `rights`.
     max_bytes: usize,
+    /// Filled on first use, and emptied by each change of users and roles.
+    rights: Mutex<RightsCache>,
     tokens: Tokens,
 }
 
@@ -108,6 +112,7 @@ impl Auth {
             roles: BTreeMap::new(),
             bytes: 0,
             max_bytes: MAX_BYTES,
+            rights: Mutex::default(),
             tokens: Tokens::new(token_ttl),
         };
         let name =
@@ -259,6 +264,7 @@ impl Auth {
     }
 
     fn advance(&mut self, batch: &mut Batch) {
+        self.rights = Mutex::default();
         self.revision += 1;
         metrics::AUTH_REVISION.set(self.revision as i64);
         self.persist(batch);

@@ -1,5 +1,8 @@
 //! Permission checks. They all pass while authentication is off.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use super::Auth;
 use super::EVERY_REVISION;
 use super::Identity;
@@ -22,6 +25,16 @@ pub enum Access {
 pub struct Rights {
     read: KeyRanges,
     write: KeyRanges,
+}
+
+/// The memory in bytes that a range or the name of a role takes in a [`RightsCache`], besides its text.
+const ITEM_BYTES: usize = 128;
+
+/// The [`Rights`] for each list of roles. Thousands of users can share a large role, so the cache has a size limit.
+#[derive(Default)]
+pub struct RightsCache {
+    by_roles: HashMap<Vec<String>, Arc<Rights>>,
+    bytes: usize,
 }
 
 impl Auth {
@@ -173,27 +186,46 @@ impl Auth {
         user.map_or(0, |user| self.rights(user).write.count() + 1)
     }
 
-    fn rights<'a>(&self, user: &'a User) -> &'a Rights {
-        user.rights.get_or_init(|| {
-            let roles = user.record.user.iter().flat_map(|user| &user.roles);
-            let mut rights = Rights::default();
-            for permission in roles
-                .filter_map(|role| self.roles.get(role))
-                .flat_map(|role| &role.key_permission)
-            {
-                let range = KeyRange::new(&permission.key, &permission.range_end);
-                match Type::try_from(permission.perm_type) {
-                    Ok(Type::Read) => rights.read.add(range),
-                    Ok(Type::Write) => rights.write.add(range),
-                    Ok(Type::Readwrite) => {
-                        rights.read.add(range.clone());
-                        rights.write.add(range);
-                    }
-                    Err(_) => {}
-                }
+    fn rights(&self, user: &User) -> Arc<Rights> {
+        if let Some(rights) = user.rights.lock().upgrade() {
+            return rights;
+        }
+        let mut cache = self.rights.lock();
+        let cached = cache.by_roles.get(user.roles()).cloned();
+        let rights = cached.unwrap_or_else(|| {
+            if cache.bytes > self.max_bytes {
+                *cache = RightsCache::default();
             }
+            let (rights, bytes) = self.merge_roles(user.roles());
+            cache.bytes += bytes;
+            cache.by_roles.insert(user.roles().to_vec(), rights.clone());
             rights
-        })
+        });
+        *user.rights.lock() = Arc::downgrade(&rights);
+        rights
+    }
+
+    /// Returns the permissions of the roles, and an estimate of their memory in bytes.
+    fn merge_roles(&self, names: &[String]) -> (Arc<Rights>, usize) {
+        let mut rights = Rights::default();
+        let mut bytes = names.iter().map(|it| it.len() + ITEM_BYTES).sum();
+        let roles = names.iter().filter_map(|name| self.roles.get(name));
+        for permission in roles.flat_map(|role| &role.key_permission) {
+            let (key, end) = (&permission.key, &permission.range_end);
+            // The range of a single key ends with a second copy of it.
+            bytes += 2 * (key.len() + key.len().max(end.len()) + ITEM_BYTES);
+            let range = KeyRange::new(key, end);
+            match Type::try_from(permission.perm_type) {
+                Ok(Type::Read) => rights.read.add(range),
+                Ok(Type::Write) => rights.write.add(range),
+                Ok(Type::Readwrite) => {
+                    rights.read.add(range.clone());
+                    rights.write.add(range);
+                }
+                Err(_) => {}
+            }
+        }
+        (Arc::new(rights), bytes)
     }
 }
 

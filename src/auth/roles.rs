@@ -107,10 +107,6 @@ impl Auth {
         let role = self.roles.get_mut(name).ok_or(ApiError::RoleNotFound)?;
         let before = role.encoded_len();
         change(&mut role.key_permission)?;
-        let users = self.users.values_mut();
-        users
-            .filter(|user| user.has_role(name))
-            .for_each(|user| user.forget_rights());
         self.write(batch, Table::Roles, name, before);
         self.advance(batch);
         Ok(())

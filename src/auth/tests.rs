@@ -534,3 +534,21 @@ fn roles_with_short_names_count_with_their_overhead() {
         assert_eq!(auth.has_capacity("", "c", 1), has_capacity);
     }
 }
+
+#[test]
+fn permissions_of_users_are_shared_and_limited_in_size() {
+    // A single list of roles fills this cache.
+    let (mut auth, batch) = (secured().auth.within(16), &mut Batch::default());
+    for (name, role) in [("x", "a"), ("y", "a"), ("z", "b")] {
+        let _ = auth.role_add(batch, role);
+        let mut user = User::new(Default::default());
+        user.record.user.get_or_insert_default().roles = vec![role.into()];
+        auth.users.insert(name.into(), user);
+    }
+    let check = |name: &str| auth.check_writer(&Who::user(name, auth.revision()));
+    let rights = |name: &str| auth.users[name].rights.lock().clone();
+    assert!(check("x").is_err() && check("y").is_err());
+    assert!(rights("x").ptr_eq(&rights("y")) && rights("x").strong_count() == 1);
+    assert!(check("z").is_err());
+    assert_eq!(rights("x").strong_count(), 0);
+}

@@ -1,9 +1,8 @@
 //! Adds, changes and deletes users.
 
-use std::sync::OnceLock;
-
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use parking_lot::Mutex;
 use prost::Message;
 
 use super::Auth;
@@ -38,7 +37,7 @@ impl User {
     pub(super) fn new(record: UserRecord) -> User {
         User {
             record,
-            rights: OnceLock::new(),
+            rights: Mutex::default(),
         }
     }
 
@@ -55,11 +54,6 @@ impl User {
     pub(super) fn lose_role(&mut self, role: &str) {
         let user = self.record.user.get_or_insert_default();
         user.roles.retain(|it| it != role);
-        self.forget_rights();
-    }
-
-    pub(super) fn forget_rights(&mut self) {
-        self.rights = OnceLock::new();
     }
 
     /// The encoded size of the record.
@@ -196,7 +190,6 @@ impl Auth {
         let known = self.users.get_mut(name).ok_or(ApiError::UserNotFound)?;
         let before = known.bytes();
         change(known)?;
-        known.forget_rights();
         self.write(batch, Table::Users, name, before);
         self.advance(batch);
         Ok(())
