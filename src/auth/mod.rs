@@ -259,8 +259,8 @@ impl Auth {
     /// Returns the user of a token. A token is invalid once its user is deleted or gets a new password.
     pub fn bearer(&self, token: &str, now: Uptime) -> Option<Who> {
         let token = self.tokens.find(token, now)?;
-        let user = self.users.get(&token.user)?;
-        (user.record.since <= token.revision).then(|| Who::user(&token.user, self.revision))
+        let user = self.users.get(&*token.user)?;
+        (user.record.since <= token.revision).then(|| Who::user(&*token.user, self.revision))
     }
 
     fn advance(&mut self, batch: &mut Batch) {

@@ -39,12 +39,13 @@ pub struct Tokens {
     /// All tokens, in the order in which they are checked for expiry.
     queue: VecDeque<Arc<str>>,
     /// The number of tokens of each user that has any.
-    counts: HashMap<String, usize>,
+    counts: HashMap<Arc<str>, usize>,
     limit: usize,
 }
 
 pub struct Token {
-    pub user: String,
+    /// All tokens of a user share its name, which can be long.
+    pub user: Arc<str>,
     /// The auth revision at which the token was created.
     pub revision: u64,
     /// When the token expires, in milliseconds of this member's uptime.
@@ -74,12 +75,14 @@ impl Tokens {
     pub fn add(&mut self, text: &str, user: &str, revision: u64, now: Uptime) {
         self.sweep(now);
         let text: Arc<str> = text.into();
+        let known = self.counts.get_key_value(user);
+        let user = known.map_or_else(|| user.into(), |(name, _)| name.clone());
         let token = Token {
-            user: user.to_string(),
+            user: user.clone(),
             revision,
             deadline: AtomicU64::new(millis(now + self.ttl)),
         };
-        *self.counts.entry(user.to_string()).or_default() += 1;
+        *self.counts.entry(user).or_default() += 1;
         self.queue.push_back(text.clone());
         self.tokens.insert(text, token);
         debug_assert!(
