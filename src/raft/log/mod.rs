@@ -155,6 +155,16 @@ impl Log {
         vote.map_or(0, |vote| vote.leader_id().term)
     }
 
+    /// For the leader of `term`, returns an index that covers all committed entries. `None` if the term has ended.
+    pub fn read_index(&self, term: u64) -> Option<u64> {
+        let state = self.state.lock();
+        state.vote.filter(|vote| vote.leader_id().term == term)?;
+        // A new leader has all committed entries, but knows which they are only once it has committed its own.
+        let known = state.committed.filter(|id| entry::term(id) == term);
+        // `Log::committed` is raised outside this lock, so it can be lower or higher.
+        Some(index_of(&known.or(state.last)).max(self.committed()))
+    }
+
     /// Bytes of the entries appended since startup.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Relaxed)

@@ -479,3 +479,21 @@ async fn truncated_entries_still_count_as_reached() {
     appended.await.expect("no fault");
     assert_eq!(store.log.reached(), kvpb::LogId { term: 3, index: 3 });
 }
+
+#[tokio::test]
+async fn read_index_covers_the_whole_log_until_an_entry_of_the_term_is_committed() {
+    let scratch = Scratch::new();
+    let mut store = scratch.open(1 << 20);
+    let vote = |term| Vote::from_leader_id(RaftLeaderId::new(term, 1), true);
+    store.save_vote(&vote(2)).await.expect("saved");
+    let ids = [(1, 0), (1, 1), (2, 2), (2, 3)].map(|(term, index)| log_id(term, index));
+    let appended = store.blocking_append(ids.map(Entry::new_blank)).await;
+    appended.expect("appended");
+    for (committed, index) in [(ids[0], 3), (ids[2], 2)] {
+        // A reader can run between this step of `save_committed` and the next one.
+        store.log.state.lock().committed = Some(committed);
+        assert_eq!(store.log.read_index(2), Some(index));
+    }
+    store.save_vote(&vote(3)).await.expect("saved");
+    assert_eq!(store.log.read_index(2), None);
+}

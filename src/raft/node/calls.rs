@@ -14,7 +14,6 @@ use tokio::sync::oneshot;
 
 use super::Node;
 use super::pacing::MAX_STORED_VALUES;
-use super::reads;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -547,12 +546,8 @@ impl Node {
         if self.has_recent_quorum() {
             return Ok(self.0.log.committed());
         }
-        let confirmed = reads::read_index(&self.0.raft, &self.0.links);
-        let confirmed = tokio::time::timeout(self.0.timing.election, confirmed).await;
-        match confirmed {
-            Ok(Ok(index)) => Ok(index.max(self.0.log.committed())),
-            Ok(Err(_)) | Err(_) => Err(ApiError::NoLeader.into()),
-        }
+        let confirmed = self.confirmed_index(None).await;
+        confirmed.map_err(|_| ApiError::NoLeader.into())
     }
 
     /// Returns true if this member is the leader and the only voter.

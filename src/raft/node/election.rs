@@ -277,7 +277,7 @@ impl Node {
             "the leader process has stopped; starting an election"
         );
         // Start the election with a leadership transfer request, which normally only the leader sends. Voters then vote
-        // despite recent contact with the leader. Reads stay safe, because they ask a quorum (`ReadPolicy::ReadIndex`)
+        // despite recent contact with the leader. Reads stay safe, because they ask a quorum (`reads.rs`)
         // and do not rely on the leader's clock. Leases stay safe, because a new leader extends them by one election
         // timeout, which covers renewals by the old leader.
         let own = self.identity().member_id;

@@ -50,8 +50,7 @@ use self::leaders::Leaders;
 use self::leases::LateRenewals;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
-use self::reads::QUORUM_TIMEOUT;
-use self::reads::Reads;
+use self::reads::LastQuorum;
 pub use self::stalls::Stall;
 pub use self::watches::Arrival;
 use self::watches::WatchStarts;
@@ -145,6 +144,7 @@ struct Inner {
     /// The highest log index for which a lease renewal timed out while it waited for the entry to be applied. Until
     /// that entry is applied, other renewals skip this wait.
     missed_soon: AtomicU64,
+    last_quorum: LastQuorum,
     late_renewals: LateRenewals,
     watch_starts: WatchStarts,
 
@@ -313,6 +313,7 @@ impl Node {
             disk_alarms: RwLock::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
+            last_quorum: LastQuorum::default(),
             late_renewals: LateRenewals::default(),
             watch_starts: WatchStarts::new(),
             max_request_bytes: options.max_request_bytes,
@@ -384,15 +385,6 @@ impl Node {
             forwarded: startup.forwarded,
             stop: inner.tasks.stop.clone(),
         };
-        let reads = Reads {
-            raft: inner.raft.clone(),
-            role: inner.role.clone(),
-            links: inner.links.clone(),
-            timeout: inner.timing.election.max(QUORUM_TIMEOUT),
-            applied: inner.state.applied.subscribe(),
-            queue: startup.reads,
-            stop: inner.tasks.stop.clone(),
-        };
         let purger = Purger {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
@@ -405,7 +397,7 @@ impl Node {
         };
         let (tasks, leaders) = (&inner.tasks, &inner.leaders);
         tasks.spawn_graceful("propose", proposer.run());
-        tasks.spawn_graceful("read index", reads.run());
+        tasks.spawn("read index", self.clone().confirm_reads(startup.reads));
         tasks.spawn("follow leader changes", leaders.clone().follow());
         tasks.spawn_consensus("heartbeats", leaders.clone().send_heartbeats());
         // An in-memory engine is rebuilt from the log at each start, so its log is never purged.

@@ -3,32 +3,35 @@
 //! In each round, the leader confirms with a quorum that it still leads. This member then waits until it has applied
 //! all entries that were committed by then, and releases the reads that arrived before the round began. Reads that
 //! arrive during a round wait for the next one.
+//!
+//! A voter confirms the leader by reporting that its saved term is still the leader's. A later leader needs a majority
+//! that has saved a higher term, and two majorities overlap. No clock is involved.
+//!
+//! openraft's own ReadIndex is not used. It sends a heartbeat through the core of every member, and can count the
+//! response to an earlier request.
 
-use std::sync::Arc;
+use std::pin::pin;
 use std::time::Duration;
 
-use openraft::Raft;
-use openraft::ReadPolicy;
-use openraft::ServerState;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use super::Node;
+use super::leaders::leading_term;
 use crate::metrics;
 use crate::proto::kvpb::ReadIndex;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Types;
+use crate::proto::kvpb::SavedTerm;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
-use crate::raft::peers::link::Links;
 use crate::raft::peers::wire::Lane;
-use crate::raft::role::Role;
 use crate::raft::role::Route;
 use crate::raft::state::Applied;
-use crate::raft::state::adapter::Adapter;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.
@@ -37,87 +40,116 @@ pub const QUEUED_READS: usize = 8192;
 /// The pause before a failed ReadIndex request is retried. A leader change ends the pause early.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// How long a quorum may take to confirm the leader. This is etcd's retry interval for ReadIndex.
-pub const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
+/// The shortest timeout of a ReadIndex round. This is etcd's retry interval for ReadIndex.
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Confirms with a quorum that this member leads. Returns an index that covers all writes acknowledged so far.
-pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u64, String> {
-    let (followed, since) = (&links.followed, links.followed.now());
-    let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
-    let confirmed = confirmed.map_err(|error| error.to_string())?;
-    let (own, membership) = {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow_watched();
-        (metrics.id, metrics.membership_config.clone())
-    };
-    // openraft may have counted a response for the wrong request, so the quorum is checked again: see `followed.rs`.
-    // The term comes from openraft's confirmation, because its metrics can be older or newer than that.
-    let term = entry::term(confirmed.read_log_id().log_id());
-    let followed = followed.by_majority(own, membership.get_joint_config(), term, since);
-    let mut reports = raft.server_metrics();
-    let replaced = async {
-        while reports.borrow_watched().state == ServerState::Leader {
-            if reports.changed().await.is_err() {
-                return;
+/// If the last quorum has not confirmed the leader within this time, the other voters are asked too. It is several
+/// round trips in a data centre.
+const ASK_ALL_AFTER: Duration = Duration::from_millis(2);
+
+/// The voters that have last confirmed this leader. They are asked first, so a slow or dead voter gets few requests.
+#[derive(Default)]
+pub struct LastQuorum(Mutex<Vec<u64>>);
+
+impl LastQuorum {
+    /// Returns true once `confirms` has returned true for `needed` of the `voters`.
+    async fn gather<F>(&self, voters: &[u64], needed: usize, confirms: impl Fn(u64) -> F) -> bool
+    where
+        F: Future<Output = bool>,
+    {
+        if needed == 0 {
+            return true;
+        }
+        let (first, mut others): (Vec<u64>, Vec<u64>) = {
+            let last = self.0.lock();
+            voters.iter().partition(|id| last.contains(id))
+        };
+        let ask = |id| {
+            let answer = confirms(id);
+            async move { answer.await.then_some(id) }
+        };
+        let mut answers: FuturesUnordered<_> = first.into_iter().map(ask).collect();
+        let mut is_late = pin!(tokio::time::sleep(ASK_ALL_AFTER));
+        let mut quorum = Vec::new();
+        while quorum.len() < needed {
+            if quorum.len() + answers.len() < needed {
+                answers.extend(others.drain(..).map(ask));
+            }
+            tokio::select! {
+                biased;
+                answer = answers.next() => match answer {
+                    Some(id) => quorum.extend(id),
+                    None => return false,
+                },
+                () = &mut is_late, if !others.is_empty() => answers.extend(others.drain(..).map(ask)),
             }
         }
-    };
-    tokio::select! {
-        biased;
-        () = followed => Ok(confirmed.read_log_id().index()),
-        () = replaced => Err("this member is no longer the leader".into()),
-        () = tokio::time::sleep(QUORUM_TIMEOUT) => Err("this leader has no quorum".into()),
+        *self.0.lock() = quorum;
+        true
     }
 }
 
-/// The task that confirms linearizable reads. All reads that wait together share one ReadIndex round.
-pub struct Reads {
-    pub raft: Raft<Types, Adapter>,
-    pub role: Arc<Role>,
-    pub links: Arc<Links>,
-    /// The timeout of a ReadIndex request to another member. It covers two round trips: to the leader, and from the
-    /// leader to a quorum.
-    pub timeout: Duration,
-    pub applied: watch::Receiver<Applied>,
-    pub queue: mpsc::Receiver<oneshot::Sender<()>>,
-    pub stop: CancellationToken,
-}
-
-impl Reads {
-    /// Runs until the node stops.
-    pub async fn run(mut self) {
-        let stop = self.stop.clone();
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.rounds() => {}
+impl Node {
+    /// Confirms with a quorum that this member leads. Returns an index that covers all writes acknowledged so far.
+    ///
+    /// `reader` is the ID of the member that serves the reads, and its saved term after they arrived. It counts towards
+    /// the quorum, so a read on one of three members takes one round trip.
+    pub(in crate::raft) async fn confirmed_index(
+        &self,
+        reader: Option<(u64, u64)>,
+    ) -> Result<u64, String> {
+        let not_leader = || "this member is not the leader".to_string();
+        // The report lacks at most one change of one voter, because `append_membership` requires the reported
+        // membership. So its majorities overlap those of the newest membership.
+        let (term, mut voters) = {
+            let reports = self.raft().server_metrics();
+            let report = reports.borrow_watched();
+            let term = leading_term(&report).ok_or_else(not_leader)?;
+            (term, Vec::from_iter(report.membership_config.voter_ids()))
+        };
+        let index = self.log().read_index(term).ok_or_else(not_leader)?;
+        let all = voters.len();
+        voters.retain(|id| *id != self.identity().member_id && reader != Some((*id, term)));
+        let needed = (all / 2 + 1).saturating_sub(all - voters.len());
+        let confirms = |id| {
+            let link = self.links().to(id, Lane::Control);
+            let answer = link.ask(Ask::SavedTerm(SavedTerm {}));
+            async move { matches!(answer.await, Ok(Answer::SavedTerm(saved)) if saved == term) }
+        };
+        let quorum = self.0.last_quorum.gather(&voters, needed, confirms);
+        match tokio::time::timeout(self.round_timeout(), quorum).await {
+            Ok(true) => Ok(index),
+            Ok(false) | Err(_) => Err("this leader has no quorum".into()),
         }
     }
 
-    async fn rounds(&mut self) {
-        while let Some(first) = self.queue.recv().await {
-            let mut round = vec![first];
-            while let Ok(more) = self.queue.try_recv() {
-                round.push(more);
-            }
+    fn round_timeout(&self) -> Duration {
+        self.timing().election.max(MIN_TIMEOUT)
+    }
+
+    /// Releases the reads in `queue`. All reads that wait together share one round.
+    pub(super) async fn confirm_reads(self, mut queue: mpsc::Receiver<oneshot::Sender<()>>) {
+        let mut round = Vec::new();
+        while queue.recv_many(&mut round, QUEUED_READS).await > 0 {
             self.confirm(&mut round).await;
-            for read in round {
+            for read in round.drain(..) {
                 read.send(()).ok();
             }
         }
     }
 
     /// Returns once the reads of `round` may be served, or all of them were cancelled.
-    async fn confirm(&mut self, round: &mut Vec<oneshot::Sender<()>>) {
-        let mut route = self.role.route();
+    async fn confirm(&self, round: &mut Vec<oneshot::Sender<()>>) {
+        let mut route = self.0.role.route();
         let mut retried = false;
         loop {
             let to = *route.borrow_and_update();
             let asked = tokio::select! {
-                asked = self.read_index(to) => asked,
+                asked = self.request_index(to) => asked,
                 _ = route.changed() => continue,
             };
             match asked {
-                Ok(index) if is_reached(index, &mut self.applied, &mut route).await => return,
+                Ok(index) if is_reached(index, &mut self.applied(), &mut route).await => return,
                 Ok(_) => continue,
                 Err(_) if retried => {}
                 Err(error) => {
@@ -141,13 +173,14 @@ impl Reads {
     }
 
     /// Returns an index that covers all writes acknowledged so far.
-    async fn read_index(&self, route: Route) -> Result<u64, String> {
+    async fn request_index(&self, route: Route) -> Result<u64, String> {
         let Route::To { leader, .. } = route else {
-            return read_index(&self.raft, &self.links).await;
+            return self.confirmed_index(None).await;
         };
-        let ask = Ask::ReadIndex(ReadIndex {});
-        let link = self.links.to(leader, Lane::Control);
-        match link.ask_within(ask, self.timeout).await {
+        let saved_term = self.log().saved_term();
+        let ask = Ask::ReadIndex(ReadIndex { saved_term });
+        let link = self.links().to(leader, Lane::Control);
+        match link.ask_within(ask, self.round_timeout()).await {
             Ok(Answer::ReadIndex(index)) => Ok(index),
             Ok(Answer::Refusal(refusal)) => Err(refusal.reason),
             Ok(_) => Err("unexpected response from the leader".into()),
@@ -175,6 +208,38 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+
+    /// Gathers two of the voters 2 to 5. Returns the result, and the voters that were asked.
+    async fn gather(last: &LastQuorum, silent: &[u64], refusing: &[u64]) -> (bool, Vec<u64>) {
+        let asked = Mutex::new(Vec::new());
+        let confirms = |id| {
+            asked.lock().push(id);
+            async move {
+                if silent.contains(&id) {
+                    std::future::pending::<()>().await;
+                }
+                !refusing.contains(&id)
+            }
+        };
+        let is_confirmed = last.gather(&[2, 3, 4, 5], 2, confirms).await;
+        (is_confirmed, asked.into_inner())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_last_quorum_is_asked_while_it_responds() {
+        let last = LastQuorum::default();
+        assert_eq!(gather(&last, &[2], &[4]).await, (true, vec![2, 3, 4, 5]));
+        assert_eq!(gather(&last, &[], &[]).await, (true, vec![3, 5]));
+        assert_eq!(gather(&last, &[2, 3], &[]).await, (true, vec![3, 5, 2, 4]));
+        assert_eq!(gather(&last, &[], &[]).await, (true, vec![4, 5]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn confirmation_of_an_earlier_round_does_not_count() {
+        let last = LastQuorum::default();
+        assert!(gather(&last, &[], &[]).await.0);
+        assert!(!gather(&last, &[], &[2, 3, 4]).await.0);
+    }
 
     #[test]
     fn read_stops_waiting_for_its_index_when_the_leader_changes() {

@@ -18,7 +18,6 @@ use tracing::warn;
 
 use super::Node;
 use super::Stall;
-use super::reads;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
@@ -240,7 +239,7 @@ impl Connection {
         let hands_over = self.from == self.node.leader()
             && matches!(
                 request.ask,
-                Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_))
+                Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_) | Ask::SavedTerm(_))
             );
         let answer = match request.ask {
             _ if let Some(refusal) = self.objection(request.incarnation) => {
@@ -339,16 +338,21 @@ impl Connection {
         introduction.is_some_and(|it| peers.is_duplicate(self.from, it.process))
     }
 
-    /// Returns true if the sender is the process that last responded at the peer address of its member. Only that
-    /// process may get votes or change anything. Any other process runs with a copy of the data.
+    /// Returns true if the sender is the process that last responded at the peer address of its member.
+    fn was_at_address(&self) -> bool {
+        let (introduction, peers) = (self.introduction.get(), self.node.peers());
+        introduction.is_some_and(|it| peers.is_at_address(self.from, it.process))
+    }
+
+    /// Returns true if the sender is the process at the peer address of its member. Only that process may get votes or
+    /// change anything. Any other process runs with a copy of the data.
     async fn is_at_address(&self) -> bool {
-        let Some(introduction) = self.introduction.get() else {
-            return false;
-        };
-        let process = introduction.process;
-        if self.node.peers().is_at_address(self.from, process) {
+        if self.was_at_address() {
             return true;
         }
+        let Some(&Introduction { process, .. }) = self.introduction.get() else {
+            return false;
+        };
         // Ping the sender's address again, because the sender may have restarted since the last ping.
         let link = self.node.links().to(self.from, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.node.timing().election);
@@ -370,12 +374,14 @@ impl Connection {
                 Answer::TransferReply(TransferReply { refusal })
             }
             Ask::Forward(forward) => self.forward(forward).await?,
-            Ask::ReadIndex(_) => match reads::read_index(node.raft(), node.links()).await {
-                // Raise the read index to the log's commit index: a sole voter may have acknowledged a write that
-                // openraft does not yet know to be committed.
-                Ok(index) => Answer::ReadIndex(index.max(node.log().committed())),
-                Err(reason) => refuse(reason),
-            },
+            Ask::ReadIndex(request) => {
+                // A process with a copy of the data does not know how the member has voted since.
+                let is_original = self.was_at_address() && node.peers().is_active(self.from);
+                let reader = is_original.then_some((self.from, request.saved_term));
+                let index = node.confirmed_index(reader).await;
+                index.map_or_else(refuse, Answer::ReadIndex)
+            }
+            Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
             Ask::Ping(_) if self.is_duplicate() => Answer::Refusal(Refusal {
                 reason: "another process responds at the peer address of this member".into(),
                 duplicate: true,

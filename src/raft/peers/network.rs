@@ -36,6 +36,7 @@ use openraft::raft::VoteRequest;
 use openraft::raft::VoteResponse;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
+use tokio::time::Instant;
 
 use super::link::Answer;
 use super::link::Ask;
@@ -268,7 +269,7 @@ impl InFlight {
         let last = request.entries.last().map(|entry| entry.log_id);
         // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
         let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
-        let (followed, sent) = (link.followed.clone(), link.followed.next());
+        let (followed, sent) = (link.followed.clone(), Instant::now());
         let (to, term) = (link.to, request.vote.leader_id().term());
         let answer = read_answer(to, link.ask(Ask::Append(append)));
         InFlight {

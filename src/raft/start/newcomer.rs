@@ -653,7 +653,11 @@ impl Newcomer {
 
     /// Returns true if another member is the leader, and has a quorum without this member.
     pub async fn have_leader(&self) -> bool {
-        let mut answers = self.ask_all(self.own, Lane::Control, Ask::ReadIndex(ReadIndex {}));
+        let mut answers = self.ask_all(
+            self.own,
+            Lane::Control,
+            Ask::ReadIndex(ReadIndex::default()),
+        );
         while let Some(answer) = answers.next().await {
             if let Ok(Answer::ReadIndex(_)) = answer {
                 return true;

@@ -188,6 +188,26 @@ async fn writes_with_stored_values_do_not_wait_for_a_member_whose_disk_hangs() {
     }
 }
 
+#[tokio::test]
+async fn reader_counts_towards_the_quorum_only_as_a_voter_in_the_term_of_the_leader() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    let leader = nodes.remove(leader(&nodes).await);
+    put_at(&leader, "k", "v").await;
+    let (own, voter) = (leader.identity().member_id, nodes[0].identity().member_id);
+    for node in nodes {
+        net.stop(node).await;
+    }
+    let term = leader.term();
+    for reader in [(voter, term - 1), (voter, term + 1), (own, term), (7, term)] {
+        let index = leader.confirmed_index(Some(reader)).await;
+        assert!(index.is_err(), "{reader:?}");
+    }
+    let index = leader.confirmed_index(Some((voter, term))).await;
+    assert_eq!(index, Ok(leader.status().committed));
+    net.stop(leader).await;
+}
+
 /// The round trip is longer than the heartbeat interval, and there is no other traffic.
 #[tokio::test]
 async fn linearizable_reads_work_with_high_latency() {
