@@ -75,8 +75,10 @@ impl Auth {
         self.change_role(batch, &request.name, |permissions| {
             let same =
                 |it: &&mut Permission| it.key == given.key && it.range_end == given.range_end;
-            if let Some(known) = permissions.iter_mut().find(same) {
-                known.perm_type = given.perm_type;
+            // A role from etcd can have several permissions for one range.
+            let mut known = permissions.iter_mut().filter(same).peekable();
+            if known.peek().is_some() {
+                known.for_each(|it| it.perm_type = given.perm_type);
                 return Ok(());
             }
             let at = permissions.partition_point(|it| it.key <= given.key);
@@ -92,8 +94,10 @@ impl Auth {
     ) -> Result<(), ApiError> {
         self.change_role(batch, &request.role, |permissions| {
             let same = |it: &Permission| it.key == request.key && it.range_end == request.range_end;
-            let at = permissions.iter().position(same);
-            permissions.remove(at.ok_or(ApiError::PermissionNotGranted)?);
+            if !permissions.iter().any(same) {
+                return Err(ApiError::PermissionNotGranted);
+            }
+            permissions.retain(|it| !same(it));
             Ok(())
         })
     }

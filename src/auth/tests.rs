@@ -552,3 +552,29 @@ fn permissions_of_users_are_shared_and_limited_in_size() {
     assert!(check("z").is_err());
     assert_eq!(rights("x").strong_count(), 0);
 }
+
+#[test]
+fn change_of_a_permission_reaches_the_duplicates_that_etcd_has_stored() {
+    for change in ["forbid r a c", "allow r read a c"] {
+        let mut bench = secured();
+        let role = bench.auth.roles.get_mut("r").expect("a role");
+        role.key_permission = ["", "c", "c"]
+            .map(|end| permission("readwrite", "a", end))
+            .into();
+        let imported = bench.auth.export();
+        bench
+            .auth
+            .replace(&mut Batch::default(), &imported)
+            .expect("valid");
+        let write = |auth: &Auth| {
+            auth.check_keys(&Who::user("u", auth.revision()), Access::Write, b"b", &[])
+        };
+        assert_eq!(write(&bench.auth), Ok(()));
+        bench.run_all(&[change]);
+        assert_eq!(
+            write(&bench.auth),
+            Err(ApiError::PermissionDenied),
+            "{change}"
+        );
+    }
+}
