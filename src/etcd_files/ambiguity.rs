@@ -32,6 +32,7 @@ use crate::storage::Result;
 const RELEASES_DIFFER: &str = "some releases of etcd accept this request, and others reject it";
 const ALARMS_INTERFERE: &str =
     "before 3.6, etcd may accept a write during this alarm, so disarm it first";
+const GRANTS_DIFFER: &str = "it changes a permission whose key starts several ranges, and etcd may keep the old permission too";
 const DATABASE_IS_AHEAD: &str = "etcd 3.4 may already have stored this change of a lease or an alarm, on which an earlier entry depends";
 
 /// The reason for refusing a membership change. etcd uses the new members when it applies the change, but kv uses them
@@ -106,6 +107,9 @@ impl Trial<'_> {
         if is_3_4 && self.may_be_stored_early(command) {
             return Ok(Some(DATABASE_IS_AHEAD));
         }
+        if self.may_keep_old_permission(command) {
+            return Ok(Some(GRANTS_DIFFER));
+        }
         if !command::changes_data(command) {
             self.was_corrupt |=
                 matches!(command, Command::Alarm(it) if it.alarm() == AlarmType::Corrupt);
@@ -144,6 +148,23 @@ impl Trial<'_> {
             self.note_write(command);
         }
         Ok(releases_differ.then_some(RELEASES_DIFFER))
+    }
+
+    /// Returns true for a grant that kv applies as a change, and etcd perhaps as an addition. etcd compares a grant only
+    /// with the first permission that has its key.
+    fn may_keep_old_permission(&self, command: &Command) -> bool {
+        let Command::AuthRoleGrantPermission(grant) = command else {
+            return false;
+        };
+        let (Some(new), Ok(mut old)) = (&grant.perm, self.machine.auth.permissions(&grant.name))
+        else {
+            return false;
+        };
+        old.retain(|it| it.key == new.key);
+        old.len() > 1
+            && old
+                .iter()
+                .any(|it| it.range_end == new.range_end && it != new)
     }
 
     /// Applies the proposal to the state machine without keys, and returns the error if that rejects it.

@@ -10,6 +10,7 @@ use kv::etcd_files::wal;
 use kv::machine::Command;
 use kv::machine::Machine;
 use kv::proto::authpb::Permission;
+use kv::proto::authpb::permission::Type;
 use kv::proto::etcdserverpb::alarm_request::AlarmAction;
 use kv::proto::etcdserverpb::request_op::Request;
 use kv::proto::etcdserverpb::*;
@@ -180,6 +181,27 @@ fn request_that_only_some_releases_accept_is_refused() {
     assert_all_refused("3.5", "some releases of etcd accept", &cases);
     let cases: [&[Step]; 1] = [&[By("root", empty_range)]];
     assert_all_refused("3.4", "some releases of etcd accept", &cases);
+}
+
+#[test]
+fn grant_that_etcd_may_store_beside_the_old_permission_is_refused() {
+    let steps = [
+        (Type::Readwrite, "b"),
+        (Type::Readwrite, "c"),
+        (Type::Read, "c"),
+    ]
+    .map(|(kind, end)| {
+        let request = AuthRoleGrantPermissionRequest {
+            name: "role3".into(),
+            perm: Some(Permission {
+                perm_type: kind.into(),
+                key: "a".into(),
+                range_end: end.into(),
+            }),
+        };
+        By("root", Command::AuthRoleGrantPermission(request))
+    });
+    assert_all_refused("3.7", "may keep the old permission", &[&steps]);
 }
 
 #[test]
