@@ -86,7 +86,7 @@ pub struct Auth {
     roles: BTreeMap<String, Role>,
     /// The encoded size of all users and roles.
     bytes: usize,
-    /// The limit for `bytes`, and also for `rights`.
+    /// The limit for `rights`. With [`MAX_BYTES`], it also limits `bytes`.
     max_bytes: usize,
     /// Filled on first use, and emptied by each change of users and roles.
     rights: Mutex<RightsCache>,
@@ -132,7 +132,7 @@ impl Auth {
 
     /// Lowers the limits for users, roles and tokens to what a process with this memory limit can keep.
     pub fn within(mut self, memory_limit: usize) -> Auth {
-        self.max_bytes = MAX_BYTES.min(memory_limit / 16);
+        self.max_bytes = memory_limit / 16;
         self.tokens.fit_into(memory_limit);
         self
     }
@@ -208,7 +208,7 @@ impl Auth {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
         let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
-        self.bytes + overhead + bytes <= self.max_bytes
+        self.bytes + overhead + bytes <= self.max_bytes.min(MAX_BYTES)
             && user.max(role) + bytes <= MAX_RECORD_BYTES
     }
 
