@@ -7,6 +7,7 @@ use super::Version;
 use super::bytes;
 use super::entry::Entry;
 use super::key_bytes;
+use super::leaf::INLINE_KEY;
 use super::leaf::Keys;
 use super::leaf::Leaf;
 use super::node::Node;
@@ -60,7 +61,7 @@ impl<const N: usize> Builder<N> {
             entry.push(version, Handle::BARE);
         } else if key > last {
             if self.keys.len() == N {
-                self.close_leaf();
+                self.close_leaf(self.cut_before(key));
             }
             self.keys.push(key);
             self.key_bytes += key_bytes(key.len());
@@ -75,7 +76,7 @@ impl<const N: usize> Builder<N> {
     /// Returns the index of all pushed versions. Revisions before `compacted` must not be read.
     pub fn finish(mut self, compacted: i64) -> Index<N> {
         if self.keys.len() > 0 {
-            self.close_leaf();
+            self.close_leaf(self.keys.len());
         }
         let now = self.newest.max(compacted);
         let root = Node::over(self.row, now, compacted);
@@ -88,8 +89,26 @@ impl<const N: usize> Builder<N> {
         }
     }
 
-    fn close_leaf(&mut self) {
-        let entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
+    /// Returns how many keys stay in the full leaf if `next` follows them. The separator is a prefix of the key after the
+    /// cut, so a long key moves the cut to the shortest one in the upper half.
+    fn cut_before(&self, next: &[u8]) -> usize {
+        let key = |index| {
+            if index < N {
+                self.keys.get(index)
+            } else {
+                next
+            }
+        };
+        let cuts = (N / 2..=N).rev();
+        cuts.min_by_key(|cut| key(*cut).len().max(INLINE_KEY))
+            .unwrap_or(N)
+    }
+
+    /// Builds a leaf from the first `count` keys. The others begin the next leaf.
+    fn close_leaf(&mut self, count: usize) {
+        let mut entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
+        self.entries.extend(entries.drain(count..));
+        let rest = self.keys.split_off(count);
         for (index, _) in entries.iter().enumerate().filter(|(_, it)| it.is_live()) {
             self.long_keys.add(self.keys.get(index), 1);
         }
@@ -102,6 +121,7 @@ impl<const N: usize> Builder<N> {
             .extend_from_slice(self.keys.last().unwrap_or_default());
         let leaf = Leaf::of(&mut self.keys, entries);
         self.keys.clear();
+        rest.into_iter().for_each(|key| self.keys.push(&key));
         self.row.push((separator, Node::Leaf(Box::new(leaf))));
     }
 }

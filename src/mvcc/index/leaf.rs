@@ -75,6 +75,20 @@ impl Keys {
         self.long.clear();
     }
 
+    /// Removes and returns the keys from position `at` on.
+    pub(super) fn split_off(&mut self, at: usize) -> Vec<Box<[u8]>> {
+        let positions = at..self.len();
+        let take = |index| {
+            self.long
+                .remove(&index)
+                .unwrap_or_else(|| self.get(index).into())
+        };
+        let rest = positions.map(take).collect();
+        self.ends.truncate(at);
+        self.heap.truncate(self.ends.last().map_or(0, |end| *end));
+        rest
+    }
+
     /// Creates an empty list with capacity for the keys of a leaf and one more short key.
     fn for_keys_of<const N: usize>(leaf: &Leaf<N>) -> Keys {
         let prefixes = (leaf.len() + 2) * PREFIX;

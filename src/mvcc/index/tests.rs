@@ -881,3 +881,19 @@ fn a_leaf_is_not_split_between_two_long_keys_in_its_middle() {
     index.check(100);
     assert!(index.root.bytes() < 3 * LONG, "{}", index.root.bytes());
 }
+
+#[test]
+fn a_loaded_leaf_does_not_end_between_two_long_keys() {
+    const LONG: usize = 100_000;
+    let long = [1, 2].map(|last| [&[2; LONG][..], &[last]].concat());
+    let keys: Vec<_> = (0..63).map(|last| vec![1, last]).chain(long).collect();
+    let (mut written, mut builder) = (Index::new(), Builder::default());
+    for (main, key) in (2..).zip(&keys) {
+        written.put(key, at(main), Handle::BARE);
+        assert!(builder.push(key, written.get(key).expect("it was put").0));
+    }
+    let index = builder.finish(0);
+    index.check(100);
+    assert!(keys.iter().all(|key| index.get(key) == written.get(key)));
+    assert!(index.root.bytes() < 3 * LONG, "{}", index.root.bytes());
+}
