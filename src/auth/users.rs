@@ -27,8 +27,6 @@ pub struct Secret {
     pub hash: Vec<u8>,
     /// False if the user does not exist. `hash` is then another user's, so that the failing check takes the usual time.
     pub is_real: bool,
-    /// The auth revision at which the password was set.
-    pub since: u64,
     /// The current auth revision.
     pub revision: u64,
 }
@@ -218,7 +216,6 @@ impl Auth {
         Ok(Secret {
             hash: hash.to_vec(),
             is_real: known.is_some(),
-            since: known.map_or(0, |known| known.record.since),
             revision: self.revision,
         })
     }

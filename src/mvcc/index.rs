@@ -300,11 +300,6 @@ impl<const N: usize> Index<N> {
         let _ = self.root.export(range, revision, &mut Vec::new(), visit);
     }
 
-    /// Visits the version of each key that is live at `revision`, which a compaction at that revision keeps.
-    pub fn retained(&self, revision: i64, visit: &mut dyn FnMut(Revision)) {
-        self.root.retained(revision, visit);
-    }
-
     /// The number of live keys.
     #[inline]
     pub fn live(&self) -> u64 {

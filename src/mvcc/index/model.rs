@@ -199,15 +199,6 @@ impl Index {
         cleaned < limit
     }
 
-    /// Visits what a compaction at `revision` would keep of each key live at `revision`.
-    pub fn retained(&self, revision: i64, visit: &mut dyn FnMut(Revision)) {
-        for chain in self.keys.values() {
-            if let Some((version, _)) = chain.at(revision) {
-                visit(version.modified);
-            }
-        }
-    }
-
     /// Every version in revision order, as a restart would replay them.
     pub fn stored(&self) -> Vec<(Vec<u8>, Version)> {
         let each = self.keys.iter();

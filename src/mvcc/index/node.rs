@@ -352,19 +352,6 @@ impl<const N: usize> Node<N> {
         row.pop().map_or_else(Node::new, |(_, root)| root)
     }
 
-    /// Visits the version of each key that was live at `revision`.
-    pub(super) fn retained(&self, revision: i64, visit: &mut dyn FnMut(Revision)) {
-        match self {
-            Node::Leaf(leaf) => {
-                let live = leaf.entries().iter().filter_map(|e| e.at(revision));
-                live.for_each(|(version, _)| visit(version.modified));
-            }
-            Node::Inner(inner) => (0..inner.children.len())
-                .filter(|index| !inner.is_empty_at(*index, revision))
-                .for_each(|index| inner.children[index].retained(revision, visit)),
-        }
-    }
-
     /// Removes the versions that a compaction at `revision` has made obsolete, in key order, until `allowed` is used up.
     pub(super) fn compact(
         &mut self,

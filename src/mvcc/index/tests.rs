@@ -245,14 +245,6 @@ impl<const N: usize> Pair<N> {
         }
     }
 
-    fn compare_retained(&mut self) {
-        let revision = self.random.i64(self.compacted..=self.now);
-        let (mut of_tree, mut of_model) = (Vec::new(), Vec::new());
-        self.tree.retained(revision, &mut |one| of_tree.push(one));
-        self.model.retained(revision, &mut |one| of_model.push(one));
-        assert_eq!(of_tree, of_model, "retained at {revision}");
-    }
-
     /// Replaces the tree with one built from an export up to a random revision. Returns that revision.
     fn rebuild(&mut self) -> i64 {
         let (upto, slice) = (
@@ -306,7 +298,6 @@ impl<const N: usize> Pair<N> {
         self.model.forget_handles();
         assert_eq!(self.tree.live(), self.model.live());
         self.tree.check(self.now);
-        self.compare_retained();
         (0..20).for_each(|_| self.compare_reads());
     }
 
@@ -327,9 +318,6 @@ impl<const N: usize> Pair<N> {
             if step % plan.check_every == 0 {
                 self.tree.check(self.now);
                 self.compare_reads();
-            }
-            if step % (plan.check_every * 20) == 0 {
-                self.compare_retained();
             }
         }
         self.restart();
