@@ -336,6 +336,7 @@ impl Store {
             return (batch, Progress::Held);
         }
         let target = job.revision.min(lowest);
+        self.compactor.jobs[0].begun = true;
         // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
         // load. `FLUSH_BYTES` can end the slice earlier.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
@@ -600,6 +601,20 @@ mod tests {
         assert!(store.take_flush(usize::MAX));
         assert!(!store.take_flush(1));
         assert!(store.is_reclaiming(), "one slice has deleted all records");
+    }
+
+    #[test]
+    fn partly_reclaimed_compaction_is_not_hashed() {
+        let mut bench = Bench::new(0);
+        bench.put_all(10, b"old");
+        bench.put_all(10, b"new");
+        let store = &mut bench.store;
+        store
+            .compact(&mut Batch::default(), store.revision())
+            .unwrap();
+        assert!(store.compaction_hash().is_some());
+        assert_eq!(store.compact_at_most(1).1, Progress::More);
+        assert!(store.compaction_hash().is_none());
     }
 
     #[test]
