@@ -108,7 +108,7 @@ impl FreeSpace {
         // next few writes would make it low again.
         let was_low = self.is_low();
         let needed = |size| low(size) + if was_low { low(size) / 4 } else { 0 };
-        let (mut is_low, mut is_full) = (false, None);
+        let (mut is_low, mut is_full, mut is_nearly_exhausted) = (false, None, false);
         let data = self.free_in(&self.data);
         if let Some((free, size)) = data {
             let before = self.free.swap(free, Ordering::Relaxed);
@@ -122,8 +122,7 @@ impl FreeSpace {
             let reserved = self.reserved();
             let room = (free + reserved).saturating_sub(full(size));
             self.room.store(room, Ordering::Relaxed);
-            self.is_nearly_exhausted
-                .store(room < full(size) / 4, Ordering::Relaxed);
+            is_nearly_exhausted = room < full(size) / 4;
             is_low = free + reserved < needed(size) + reserve(size);
             is_full = (free < full(size)).then_some(&*self.data);
             let is_allocated =
@@ -139,8 +138,12 @@ impl FreeSpace {
         }
         if let Some((free, size)) = log {
             is_low |= free < needed(size);
+            // A separate disk for the log has no reserve.
+            is_nearly_exhausted |= is_full.is_none() && free < full(size) / 4;
             is_full = is_full.or((free < full(size)).then_some(&*self.log));
         }
+        self.is_nearly_exhausted
+            .store(is_nearly_exhausted, Ordering::Relaxed);
         self.is_low.store(is_low, Ordering::Relaxed);
         self.is_full.store(is_full.is_some(), Ordering::Relaxed);
         is_full
@@ -211,9 +214,12 @@ impl FreeSpace {
         self.room.load(Ordering::Relaxed)
     }
 
-    /// Returns true if further deletions would leave no [room](FreeSpace::room) for a compaction.
-    pub fn is_nearly_exhausted(&self) -> bool {
-        self.is_nearly_exhausted.load(Ordering::Relaxed)
+    /// Like [`FreeSpace::room`], but 0 if the last space is needed for a compaction.
+    pub fn deletion_room(&self) -> u64 {
+        match self.is_nearly_exhausted.load(Ordering::Relaxed) {
+            true => 0,
+            false => self.room(),
+        }
     }
 
     /// Returns true if the disk of the data may lack the space that ends an alarm, but has the little that an engine needs

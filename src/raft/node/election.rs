@@ -75,7 +75,8 @@ impl Node {
         let mut others: Vec<u64> = voters
             .filter(|id| *id != own && progress.contains_key(id) && peers.is_active(*id))
             .collect();
-        others.sort_by_cached_key(|id| Reverse((!peers.is_disk_low(*id), progress[id], *id)));
+        let space = |id| (peers.disk_room(id) != Some(0), !peers.is_disk_low(id));
+        others.sort_by_cached_key(|id| Reverse((space(*id), progress[id], *id)));
         others
     }
 
@@ -125,14 +126,15 @@ impl Node {
     }
 
     /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log. Its
-    /// disk may be nearly full only if that of this member is too.
+    /// disk may be nearly full only if this member is no better as the leader.
     pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
         let Ok(Answer::Pong(pong)) = asked.await else {
             return false;
         };
-        let has_space = !pong.disk_low || self.is_disk_low();
+        let is_no_better = self.is_disk_low() || self.unfit_reason().is_some();
+        let has_space = !pong.disk_low || is_no_better && pong.disk_room > 0;
         has_space && !pong.slow && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
     }
 

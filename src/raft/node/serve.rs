@@ -184,6 +184,7 @@ impl Node {
             last: self.log_end(),
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
+            disk_room: self.free_space().deletion_room(),
             slow: self.is_slow() || self.lags(),
             load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
             loaded: self.0.state.loaded.load(Ordering::Relaxed),

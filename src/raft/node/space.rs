@@ -60,24 +60,41 @@ impl Node {
         }
     }
 
-    /// Returns the voters that are low on disk space, but only if the running voters need them for a majority.
-    fn blocking_voters(&self) -> Vec<u64> {
-        let (own, peers) = (self.identity().member_id, self.peers());
-        let voters: Vec<u64> = self.raft().voter_ids().collect();
+    /// Returns the running voters, and the size of a majority of all voters.
+    fn running_voters(&self) -> (Vec<u64>, usize) {
+        let mut voters: Vec<u64> = self.raft().voter_ids().collect();
+        let (own, majority) = (self.identity().member_id, voters.len() / 2 + 1);
         // A silent voter counts as running for one request timeout, because it may only be restarting.
         let (now, timeout) = (self.clock().uptime(), self.timing().request());
-        let runs = |id: &u64| *id == own || !peers.is_silent_for(*id, timeout, now);
-        let is_low = |id: &u64| match *id == own {
+        voters.retain(|id| *id == own || !self.peers().is_silent_for(*id, timeout, now));
+        (voters, majority)
+    }
+
+    /// Returns the voters that are low on disk space, but only if the running voters need them for a majority.
+    fn blocking_voters(&self) -> Vec<u64> {
+        let is_low = |id: &u64| match *id == self.identity().member_id {
             true => self.is_disk_low(),
-            false => peers.is_disk_low(*id),
+            false => self.peers().is_disk_low(*id),
         };
-        let running = voters.iter().copied().filter(runs);
-        let (full, able): (Vec<u64>, Vec<u64>) = running.partition(is_low);
-        let is_majority = |count: usize| 2 * count > voters.len();
-        match is_majority(full.len() + able.len()) && !is_majority(able.len()) {
+        let (running, majority) = self.running_voters();
+        let (full, able): (Vec<u64>, Vec<u64>) = running.into_iter().partition(is_low);
+        match full.len() + able.len() >= majority && able.len() < majority {
             true => full,
             false => Vec::new(),
         }
+    }
+
+    /// Returns the [room](FreeSpace::deletion_room) that this member and a majority of the voters have.
+    fn deletion_room(&self) -> u64 {
+        let (running, majority) = self.running_voters();
+        let own = self.0.free_space.deletion_room();
+        let room = |id| self.peers().disk_room(id).unwrap_or(own);
+        let mut rooms: Vec<u64> = running.into_iter().map(room).collect();
+        rooms.sort_unstable();
+        rooms
+            .into_iter()
+            .nth_back(majority - 1)
+            .map_or(own, |it| it.min(own))
     }
 
     /// Returns true while the cluster cannot write because of full disks.
@@ -85,22 +102,22 @@ impl Node {
         !self.0.disk_alarms.read().is_empty()
     }
 
-    /// Returns true if the little space that is left on this member's disk is needed for a compaction.
+    /// Returns true if the little space that is left on the disks is needed for a compaction.
     pub(super) fn has_space_only_to_compact(&self) -> bool {
-        self.0.free_space.is_nearly_exhausted() && self.lacks_space()
+        self.lacks_space() && self.deletion_room() == 0
     }
 
     /// Returns true if the disks can take a deletion that needs `bytes` of memory. If it could not be flushed, no later
     /// compaction could be applied.
     pub fn has_space_to_delete(&self, bytes: usize) -> bool {
-        // Half of the bytes are buffered for the disk. During an alarm, other members may have only their reserve.
+        // Half of the bytes are buffered for the disk. During an alarm, the room of other members may have shrunk since
+        // the last ping.
         let buffered = bytes as u64 / 2;
         if bytes > 0 && self.has_space_only_to_compact() {
             return false;
         }
         bytes <= SMALL_DELETION_BYTES
-            || buffered <= self.0.free_space.room()
-                && (buffered <= RESERVE_ROOM || !self.lacks_space())
+            || buffered <= self.deletion_room() && (buffered <= RESERVE_ROOM || !self.lacks_space())
     }
 
     /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.

@@ -217,12 +217,12 @@ impl Node {
     }
 
     /// Returns the reason why this member, as the leader, would block writes. `None` if it is fit to lead.
-    fn unfit_reason(&self) -> Option<&'static str> {
+    pub(super) fn unfit_reason(&self) -> Option<&'static str> {
         let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
         if self.peers().is_unreachable_for_majority(voters.into_iter()) {
             return Some("most members cannot reach this leader");
         }
-        if self.is_disk_low() && !self.lacks_space() {
+        if self.is_disk_low() && (!self.lacks_space() || self.free_space().deletion_room() == 0) {
             return Some("the disk of this leader is nearly full");
         }
         if self.state().is_blocked.load(Ordering::Relaxed) {

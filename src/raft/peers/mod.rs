@@ -75,6 +75,8 @@ struct Peer {
     unanswered: bool,
     /// True if the peer's disk is nearly full.
     is_disk_low: bool,
+    /// The bytes that deletions can still write to the peer's disks.
+    disk_room: Option<u64>,
     /// True if the peer reports that its disk hangs, or that it is far behind with applying entries.
     is_slow: bool,
     /// True if the peer reports that this member was removed from the cluster.
@@ -101,6 +103,7 @@ impl Peers {
         peer.last = pong.last;
         peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
+        peer.disk_room = Some(pong.disk_room);
         peer.is_slow = pong.slow;
         peer.has_reported_removal = false;
         peer.process = pong.process;
@@ -185,6 +188,11 @@ impl Peers {
     /// Returns true if the disk of the member is nearly full.
     pub(super) fn is_disk_low(&self, id: u64) -> bool {
         self.is(id, |peer| peer.is_disk_low)
+    }
+
+    /// The bytes that deletions can still write to the member's disks. `None` if it has never responded.
+    pub(super) fn disk_room(&self, id: u64) -> Option<u64> {
+        self.known.lock().get(&id)?.disk_room
     }
 
     /// Returns true if the member responds to pings, and reports nothing that would delay new entries.

@@ -24,6 +24,25 @@ fn leave_free(disk: &SimDisk, free: u64) {
     disk.set_others(all - free);
 }
 
+async fn start_three(scratch: &Scratch, net: &Net) -> ([SimDisk; 3], Vec<Node>) {
+    let disks = [1, 2, 3].map(SimDisk::new);
+    let mut nodes = Vec::new();
+    for (number, disk) in (1..).zip(&disks) {
+        nodes.push(start_on(disk, net, founder(scratch, number, 3)).await);
+    }
+    (disks, nodes)
+}
+
+async fn leave_space_only_to_compact(disk: &SimDisk, node: &Node) {
+    leave_free(disk, 0);
+    until("the reserve is freed", || {
+        node.is_disk_low() && node.free_space().free() > 0
+    })
+    .await;
+    leave_free(disk, 19 << 20);
+    until("little space", || node.free_space().deletion_room() == 0).await;
+}
+
 fn is_no_space(result: &Result<Reply, Error>) -> bool {
     matches!(result, Err(Error::Api(ApiError::NoSpace)))
 }
@@ -74,13 +93,8 @@ async fn deletions_leave_the_last_space_to_a_compaction() {
     let (disk, scratch) = (SimDisk::new(1), Scratch::new());
     let node = start_on(&disk, &Net::default(), scratch.options(Kind::Sled)).await;
     let revision = put_at(&node, "k", "v").await;
-    leave_free(&disk, 0);
-    until("the reserve is freed", || {
-        node.free_space().free() > 0 && node.lacks_space()
-    })
-    .await;
-    leave_free(&disk, 19 << 20);
-    until("little space", || node.free_space().is_nearly_exhausted()).await;
+    leave_space_only_to_compact(&disk, &node).await;
+    until("the alarm", || node.lacks_space()).await;
     for key in ["k", "missing"] {
         let delete = Command::DeleteRange(DeleteRangeRequest {
             key: key.into(),
@@ -99,6 +113,34 @@ async fn deletions_leave_the_last_space_to_a_compaction() {
     let compacted = node.propose(compaction, Caller::default()).await;
     compacted.expect("there is space for it");
     node.shutdown().await;
+}
+
+#[tokio::test]
+async fn deletions_leave_the_last_space_of_a_majority_to_a_compaction() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (disks, nodes) = start_three(&scratch, &net).await;
+    let revision = put_at(&nodes[0], "k", "v").await;
+    for at in [1, 2] {
+        assert!(nodes[0].has_space_to_delete(1));
+        leave_space_only_to_compact(&disks[at], &nodes[at]).await;
+        let id = nodes[at].identity().member_id;
+        until("a ping", || nodes[0].peers().disk_room(id) == Some(0)).await;
+    }
+    until("deletions are rejected", || {
+        !nodes[0].has_space_to_delete(1)
+    })
+    .await;
+    let compaction = Command::Compaction(CompactionRequest {
+        revision,
+        ..CompactionRequest::default()
+    });
+    let compacted = nodes[0].propose(compaction, Caller::default()).await;
+    compacted.expect("there is space for it");
+    disks[1].set_others(0);
+    until("deletions are accepted", || nodes[0].has_space_to_delete(1)).await;
+    for node in nodes {
+        net.stop(node).await;
+    }
 }
 
 #[tokio::test]
@@ -134,11 +176,7 @@ async fn alarm_for_the_quota_outlives_a_full_disk() {
 #[tokio::test]
 async fn cluster_writes_while_a_majority_has_disk_space() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let disks = [1, 2, 3].map(SimDisk::new);
-    let mut nodes = Vec::new();
-    for (number, disk) in (1..).zip(&disks) {
-        nodes.push(start_on(disk, &net, founder(&scratch, number, 3)).await);
-    }
+    let (disks, nodes) = start_three(&scratch, &net).await;
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     let first = nodes.iter().position(Node::is_leader).expect("a leader");
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
@@ -188,11 +226,7 @@ async fn member_with_a_full_disk_purges_the_entries_that_no_running_member_needs
 #[tokio::test]
 async fn member_with_a_full_disk_neither_leads_nor_becomes_needed_for_the_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let disks = [1, 2, 3].map(SimDisk::new);
-    let mut nodes = Vec::new();
-    for (number, disk) in (1..).zip(&disks) {
-        nodes.push(start_on(disk, &net, founder(&scratch, number, 3)).await);
-    }
+    let (disks, nodes) = start_three(&scratch, &net).await;
     join_all(nodes.iter().map(super::restore::publish)).await;
     let first = leader(&nodes).await;
     let (full, healthy) = ((first + 1) % 3, (first + 2) % 3);
