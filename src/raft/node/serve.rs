@@ -69,6 +69,8 @@ const MAX_UNAPPLIED: u64 = 1 << 17;
 struct Connection {
     node: Node,
     from: u64,
+    /// False if the sender may take this member for another one.
+    is_addressed: bool,
     /// What the sender knows about this member, from the first request of the connection. A sender without a log omits
     /// it.
     introduction: OnceLock<Introduction>,
@@ -80,7 +82,7 @@ impl Node {
     /// Serves the requests of member `from` until the connection ends.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         self.peers().connected(from);
-        let served = self.answer_all(from, wire).await;
+        let served = self.answer_requests(from, wire, true).await;
         if self.peers().disconnected(from) {
             self.on_disconnect(from);
         }
@@ -90,9 +92,19 @@ impl Node {
     /// Like [`Node::serve`], but does not record `from` as connected. Used for connections that only ask which member
     /// runs here. Their sender may belong to an earlier cluster, so they do not show that member `from` is alive.
     pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
+        self.answer_requests(from, wire, false).await
+    }
+
+    async fn answer_requests(
+        &self,
+        from: u64,
+        wire: Box<dyn Wire>,
+        is_addressed: bool,
+    ) -> io::Result<()> {
         let connection = Arc::new(Connection {
             node: self.clone(),
             from,
+            is_addressed,
             introduction: OnceLock::new(),
             snapshot: AtomicU64::new(0),
         });
@@ -237,7 +249,8 @@ impl Connection {
             self.introduction.get_or_init(|| introduction);
         }
         // A leader that has removed itself still has to hand over, or writes would pause for an election timeout.
-        let hands_over = self.from == self.node.leader()
+        let hands_over = self.is_addressed
+            && self.from == self.node.leader()
             && matches!(
                 request.ask,
                 Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_) | Ask::SavedTerm(_))
