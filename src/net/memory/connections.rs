@@ -467,16 +467,19 @@ impl Connections {
             true => size > overload.size + margin / 2,
             false => round < 2 * ROUNDS,
         };
-        let mut heaviest = Vec::new();
+        let (mut heaviest, mut are_all_light) = (Vec::new(), false);
         if is_due {
             // Spare none here: a few idle ones can keep a quarter of a small limit.
             heaviest = state.evict_anonymous(0, false);
+            let verified = state.admitted;
             if (round > 0 || heaviest.is_empty()) && (round < ROUNDS || is_paused) {
-                heaviest.splice(..0, state.evict_by_weight(round + 1 < ROUNDS));
+                let heavy = state.evict_by_weight(round + 1 < ROUNDS);
+                are_all_light = round < ROUNDS && heavy.is_empty();
+                heaviest.splice(..0, heavy);
             }
             if round >= ROUNDS || size > limit {
                 let half = if round + 1 < 2 * ROUNDS {
-                    admitted / 2
+                    verified / 2
                 } else {
                     0
                 };
@@ -486,7 +489,6 @@ impl Connections {
         let has_closed = state.admitted < admitted;
         let overload = &mut state.overload;
         // If no connection is heavy, closing by number comes next. Pause first, because the size may be a short peak.
-        let are_all_light = is_due && round < ROUNDS && heaviest.is_empty();
         if has_closed || are_all_light {
             overload.rounds = if are_all_light { ROUNDS } else { round + 1 };
             (overload.size, overload.pause) = (size, PAUSE_MEASUREMENTS);
@@ -661,6 +663,23 @@ mod tests {
         let connections = Connections::new();
         let _open = (charged(&connections, 900), anonymous(&connections, false));
         assert_eq!(measure(&connections, 94), [0; 10]);
+    }
+
+    #[test]
+    fn new_anonymous_connections_delay_closing_by_number_by_only_one_round() {
+        let connections = Connections::new();
+        let connect = |_| connections.insert(&remote(OPERATOR), false, usize::MAX);
+        let mut slots: Vec<_> = (0..40).map(connect).collect();
+        for left in [40, 40, 20] {
+            let open = anonymous(&connections, false);
+            connections.close_heaviest(LIMIT / 100 * 95, LIMIT);
+            drop(open);
+            slots.retain_mut(|slot| !is_evicted(slot));
+            assert_eq!(slots.len(), left);
+            for _ in 1..PAUSE_MEASUREMENTS {
+                connections.close_heaviest(LIMIT / 100 * 95, LIMIT);
+            }
+        }
     }
 
     #[tokio::test]
