@@ -565,6 +565,14 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
     }
     let refusal = ApiError::from_status(&refusal.expect("200 MB do not fit"));
     assert_eq!(refusal, Some(ApiError::TooManyRequests));
+    let request = Some(Request::RequestPut(put("compact_rev_key", 4)));
+    let before_compaction = TxnRequest {
+        success: vec![RequestOp { request }],
+        ..TxnRequest::default()
+    };
+    kv.txn(before_compaction)
+        .await
+        .expect("Kubernetes can still compact");
     let limit = metric(&server, "kv_memory_limit_bytes").await;
     assert_eq!(limit, f64::from(160 << 20));
     let delete = DeleteRangeRequest {

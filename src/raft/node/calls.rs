@@ -84,6 +84,10 @@ const MAX_LEASE_KEYS: usize = 1 << 20;
 /// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
 const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
 
+/// Kubernetes writes a revision to this key before each compaction. A member whose memory is full needs that compaction.
+const COMPACTION_KEY: &[u8] = b"compact_rev_key";
+const REVISION_DIGITS: usize = i64::MAX.ilog10() as usize + 1;
+
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
     match command {
@@ -236,10 +240,25 @@ impl Node {
         if matches!(command, Command::Alarm(request) if !self.cluster().has_room_for(request)) {
             return Err(ApiError::TooManyRequests);
         }
-        if BUDGET.is_full() && command::cost(command) > 0 {
+        if BUDGET.is_full()
+            && command::cost(command) > 0
+            && !self.admit_compaction_key(command, caller)
+        {
             return Err(ApiError::TooManyRequests);
         }
         Ok(())
+    }
+
+    /// Returns true for one permitted write of [`COMPACTION_KEY`] in each second.
+    fn admit_compaction_key(&self, command: &Command, caller: &Caller) -> bool {
+        let is_other = |put: &PutRequest| {
+            put.key != COMPACTION_KEY || put.value.len() > REVISION_DIGITS || put.ignore_value
+        };
+        let second = self.0.clock.uptime().0.as_secs();
+        matches!(command, Command::Txn(_))
+            && command::sum_puts(command, |put| u64::from(is_other(put))) == 0
+            && self.machine().check_access(&caller.who, command).is_ok()
+            && self.0.compaction_key_second.swap(second, Ordering::Relaxed) != second
     }
 
     /// Returns the proposal for a command, and an upper bound on its bytes in memory. Fails if it is too large.

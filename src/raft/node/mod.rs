@@ -144,6 +144,8 @@ struct Inner {
     /// The highest log index for which a lease renewal timed out while it waited for the entry to be applied. Until
     /// that entry is applied, other renewals skip this wait.
     missed_soon: AtomicU64,
+    /// The second of the uptime in which Kubernetes' compaction key was last accepted at the memory limit.
+    compaction_key_second: AtomicU64,
     last_quorum: LastQuorum,
     late_renewals: LateRenewals,
     watch_starts: WatchStarts,
@@ -313,6 +315,7 @@ impl Node {
             disk_alarms: RwLock::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
+            compaction_key_second: AtomicU64::new(u64::MAX),
             last_quorum: LastQuorum::default(),
             late_renewals: LateRenewals::default(),
             watch_starts: WatchStarts::new(),
