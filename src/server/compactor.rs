@@ -342,6 +342,10 @@ fn writable_bytes(node: &Node) -> u64 {
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
 /// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
+    // The deletions could not be flushed, and would take the rest of the write buffer from log entries.
+    while node.tables().read_only().is_some() {
+        tokio::time::sleep(SPACE_RETRY).await;
+    }
     if node.take_flush() {
         let tables = node.tables().clone();
         blocking(move || tables.wait_idle()).await;

@@ -155,8 +155,8 @@ impl Tables {
         self.shared.stops_on_damage.get_or_init(|| Box::new(may));
     }
 
-    /// From now on, nothing is written to the engine while its disk is full.
-    pub fn pause_on_full_disk(&self, space: Arc<FreeSpace>) {
+    /// From now on, writes stay in the buffer while the disk is full, or the engine is [read-only](Tables::read_only).
+    pub fn pause_while_unwritable(&self, space: Arc<FreeSpace>) {
         self.shared.free_space.get_or_init(|| space);
     }
 
@@ -168,6 +168,11 @@ impl Tables {
     /// The first damage that was found since startup and did not stop this member.
     pub fn damage(&self) -> Option<&str> {
         self.shared.damage.get().map(String::as_str)
+    }
+
+    /// Returns the damage that prevents all further flushes, if any.
+    pub fn read_only(&self) -> Option<Fault> {
+        self.damage().and_then(|_| self.shared.engine.read_only())
     }
 
     /// A random ID that identifies these tables. It is chosen when they are created.
@@ -239,17 +244,18 @@ impl Tables {
         (flushes % 2 == 1, flushes)
     }
 
-    /// Blocks until everything written so far is durable in the engine. Fails if the disk is full.
+    /// Blocks until everything written so far is durable in the engine. Fails if the disk is full, or the engine is
+    /// read-only.
     pub fn flush(&self) -> Result<()> {
         let shared = &self.shared;
         let batches = shared.buffer.read().active.batches;
         let mut control = shared.control.lock();
         control.flush_upto = control.flush_upto.max(batches);
-        control.no_space = None;
+        control.refusal = None;
         shared.wake_engine_thread(&mut control);
         while control.persisted < batches {
             control.check()?;
-            if let Some(fault) = &control.no_space {
+            if let Some(fault) = &control.refusal {
                 return Err(fault.clone());
             }
             shared.done.wait(&mut control);
@@ -465,8 +471,8 @@ struct Control {
     flush_upto: u64,
     /// The number of write batches that were flushed to the engine so far.
     persisted: u64,
-    /// The "disk full" fault, if the last flush to the engine failed for lack of space.
-    no_space: Option<Fault>,
+    /// Why the last flush was refused: a full disk, or a read-only engine.
+    refusal: Option<Fault>,
     no_space_logged: Option<Instant>,
     compactions: Vec<mpsc::SyncSender<Result<()>>>,
     settling: Vec<mpsc::SyncSender<()>>,

@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use crate::disk_faults::files_below;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 use crate::support::test_seed;
 
 const KEYS: usize = 150;
@@ -221,4 +222,91 @@ fn flipped_bits_are_never_served_on_sled() {
 #[test]
 fn flipped_bits_are_never_served_on_redb() {
     flip_bits("redb");
+}
+
+/// Writes a checkpoint at each stop, so that the next start does not read the records.
+const CHECKPOINTS: &[&str] = &["--index-checkpoint-records=1", "--snapshot-count=20"];
+
+/// Returns random bytes, which compression leaves as they are.
+fn value_of(key: u8, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::with_seed(key.into()).fill(&mut value);
+    value
+}
+
+async fn put(server: &Server, key: u8, bytes: usize) -> Result<(), Status> {
+    let request = PutRequest {
+        key: vec![key],
+        value: value_of(key, bytes),
+        ..PutRequest::default()
+    };
+    KvClient::new(server.channel()).put(request).await.map(drop)
+}
+
+async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
+    let request = RangeRequest {
+        key: vec![key],
+        ..RangeRequest::default()
+    };
+    let found = KvClient::new(server.channel()).range(request).await?;
+    Ok(found.into_inner().kvs[0].value.to_vec())
+}
+
+/// Writes the keys 0 to 99, stops the member, and flips a bit of key 50 in sled's files.
+async fn damage_leaf(server: &mut Server) {
+    for key in 0..100 {
+        put(server, key, 4000).await.expect("a put");
+    }
+    server.stop();
+    let part = &value_of(50, 4000)[1000..1032];
+    let files = files_below(&server.data_dir().join("member/snap"));
+    for path in files {
+        let mut bytes = fs::read(&path).expect("a readable file");
+        while let Some(at) = bytes.windows(part.len()).position(|it| it == part) {
+            bytes[at] ^= 1;
+            fs::write(&path, &bytes).expect("a writable file");
+        }
+    }
+}
+
+#[tokio::test]
+async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
+    let dir = TempDir::new("leaf-alone");
+    let mut server = Server::start(dir.path(), CHECKPOINTS);
+    damage_leaf(&mut server).await;
+    for _ in 0..2 {
+        server.restart();
+        get(&server, 50).await.expect_err("it is damaged");
+        for key in (0..30).chain(70..100) {
+            let found = get(&server, key).await.expect("another leaf");
+            assert_eq!(found, value_of(key, 4000));
+        }
+        let refused = put(&server, 0, 1).await.expect_err("it is read-only");
+        assert!(refused.message().contains("crc mismatch"), "{refused}");
+        server.stop();
+    }
+}
+
+#[tokio::test]
+async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
+    let dir = TempDir::new("leaf-needed");
+    let mut servers = Server::start_cluster(dir.path(), 3, CHECKPOINTS);
+    let [healthy, damaged, away] = &mut servers[..] else {
+        panic!("three members");
+    };
+    away.stop();
+    damage_leaf(damaged).await;
+    damaged.restart();
+    damaged.logged("a stored record is damaged").await;
+    let write = async |bytes| put(healthy, 0, bytes).await.is_ok();
+    eventually("the write buffer is full", async || {
+        write(1 << 20).await && damaged.log().contains("cannot apply a log entry")
+    })
+    .await;
+    eventually("the quorum still writes", async || write(1).await).await;
+    assert!(!damaged.log().contains("restarting this member"));
+
+    away.restart();
+    let repaired = eventually("a repair", async || get(damaged, 50).await.ok()).await;
+    assert_eq!(repaired, value_of(50, 4000));
 }

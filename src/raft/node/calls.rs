@@ -303,6 +303,13 @@ impl Node {
         light_at: Option<i64>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
+        // No snapshot could ever contain this write, and no other member has it.
+        if let Some(damage) = self.tables().read_only()
+            && inner.log.sole_voter.is_alone()
+            && command::changes_data(&command)
+        {
+            return Err(damage.into());
+        }
         self.admit(&command, &caller)?;
         // Count again, because keys may have been added while a heavy write waited.
         let values = self.count_values(&command)?;

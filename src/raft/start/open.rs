@@ -247,7 +247,7 @@ fn open_tables(
         Box::new(move || log.durable()),
         Box::new(move |fault| fatal.stop(&fault)),
     )?;
-    tables.pause_on_full_disk(free_space.clone());
+    tables.pause_while_unwritable(free_space.clone());
     Ok(Arc::new(tables))
 }
 

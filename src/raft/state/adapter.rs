@@ -49,7 +49,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// The retry interval for an entry that depends on a damaged record.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The retry interval for a flush that failed because the disk is full.
+/// The retry interval for a flush that failed because the disk is full, or the engine is read-only.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The time for the leader to receive the response to a snapshot, before this member restarts to load that snapshot.
@@ -246,6 +246,9 @@ async fn make_durable(tables: &Arc<Tables>, snapshot: &Snapshot<Content>) -> io:
         match flush().await {
             Err(fault) if fault.is_full() && !tables.has_ended() => {
                 warn!(error = %fault, "cannot delete old log entries; this member waits for free disk space");
+                tokio::time::sleep(SPACE_PAUSE).await;
+            }
+            Err(fault) if fault.is_damage() && !tables.has_ended() => {
                 tokio::time::sleep(SPACE_PAUSE).await;
             }
             flushed => break flushed.map_err(|fault| io::Error::other(fault.to_string()))?,

@@ -96,7 +96,7 @@ pub(super) enum Pause {
     Load(Values),
     /// The storage engine has no capacity for more changes.
     Full,
-    /// The next entry depends on a damaged record.
+    /// The next entry depends on a damaged record, or damage prevents the flush of a full buffer.
     Blocked,
     /// The applier has run for long enough, and yields the thread to other tasks.
     Yield,
@@ -191,7 +191,7 @@ impl Applier {
             error!(
                 index,
                 error = %fault,
-                "cannot apply a log entry: it depends on a damaged record. This member still votes, but serves old \
+                "cannot apply a log entry because of damaged data. This member still votes, but serves old \
                  data. The other members replace it when they have a quorum without it; start those that are down"
             );
         }
@@ -219,7 +219,11 @@ impl Applier {
         outcome: &mut Outcome,
     ) -> Result<Option<Pause>, Fault> {
         if !self.state.tables.has_capacity() {
-            return Ok(Some(Pause::Full));
+            let Some(damage) = self.state.tables.read_only() else {
+                return Ok(Some(Pause::Full));
+            };
+            self.log_blocked(entry.log_id.index(), &damage);
+            return Ok(Some(Pause::Blocked));
         }
         let context = Context {
             index: entry.log_id.index(),

@@ -431,6 +431,9 @@ impl Checkpointer {
 
     /// Writes a checkpoint. A failure slows down the next start, and can discard the last checkpoint.
     fn write_or_warn(&self, pause: u32, schedule: &mut Schedule) {
+        if self.state.tables.read_only().is_some() {
+            return;
+        }
         let (start, is_damaged) = (Instant::now(), self.is_damaged());
         match self.write(pause, schedule.yields) {
             Ok(Some((revision, bytes))) => {

@@ -308,6 +308,18 @@ impl Shared {
             // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(self.replace(ready));
         }
+        let damage = || self.free_space.get().and_then(|_| self.engine.read_only());
+        let written = damage().map_or_else(|| self.write(&mut step), Err);
+        written.or_else(|fault| {
+            let damage = damage().ok_or(fault)?;
+            // This repeats at each interval, so the member stops once the others have a quorum without it.
+            self.note_damage(&damage);
+            Ok(self.refuse(&mut step, damage))
+        })
+    }
+
+    /// Flushes the buffer, and then runs the defragmentations and the upkeep.
+    fn write(&self, step: &mut Step) -> Result<ControlFlow<()>> {
         let buffered = self.buffer.read().bytes();
         let is_urgent = step.is_awaited || !self.has_capacity();
         if let Some(space) = self.free_space.get()
@@ -317,11 +329,12 @@ impl Shared {
             if space.can_write(0, false) {
                 self.engine.refresh()?;
             }
-            return Ok(self.refuse(step));
+            let full = Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
+            return Ok(self.refuse(step, full));
         }
         self.persist()?;
         let mut compacted = None;
-        for reply in step.compactions {
+        for reply in step.compactions.drain(..) {
             // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(compacted.get_or_insert_with(|| self.compact()).clone());
         }
@@ -335,22 +348,20 @@ impl Shared {
         };
         self.flushes.fetch_add(1, Ordering::Relaxed);
         refreshed?;
-        for reply in step.settling {
+        for reply in step.settling.drain(..) {
             // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(());
         }
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Rejects the pending requests to the engine thread, because the disk is full. The buffered changes stay in memory
-    /// and in the log.
-    fn refuse(&self, step: Step) -> ControlFlow<()> {
-        let fault = || Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
-        for reply in step.compactions {
+    /// Rejects the pending requests to the engine thread. The buffered changes stay in memory and in the log.
+    fn refuse(&self, step: &mut Step, fault: Fault) -> ControlFlow<()> {
+        for reply in step.compactions.drain(..) {
             // Ignore a send error: the caller may have stopped waiting.
-            let _ = reply.send(Err(fault()));
+            let _ = reply.send(Err(fault.clone()));
         }
-        for reply in step.settling {
+        for reply in step.settling.drain(..) {
             let _ = reply.send(());
         }
         if step.stop.is_some() {
@@ -358,14 +369,17 @@ impl Shared {
         }
         let mut control = self.control.lock();
         let logged = control.no_space_logged;
-        if !self.has_capacity() && logged.is_none_or(|at| at.elapsed() >= LOG_NO_SPACE_EVERY) {
+        if fault.is_full()
+            && !self.has_capacity()
+            && logged.is_none_or(|at| at.elapsed() >= LOG_NO_SPACE_EVERY)
+        {
             control.no_space_logged = Some(Instant::now());
             warn!(
                 path = %self.engine.path().display(),
                 "the disk is full; this member applies no changes until there is space. Delete other files or enlarge the disk"
             );
         }
-        control.no_space = Some(fault());
+        control.refusal = Some(fault);
         control.flush_upto = control.persisted;
         control.waiting_since.get_or_insert_with(Instant::now);
         self.done.notify_all();

@@ -14,6 +14,7 @@
 //! - Opening runs the program `sync` twice, which waits for every disk of the machine, even a slow or dead one. If
 //!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`].
 //! - After an error the handle is leaked: dropping it would flush, and abort the process if that fails.
+//! - One damaged leaf fails all later calls. The engine is then read-only, and readers use the files directly.
 
 mod chunks;
 mod direct;
@@ -27,6 +28,7 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::Once;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -118,7 +120,8 @@ pub struct Sled {
     db: PathBuf,
     /// The open sled handles. `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
-    /// Serves readers while sled is reopened. A reader holds this lock before and while it holds `handles`.
+    /// Serves readers while sled is reopened, and after it has found damage. A reader holds this lock before and while it
+    /// holds `handles`.
     direct: RwLock<Option<Direct>>,
     /// Serializes commits, flushes and reopens.
     writer: Mutex<Writer>,
@@ -132,8 +135,8 @@ pub struct Sled {
     read_bytes: AtomicUsize,
     /// The number of leaves when sled was last opened.
     leaves: AtomicUsize,
-    /// True once sled has returned an error.
-    broken: AtomicBool,
+    /// The first error that sled has returned.
+    broken: OnceLock<Fault>,
     watchdog: Arc<Watchdog>,
 }
 
@@ -225,14 +228,35 @@ impl Sled {
             chunks: AtomicBool::new(chunks),
             opened: Mutex::new(opened),
             read_bytes: AtomicUsize::new(0),
-            broken: AtomicBool::new(false),
+            broken: OnceLock::new(),
             watchdog,
         })
     }
 
+    /// Like [`Sled::read_once`], but changes to the files if sled has found damage. Only reads of a damaged leaf fail.
+    fn read<T>(&self, read: impl Fn(Source<'_>) -> std::io::Result<T>) -> Result<T> {
+        let damage = match self.read_once(&read) {
+            Err(fault) if fault.is_damage() => fault,
+            found => return found,
+        };
+        let writer = self.writer.lock();
+        if self.direct.read().is_none() {
+            let files = self.load_direct(writer.sequence).map_err(|_| damage)?;
+            *self.direct.write() = Some(files);
+        }
+        drop(writer);
+        self.read_once(read)
+    }
+
+    /// Locks the writer, unless sled has failed. After a failed flush, the next one would never return.
+    fn writer(&self) -> Result<MutexGuard<'_, Writer>> {
+        let writer = self.writer.lock();
+        self.broken.get().cloned().map_or(Ok(writer), Err)
+    }
+
     /// Calls `read` with one of the sled handles that are reserved for readers, or with the files during a reopen. The
     /// watchdog exits the process if a call in sled loops forever.
-    fn read<T>(&self, read: impl Fn(Source<'_>) -> std::io::Result<T>) -> Result<T> {
+    fn read_once<T>(&self, read: impl Fn(Source<'_>) -> std::io::Result<T>) -> Result<T> {
         let direct = self.direct.read();
         if let Some(Ok(found)) = direct.as_ref().map(|files| read(Source::Files(files))) {
             return Ok(found);
@@ -255,7 +279,7 @@ impl Sled {
 
     /// Implements [`Upkeep::refresh`] for a process that may use `memory_limit` bytes.
     fn refresh_within(&self, memory_limit: usize) -> Result<()> {
-        let mut writer = self.writer.lock();
+        let mut writer = self.writer()?;
         // Report a failed compaction now. Otherwise it would go unnoticed until the next write.
         if self.handles.read().is_none() {
             return Err(closed(&self.db));
@@ -293,8 +317,7 @@ impl Sled {
     }
 
     fn broken(&self, error: std::io::Error) -> Fault {
-        self.broken.store(true, Ordering::Release);
-        fault(&self.db, error)
+        self.broken.get_or_init(|| fault(&self.db, error)).clone()
     }
 
     /// Converts `batch` to puts and removals in sled's tree.
@@ -319,7 +342,7 @@ impl Sled {
         let mut plan = Plan::default();
         for (key, value) in changes {
             let old = match self.chunks.load(Ordering::Relaxed) {
-                true => self.read(|db| db.get(&key))?,
+                true => self.read_once(|db| db.get(&key))?,
                 false => None,
             };
             let new = value.and_then(|(table, value)| Chunks::for_value(table, value.len()));
@@ -438,7 +461,7 @@ impl Sled {
 
 impl Drop for Sled {
     fn drop(&mut self) {
-        if self.broken.load(Ordering::Acquire) {
+        if self.broken.get().is_some() {
             std::mem::forget(self.handles.get_mut().take());
         }
     }
@@ -506,7 +529,7 @@ impl Engine for Sled {
     }
 
     fn commit(&self, batch: &Batch) -> Result<Removed> {
-        let mut writer = self.writer.lock();
+        let mut writer = self.writer()?;
         let plan = self.plan(batch)?;
         writer.written += plan.bytes;
         writer.dirty = true;
@@ -544,7 +567,7 @@ impl Engine for Sled {
     }
 
     fn flush(&self) -> Result<()> {
-        self.flush_with(&mut self.writer.lock())
+        self.flush_with(&mut *self.writer()?)
     }
 
     fn size(&self) -> Result<u64> {
@@ -552,7 +575,7 @@ impl Engine for Sled {
     }
 
     fn compact(&self) -> Result<()> {
-        let mut writer = self.writer.lock();
+        let mut writer = self.writer()?;
         self.flush_with(&mut writer)?;
         self.reopen(&mut writer)
     }
@@ -575,13 +598,17 @@ impl Upkeep for Sled {
         self.writer.lock().needs_blocks = true;
     }
 
+    fn read_only(&self) -> Option<Fault> {
+        self.broken.get().filter(|it| it.is_damage()).cloned()
+    }
+
     fn index_bytes(&self) -> usize {
         self.leaves.load(Ordering::Relaxed) * INDEX_BYTES_PER_LEAF
     }
 
     fn condition(&self) -> Condition {
         let has_direct = || self.direct.try_read().is_some_and(|it| it.is_some());
-        if self.handles.is_locked_exclusive() && !has_direct() {
+        if (self.handles.is_locked_exclusive() || self.broken.get().is_some()) && !has_direct() {
             Condition::Busy
         } else if self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES) {
             Condition::NeedsRefresh

@@ -119,6 +119,11 @@ impl Upkeep for EngineSlot {
         self.with_upkeep(|it| it.note_low_disk());
     }
 
+    fn read_only(&self) -> Option<Fault> {
+        let current = self.current.try_read()?;
+        current.as_ref()?.upkeep.as_ref()?.read_only()
+    }
+
     fn index_bytes(&self) -> usize {
         let current = self.current.try_read();
         let upkeep = current.as_ref().and_then(|it| it.as_ref()?.upkeep.as_ref());

@@ -2,6 +2,7 @@
 //!
 //! The write buffer runs the upkeep on its engine thread. The layers above only learn whether a read may be slow.
 
+use crate::error::Fault;
 use crate::storage::Result;
 
 /// Frees the memory that an engine accumulates.
@@ -20,6 +21,11 @@ pub trait Upkeep: Send + Sync {
 
     /// Makes the next refresh return unused space to the file system.
     fn note_low_disk(&self) {}
+
+    /// Returns the damage that prevents all further commits, if any. Reads still see the last flush.
+    fn read_only(&self) -> Option<Fault> {
+        None
+    }
 
     /// Estimates the memory of the engine's own index. This never blocks.
     fn index_bytes(&self) -> usize {

@@ -1,4 +1,5 @@
-//! Reads pairs directly from sled's files. This serves readers while sled is reopened, which takes a second for 2 GiB.
+//! Reads pairs directly from sled's files. This serves readers while sled is reopened, which takes a second for 2 GiB,
+//! and after sled has found a damaged leaf.
 //!
 //! No pair changes during a reopen. But sled can move leaves when it closes, so a slot may be cut off or hold another
 //! leaf. Such a read fails, and the caller repeats it in sled.
@@ -58,18 +59,26 @@ impl Direct {
     }
 
     pub fn get(&self, key: &[u8]) -> io::Result<Option<InlineArray>> {
-        let next = self.range(key).next().transpose()?;
-        Ok(next.and_then(|(found, value)| (found[..] == *key).then_some(value)))
+        if self.leaves.is_empty() {
+            return Ok(None);
+        }
+        let pairs = self.pairs(self.position(key)).ok_or_else(unreadable)?;
+        let found = pairs.into_iter().find(|(found, _)| found[..] == *key);
+        Ok(found.map(|(_, value)| value))
+    }
+
+    /// Returns the position in `leaves` of the leaf that `key` belongs to.
+    fn position(&self, key: &[u8]) -> usize {
+        let is_before = |at: &usize| self.metadata.update(*at).lowest_key <= key;
+        self.leaves.partition_point(is_before).saturating_sub(1)
     }
 
     /// Returns the pairs from the key `from` on, in order.
     pub fn range(&self, from: &[u8]) -> impl Iterator<Item = io::Result<StoredPair>> {
-        let is_before = |at: &usize| self.metadata.update(*at).lowest_key <= from;
-        let first = self.leaves.partition_point(is_before).saturating_sub(1);
-        (first..self.leaves.len())
+        (self.position(from)..self.leaves.len())
             .flat_map(|position| match self.pairs(position) {
                 Some(pairs) => pairs.into_iter().map(Ok).collect(),
-                None => vec![Err(io::Error::other("a leaf cannot be read"))],
+                None => vec![Err(unreadable())],
             })
             .filter(move |pair| !matches!(pair, Ok((key, _)) if key[..] < *from))
     }
@@ -110,4 +119,8 @@ impl Direct {
         frame.read_to_end(&mut leaf).ok()?;
         Some(leaf)
     }
+}
+
+fn unreadable() -> io::Error {
+    io::Error::other("a leaf cannot be read")
 }
