@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tracing::error;
@@ -225,7 +224,8 @@ impl Node {
         if self.is_disk_low() && (!self.lacks_space() || self.free_space().deletion_room() == 0) {
             return Some("the disk of this leader is nearly full");
         }
-        if self.state().is_blocked.load(Ordering::Relaxed) {
+        // Such a leader cannot send a snapshot.
+        if self.tables().damage().is_some() {
             return Some("this leader's data is damaged");
         }
         // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.

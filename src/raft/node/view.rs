@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
 use super::Node;
+use super::election::MAX_LAG_ENTRIES;
 use super::leaders;
 use crate::cluster::Cluster;
 use crate::error::Fault;
@@ -109,7 +110,17 @@ impl Node {
 
     /// Returns true if a majority of the voters can commit without this member. The caller may hold the store's lock.
     pub(in crate::raft) fn has_quorum_without_self(&self) -> bool {
-        self.other_voters_are_majority(|id| self.0.peers.is_fit(id))
+        let peers = &self.0.peers;
+        // A voter that waits for a snapshot is fit, but cannot commit. The last ping may be older than many entries, so
+        // compare the voters with each other.
+        let newest = self
+            .0
+            .raft
+            .voter_ids()
+            .map(|id| peers.applied(id).index)
+            .max();
+        let is_near = |id| Some(peers.applied(id).index + MAX_LAG_ENTRIES) >= newest;
+        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id))
     }
 
     /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.

@@ -758,3 +758,14 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         net.stop(node).await;
     }
 }
+
+#[tokio::test]
+async fn leader_with_a_damaged_record_transfers_its_leadership() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let nodes = net.found_with(&scratch, 2, |_| {}).await;
+    let first = leader(&nodes).await;
+    nodes[first]
+        .tables()
+        .note_damage(&Fault::damaged("k", "a test"));
+    until("the other member leads", || nodes[1 - first].is_leader()).await;
+}
