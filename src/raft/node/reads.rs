@@ -105,7 +105,9 @@ impl Node {
             let reports = self.raft().server_metrics();
             let report = reports.borrow_watched();
             let term = leading_term(&report).ok_or_else(not_leader)?;
-            (term, Vec::from_iter(report.membership_config.voter_ids()))
+            let membership = report.membership_config.membership();
+            debug_assert_eq!(membership.get_joint_config().len(), 1, "it is never joint");
+            (term, Vec::from_iter(membership.voter_ids()))
         };
         let index = self.log().read_index(term).ok_or_else(not_leader)?;
         let all = voters.len();

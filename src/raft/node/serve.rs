@@ -392,7 +392,8 @@ impl Connection {
                 // A process with a copy of the data does not know how the member has voted since.
                 let is_original = self.was_at_address() && node.peers().is_active(self.from);
                 let reader = is_original.then_some((self.from, request.saved_term));
-                let index = node.confirmed_index(reader).await;
+                let index = async { Ok(node.confirmed_index(reader).await) };
+                let index = self.with_timeout(index).await?;
                 index.map_or_else(refuse, Answer::ReadIndex)
             }
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
