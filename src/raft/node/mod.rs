@@ -138,6 +138,8 @@ struct Inner {
     is_far_behind: AtomicBool,
     /// The IDs of the members that have an alarm for a full disk. [`Node::watch_free_space`] updates them.
     disk_alarms: RwLock<Vec<u64>>,
+    /// The bytes that deletions can still write on a majority. The same task updates it.
+    majority_room: AtomicU64,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
     /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
@@ -313,6 +315,7 @@ impl Node {
             free_space: opened.free_space,
             is_far_behind: AtomicBool::new(false),
             disk_alarms: RwLock::default(),
+            majority_room: AtomicU64::new(u64::MAX),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
             compaction_key_second: AtomicU64::new(u64::MAX),

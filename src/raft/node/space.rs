@@ -4,6 +4,7 @@
 //! alarm from the free space that the voters report. So the alarm needs no write to a full disk, and ends when there is
 //! space again.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tracing::error;
@@ -41,6 +42,9 @@ impl Node {
                      compact and defragment"
                 );
             }
+            self.0
+                .majority_room
+                .store(self.majority_room(), Ordering::Relaxed);
             *self.0.disk_alarms.write() = full;
             let is_low = self.is_disk_low();
             match (was_low, is_low) {
@@ -84,17 +88,19 @@ impl Node {
         }
     }
 
-    /// Returns the [room](FreeSpace::deletion_room) that this member and a majority of the voters have.
-    fn deletion_room(&self) -> u64 {
+    /// Returns the [room](FreeSpace::deletion_room) that a majority has, if this member has enough.
+    fn majority_room(&self) -> u64 {
         let (running, majority) = self.running_voters();
-        let own = self.0.free_space.deletion_room();
-        let room = |id| self.peers().disk_room(id).unwrap_or(own);
+        let room = |id| self.peers().disk_room(id).unwrap_or(u64::MAX);
         let mut rooms: Vec<u64> = running.into_iter().map(room).collect();
         rooms.sort_unstable();
-        rooms
-            .into_iter()
-            .nth_back(majority - 1)
-            .map_or(own, |it| it.min(own))
+        rooms.into_iter().nth_back(majority - 1).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the room that both this member and a majority have. Takes no lock.
+    fn deletion_room(&self) -> u64 {
+        let majority = self.0.majority_room.load(Ordering::Relaxed);
+        majority.min(self.0.free_space.deletion_room())
     }
 
     /// Returns true while the cluster cannot write because of full disks.
@@ -104,7 +110,7 @@ impl Node {
 
     /// Returns true if the little space that is left on the disks is needed for a compaction.
     pub(super) fn has_space_only_to_compact(&self) -> bool {
-        self.lacks_space() && self.deletion_room() == 0
+        self.deletion_room() == 0 && self.lacks_space()
     }
 
     /// Returns true if the disks can take a deletion that needs `bytes` of memory. If it could not be flushed, no later
