@@ -193,15 +193,16 @@ impl Acceptor {
         let remote = stream.remote();
         let own = self.clone();
         let is_signed = Arc::new(AtomicBool::new(false));
-        let (sni, stream) =
-            threads::run_for(client.memory.clone(), is_signed.clone(), async move {
-                let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
-                let sni = hello.client_hello().server_name().map(str::to_string);
-                let config = own.loaded.get().config.clone();
-                is_signed.store(true, Ordering::Relaxed);
-                Ok((sni, hello.into_stream(config).await))
-            })
-            .await?;
+        let signed = is_signed.clone();
+        let handshake = async move {
+            let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
+            let sni = hello.client_hello().server_name().map(str::to_string);
+            let config = own.loaded.get().config.clone();
+            signed.store(true, Ordering::Relaxed);
+            Ok((sni, hello.into_stream(config).await))
+        };
+        let steps = threads::in_steps(self.endpoint, client.memory.clone(), is_signed, handshake);
+        let (sni, stream) = threads::run(steps).await?;
         *server_name = sni.unwrap_or_default();
         let stream = stream?;
         let session = stream.get_ref().1;

@@ -9,6 +9,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::LazyLock;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -18,6 +19,7 @@ use tokio::runtime::Builder;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
+use super::accept::Endpoint;
 use crate::net::Permits;
 use crate::net::memory::Account;
 use crate::runtime::task;
@@ -52,25 +54,28 @@ pub async fn run<T: Send + 'static>(
     running.await.map_err(io::Error::other)?
 }
 
-/// One permit for each step of a handshake that may be ready to run. One address can use all threads.
-static STEPS: LazyLock<Permits> = LazyLock::new(|| Permits::new(2 * MAX_THREADS));
-
-/// The same for handshakes that are signed. Behind a flood of new ones, they would time out and waste their signature.
-static LATER_STEPS: LazyLock<Permits> = LazyLock::new(|| Permits::new(2 * MAX_THREADS));
-
-/// Like [`run`], but the handshakes of `client` queue behind each other, so that a flood does not delay other clients.
-/// The handshake sets `is_signed` in the step that answers the client's hello.
-pub async fn run_for<T: Send + 'static>(
-    client: Arc<Account>,
-    is_signed: Arc<AtomicBool>,
-    handshake: impl Future<Output = io::Result<T>> + Send + 'static,
-) -> io::Result<T> {
-    run(in_steps(client, is_signed, handshake)).await
+/// The queues for the handshakes of one kind of listener. A flood of clients must not delay a member with the same address.
+struct Steps {
+    /// One permit for each step of a handshake that may be ready to run. One address can use all threads.
+    unsigned: Permits,
+    /// The same for signed handshakes. Behind a flood of new ones, they would time out and waste their signature.
+    signed: Permits,
 }
 
-/// Takes a permit of `client` for each poll of `handshake`. A handshake that waits for the network holds no permit, so
-/// a slow client does not block others behind the same load balancer.
-async fn in_steps<T>(
+impl Steps {
+    fn of(endpoint: Endpoint) -> &'static Steps {
+        static ALL: [OnceLock<Steps>; 3] = [const { OnceLock::new() }; 3];
+        ALL[endpoint as usize].get_or_init(|| Steps {
+            unsigned: Permits::new(2 * MAX_THREADS),
+            signed: Permits::new(2 * MAX_THREADS),
+        })
+    }
+}
+
+/// Takes a permit of `client` for each poll of `handshake`, so that a flood does not delay other clients. A handshake
+/// that waits for the network holds no permit. It sets `is_signed` in the step that answers the client's hello.
+pub async fn in_steps<T>(
+    endpoint: Endpoint,
     client: Arc<Account>,
     is_signed: Arc<AtomicBool>,
     handshake: impl Future<Output = T>,
@@ -78,8 +83,8 @@ async fn in_steps<T>(
     let mut handshake = pin!(handshake);
     loop {
         let steps = match is_signed.load(Ordering::Relaxed) {
-            true => &LATER_STEPS,
-            false => &STEPS,
+            true => &Steps::of(endpoint).signed,
+            false => &Steps::of(endpoint).unsigned,
         };
         let permit = steps.acquire(&client).await;
         // Yield with the permit, so that the client's other handshakes move from the run queue to the semaphore.
@@ -122,15 +127,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flood_of_handshakes_does_not_delay_another_address() {
+    async fn flood_of_handshakes_does_not_delay_another_address_or_a_peer() {
         let finished = Arc::new(AtomicUsize::new(0));
-        let start = |from: &str| {
+        let start = |endpoint, from: &str| {
             let finished = finished.clone();
             let handshake = async move { finished.fetch_add(1, SeqCst) };
-            tokio::spawn(in_steps(client(from), Arc::default(), handshake))
+            tokio::spawn(in_steps(endpoint, client(from), Arc::default(), handshake))
         };
-        let _flood: Vec<_> = (0..200).map(|_| start("10.0.0.1:1")).collect();
-        assert!(start("10.0.0.2:1").await.unwrap() < 50);
+        let _flood: Vec<_> = (0..200)
+            .map(|_| start(Endpoint::Client, "10.0.0.1:1"))
+            .collect();
+        let peer = start(Endpoint::Peer, "10.0.0.1:1");
+        assert!(start(Endpoint::Client, "10.0.0.2:1").await.unwrap() < 50);
+        assert!(peer.await.unwrap() < 50);
     }
 
     #[tokio::test]
@@ -140,13 +149,23 @@ mod tests {
             let (sender, received) = oneshot::channel::<()>();
             (
                 sender,
-                tokio::spawn(in_steps(client(), Arc::default(), received)),
+                tokio::spawn(in_steps(
+                    Endpoint::Client,
+                    client(),
+                    Arc::default(),
+                    received,
+                )),
             )
         };
         let slow: Vec<_> = (0..2 * MAX_THREADS).map(start).collect();
-        tokio::spawn(in_steps(client(), Arc::default(), async {}))
-            .await
-            .unwrap();
+        tokio::spawn(in_steps(
+            Endpoint::Client,
+            client(),
+            Arc::default(),
+            async {},
+        ))
+        .await
+        .unwrap();
         for (sender, handshake) in slow {
             sender.send(()).unwrap();
             handshake.await.unwrap().unwrap();
@@ -160,7 +179,12 @@ mod tests {
             let finished = finished.clone();
             let handshake = async move { finished.fetch_add(1, SeqCst) };
             let is_signed = Arc::new(AtomicBool::new(is_signed));
-            tokio::spawn(in_steps(client("10.0.0.4:1"), is_signed, handshake))
+            tokio::spawn(in_steps(
+                Endpoint::Client,
+                client("10.0.0.4:1"),
+                is_signed,
+                handshake,
+            ))
         };
         let _flood: Vec<_> = (0..200).map(|_| start(false)).collect();
         assert!(start(true).await.unwrap() < 50);
