@@ -784,6 +784,56 @@ impl Core {
         served
     }
 
+    /// Keeps `revision`, the first of the current slice, from the watchers that need a previous value that is not loaded.
+    /// They try again, unless no watcher has all its previous values. Then those with the most `loaded` bytes are
+    /// cancelled, as after a compaction.
+    pub fn hold_back(
+        &mut self,
+        events: &[Arc<Event>],
+        revision: i64,
+        loaded: impl Fn(&Event) -> Option<usize>,
+    ) {
+        let events = before(events, revision + 1);
+        let (mut held, mut has_progress) = (Vec::new(), false);
+        self.served
+            .get_or_insert_default()
+            .retain(|Served { id, found }| {
+                let watcher = self.watchers.get(*id);
+                let Some(watcher) = watcher.filter(|it| it.state == State::Served) else {
+                    // The values may have been loaded for this watcher, which was cancelled meanwhile.
+                    has_progress = true;
+                    return false;
+                };
+                if !watcher.prev_kv {
+                    return true;
+                }
+                let found = found.iter().filter_map(|at| events.get(*at));
+                let needed = found.filter(|it| watcher.wants(it) && !it.is_creation());
+                let mut sizes = needed.map(|it| loaded(it));
+                let bytes: usize = sizes.clone().flatten().sum();
+                let is_held = sizes.any(|it| it.is_none());
+                held.extend(is_held.then_some((bytes, *id)));
+                has_progress |= bytes > 0
+                    && !is_held
+                    && watcher.outbox.has_memory()
+                    && watcher.outbox.has_capacity();
+                !is_held
+            });
+        let most = held.iter().max().filter(|_| !has_progress).map(|it| it.0);
+        for (bytes, id) in held {
+            match most.is_some_and(|most| bytes >= most / 2) {
+                true => self.end_compacted(id, revision + 1),
+                false => self.place(id),
+            }
+        }
+        if most.is_some() {
+            warn!(
+                revision,
+                "the previous values of a revision are damaged or exceed --memory-limit: canceled watches as compacted"
+            );
+        }
+    }
+
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
     /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent.
     pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {

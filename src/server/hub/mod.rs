@@ -590,10 +590,17 @@ impl HubTask {
         self.recheck_if_auth_changed().await;
         match previous {
             Some(previous) => {
+                let has_gaps = !lacks_memory || previous.is_damaged;
+                let to = match previous.incomplete.first().filter(|_| has_gaps) {
+                    None => next.min(previous.to),
+                    Some(&revision) if revision > from => revision,
+                    Some(_) => {
+                        self.core.hold_back(&events, from, |it| previous.bytes(it));
+                        from + 1
+                    }
+                };
                 let encode = &mut |event: &Event| previous.encode(event);
-                self.core
-                    .catch_up(&events, next.min(previous.to), encode)
-                    .await;
+                self.core.catch_up(&events, to, encode).await;
             }
             // Queue the watchers again, without sending anything.
             None => self.core.catch_up(&events, from, &mut Event::encoded).await,

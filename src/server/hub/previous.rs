@@ -35,8 +35,9 @@ pub struct Previous {
     encoded: HashMap<usize, Bytes, FixedState>,
     /// The first revision that was left out, or `i64::MAX`.
     pub to: i64,
-    /// The revisions that lack some previous values, because they exceed their limit or took too long.
+    /// The revisions that lack some previous values, because these exceed their limit, took too long or are damaged.
     pub incomplete: Vec<i64>,
+    pub is_damaged: bool,
 }
 
 fn address(event: &Event) -> usize {
@@ -48,8 +49,8 @@ impl Previous {
     /// Returns `None` if a snapshot has replaced the store meanwhile.
     ///
     /// A revision cannot be split. Once its previous values are no longer small, `revision_bytes` is called with the
-    /// number of remaining events. Beyond its result, the other events of the revision are sent without previous values.
-    /// So are all further events once it has read from the disk for `max_time`.
+    /// number of remaining events. Beyond its result, the revision is [incomplete](Previous::incomplete).
+    /// So are all further revisions once it has read from the disk for `max_time`.
     pub async fn load(
         node: Node,
         events: Vec<Arc<Event>>,
@@ -61,6 +62,7 @@ impl Previous {
             encoded: HashMap::with_capacity_and_hasher(events.len(), FixedState::default()),
             to: i64::MAX,
             incomplete: Vec::new(),
+            is_damaged: false,
         };
         if events.is_empty() {
             return Ok(Some(previous));
@@ -87,6 +89,11 @@ impl Previous {
             return Ok(loader.finish());
         }
         blocking(move || loader.run(true).map(|_| loader.finish())).await
+    }
+
+    /// The size of the event with its previous value, if that is loaded.
+    pub fn bytes(&self, event: &Event) -> Option<usize> {
+        self.encoded.get(&address(event)).map(Bytes::len)
     }
 
     /// Encodes an event with the previous value of its key. That is omitted if the key is new, or if the value is
@@ -144,7 +151,10 @@ impl Loader {
                         self.bytes += encoded.len();
                         self.previous.encoded.insert(address(&event), encoded);
                     }
-                    Err(fault) if fault.is_damage() => {}
+                    Err(fault) if fault.is_damage() => {
+                        self.previous.is_damaged = true;
+                        self.omit();
+                    }
                     Err(fault) => return Err(fault),
                 }
             }
@@ -163,12 +173,16 @@ impl Loader {
         if self.time_left.is_zero()
             || bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit)
         {
-            if self.previous.incomplete.last() != Some(&self.revision) {
-                self.previous.incomplete.push(self.revision);
-            }
+            self.omit();
             return None;
         }
         self.node.query_local(|it| it.store.find_previous(event))
+    }
+
+    fn omit(&mut self) {
+        if self.previous.incomplete.last() != Some(&self.revision) {
+            self.previous.incomplete.push(self.revision);
+        }
     }
 
     fn finish(self) -> Option<Previous> {

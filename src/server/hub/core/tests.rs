@@ -874,3 +874,34 @@ fn previous_values_of_a_large_deletion_are_loaded_as_history() {
     let states: Vec<State> = bench.core.watchers.iter().map(|(_, it)| it.state).collect();
     assert_eq!(states, [State::Unsynced, State::Synced]);
 }
+
+#[test]
+fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
+    let mut bench = Bench::new();
+    bench.write("-a -b -c");
+    for (key, prev_kv) in [("", true), ("a", true), ("", false)] {
+        let request = WatchCreateRequest {
+            prev_kv,
+            ..Bench::request(key, 2)
+        };
+        bench.core.create(1, &request, None, 2);
+    }
+    assert_eq!(bench.core.wanted(), Some(2));
+    run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
+    bench
+        .core
+        .hold_back(&bench.history, 2, |it| (it.kv.key == "a").then_some(9));
+    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    assert_eq!(bench.core.wanted(), Some(2), "the first one tries again");
+    run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
+    bench
+        .core
+        .hold_back(&bench.history, 2, |it| (it.kv.key == "a").then_some(9));
+    run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
+    let expected = [
+        "1 -a@2 rev 2",
+        "2 -a@2 -b@2 -c@2 rev 2",
+        "0 compacted 3 rev 0",
+    ];
+    assert_eq!(bench.read()[3..], expected);
+}
