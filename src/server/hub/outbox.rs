@@ -139,12 +139,17 @@ impl Queue {
         self.charge.set(bytes - bytes % CHARGE_STEP_BYTES);
     }
 
+    /// A failed stream gets no further events, because they would delay its status.
+    fn is_open(&self) -> bool {
+        matches!(self.end, End::Open)
+    }
+
     fn has_capacity(&self) -> bool {
-        self.frames.len() < MAX_FRAMES && self.bytes < MAX_BYTES
+        self.is_open() && self.frames.len() < MAX_FRAMES && self.bytes < MAX_BYTES
     }
 
     fn is_light(&self) -> bool {
-        self.frames.len() < LIGHT_FRAMES && self.bytes < LIGHT_BYTES
+        self.is_open() && self.frames.len() < LIGHT_FRAMES && self.bytes < LIGHT_BYTES
     }
 }
 

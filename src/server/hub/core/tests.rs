@@ -905,3 +905,13 @@ fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
     ];
     assert_eq!(bench.read()[3..], expected);
 }
+
+#[test]
+fn a_failed_stream_gets_no_further_events() {
+    let mut bench = Bench::new();
+    bench.create("a", 0);
+    bench.outbox.end(ApiError::TooManyRequests.into());
+    bench.write("a");
+    assert_eq!(bench.read(), ["0 created rev 1"]);
+    assert_eq!((bench.core.unsynced(), bench.core.wanted()), (1, None));
+}
