@@ -8,11 +8,11 @@ use std::task::Context;
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::HeaderValue;
 use http::Uri;
 use http::header::HOST;
-use http_body_util::BodyExt;
-use http_body_util::combinators::MapErr;
+use http_body::Frame;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::TokioExecutor;
@@ -224,8 +224,31 @@ impl Connection {
     }
 }
 
+/// Gets the size in bytes of each part of a response as it arrives, and can fail the call.
+pub type Meter = Arc<dyn Fn(usize) -> Result<(), Status> + Send + Sync>;
+
 /// The streamed body of a server's response.
-pub type ResponseBody = MapErr<Incoming, fn(hyper::Error) -> Status>;
+pub struct ResponseBody(Incoming, Option<Meter>);
+
+impl http_body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let polled = Pin::new(&mut self.0).poll_frame(cx).map_err(lost);
+        if let (Some(meter), Poll::Ready(Some(Ok(frame)))) = (&self.1, &polled) {
+            meter(frame.data_ref().map_or(0, Bytes::len))?;
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+}
 
 impl tower_service::Service<http::Request<Body>> for Connection {
     type Response = http::Response<ResponseBody>;
@@ -237,10 +260,11 @@ impl tower_service::Service<http::Request<Body>> for Connection {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let meter = request.extensions().get::<Meter>().cloned();
         let sent = self.send.try_send_request(request);
         Box::pin(async move {
             match sent.await {
-                Ok(response) => Ok(response.map(|body| body.map_err(lost as fn(_) -> _))),
+                Ok(response) => Ok(response.map(|body| ResponseBody(body, meter))),
                 Err(mut error) => match error.take_message() {
                     Some(_) => Err(Status::from(Unlisted::NotSent)),
                     None => Err(lost(error.into_error())),

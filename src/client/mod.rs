@@ -43,6 +43,7 @@ pub use concurrency::Session;
 pub use discovery::discover;
 pub use endpoint::Endpoint;
 pub use endpoint::Keepalive;
+pub use endpoint::Meter;
 pub use endpoint::ResponseBody;
 pub use error::Error;
 pub use forward::Forwarded;
@@ -162,6 +163,7 @@ pub struct Client {
     token: Option<MetadataValue<Ascii>>,
     namespace: Namespace,
     memory: Option<Arc<Account>>,
+    meter: Option<Meter>,
 }
 
 impl Client {
@@ -181,6 +183,7 @@ impl Client {
             token: None,
             namespace: Namespace::default(),
             memory: None,
+            meter: None,
         })
     }
 
@@ -268,6 +271,12 @@ impl Client {
         }
     }
 
+    /// Returns a client that reports the bytes of its responses to `meter`.
+    pub fn with_meter(self, meter: Meter) -> Client {
+        let meter = Some(meter);
+        Client { meter, ..self }
+    }
+
     pub fn kv(&self) -> Kv {
         Kv::new(self.clone())
     }
@@ -321,6 +330,7 @@ impl Client {
             deadline: None,
             require_leader: self.require_leader,
             token: self.token.clone(),
+            meter: self.meter.clone(),
         }
     }
 }

@@ -26,6 +26,7 @@ use tonic::Code;
 use tonic::Status;
 
 use crate::client::Forwarded;
+use crate::client::Meter;
 use crate::client::Relayed;
 use crate::client::ResponseBody;
 use crate::error::Detailed;
@@ -228,6 +229,18 @@ fn urgent(remote: &Remote) -> Charge {
     let mut charge = remote.memory.charge(Kind::Responses);
     charge.set_urgent();
     charge
+}
+
+/// Charges a response that the proxy decodes, while it arrives and until the result is dropped.
+pub fn meter(method: Method, remote: &Remote) -> Meter {
+    /// The response exists as received, as decoded, where short keys take six times as much, and as encoded again.
+    const COPIES: usize = 8;
+    let state = Mutex::new((urgent(remote), 0));
+    Arc::new(move |bytes| {
+        let (charge, received) = &mut *state.lock();
+        *received += bytes;
+        reserve(method, charge, COPIES * *received)
+    })
 }
 
 fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Status> {

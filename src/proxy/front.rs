@@ -244,7 +244,9 @@ impl Front {
             .memory
             .try_charge(Kind::Requests, unpacked + decoded)?;
         let client = Caller::of(headers).client(client);
+        let client = client.with_meter(body::meter(method, remote));
         let response = namespaced::answer(&client, method, &message).await?;
+        drop(client);
         body::reply(method, response, encoding, remote).await
     }
 }

@@ -556,7 +556,11 @@ fn send_raw(server: &Server, bytes: &[u8]) {
 
 /// Returns the server's peak resident memory in bytes.
 pub fn peak(server: &Server) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()));
+    peak_of(server.pid())
+}
+
+pub fn peak_of(pid: u32) -> usize {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     let status = status.expect("the status of a process");
     let line = status.lines().find(|line| line.starts_with("VmHWM:"));
     let kib = line.and_then(|line| line.split_whitespace().nth(1));

@@ -27,6 +27,8 @@ use prost::Message;
 use crate::auth::create;
 use crate::auth::watch;
 use crate::limits::peak;
+use crate::limits::peak_of;
+use crate::proxy::Proxy;
 use crate::proxy::metric;
 use crate::support::LONG_REQUESTS;
 use crate::support::Server;
@@ -673,4 +675,30 @@ async fn a_lease_gets_no_more_keys_than_its_end_can_delete() {
     kv.txn(many_keys(0, 7)).await.expect("updates add no key");
     let revoke = LeaseRevokeRequest { id: 7 };
     leases.lease_revoke(revoke).await.expect("revoked");
+}
+
+#[tokio::test]
+async fn proxy_with_a_namespace_drops_a_response_that_exceeds_its_memory() {
+    let dir = TempDir::new("memory-namespace");
+    let server = Server::start(dir.path(), &[LONG_REQUESTS, "--unsafe-no-fsync"]);
+    let flags = ["--namespace=n/", "--memory-limit=128MiB"];
+    let proxy = Proxy::in_front_of([&server], dir.path(), &flags);
+    let (kv, mut request) = (proxy.client().await.kv(), put("", 1 << 20));
+    for key in 0..70 {
+        request.key = format!("k{key}").into();
+        kv.put(request.clone()).await.expect("it fits");
+    }
+    let dropped = kv
+        .range(everything())
+        .await
+        .map(drop)
+        .expect_err("it is too large");
+    let peak = peak_of(proxy.pid()) >> 20;
+    assert!(peak < 128, "{peak} MiB");
+    assert_eq!(dropped.code(), tonic::Code::ResourceExhausted);
+    let page = RangeRequest {
+        limit: 1,
+        ..everything()
+    };
+    eventually("a page fits", async || kv.range(page.clone()).await.is_ok()).await;
 }

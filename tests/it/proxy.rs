@@ -106,6 +106,10 @@ impl Proxy {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn port(&self) -> u16 {
         let port = self.address.rsplit(':').next();
         port.expect("a port").parse().expect("a number")

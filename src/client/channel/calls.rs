@@ -24,6 +24,7 @@ use super::Channel;
 use crate::client::codec::Messages;
 use crate::client::codec::Responses;
 use crate::client::endpoint::Connection;
+use crate::client::endpoint::Meter;
 use crate::client::error::Error;
 use crate::client::ranking::Preference;
 use crate::error::ApiError;
@@ -79,13 +80,14 @@ impl<Q, R> Method<Q, R> {
 }
 
 /// The deadline and metadata of a call.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(in crate::client) struct CallOptions {
     pub(in crate::client) deadline: Option<Instant>,
     /// If true, the call fails instead of waiting when the server has no leader.
     pub(in crate::client) require_leader: bool,
     /// An auth token to send instead of the token from the client's own login.
     pub(in crate::client) token: Option<MetadataValue<Ascii>>,
+    pub(in crate::client) meter: Option<Meter>,
 }
 
 impl Channel {
@@ -275,6 +277,9 @@ impl Channel {
         let token = options.token.clone().or_else(|| self.token.read().clone());
         if let Some(token) = token {
             metadata.insert("token", token);
+        }
+        if let Some(meter) = &options.meter {
+            request.extensions_mut().insert(meter.clone());
         }
         if let Some(deadline) = options.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
