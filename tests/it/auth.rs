@@ -610,7 +610,7 @@ async fn names_and_passwords_are_limited_in_length_only() {
     for (name, password) in good {
         add(name, password).await.expect("a user");
         assert_eq!(log_in(name, password).await, '.', "{name:?}");
-        assert_eq!(log_in(name, &format!("{password}x")).await, '!', "{name:?}");
+        assert_eq!(log_in(name, &format!("x{password}")).await, '!', "{name:?}");
     }
     let bad = [
         ("", "p", "etcdserver: user name is empty"),

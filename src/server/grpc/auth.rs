@@ -17,7 +17,7 @@ use crate::machine::Command;
 use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb;
 use crate::server::logins::Tokens;
-use crate::server::logins::passwords::MAX_PASSWORD_BYTES;
+use crate::server::logins::passwords;
 use crate::server::logins::random_letters;
 use crate::server::session::Session;
 
@@ -178,6 +178,7 @@ pub async fn authenticate(
         // its password check.
         return Err(ApiError::AuthFailed.into());
     }
+    let password = passwords::significant(password);
     let token = loop {
         let secret = member
             .node
@@ -190,10 +191,7 @@ pub async fn authenticate(
             .check(client, password.clone(), secret)
             .await?
         {
-            // A password that is too long fails without a wait, so any client could flood the log with it.
-            if password.len() <= MAX_PASSWORD_BYTES {
-                warn!("user-name" = name, "invalid authentication request");
-            }
+            warn!("user-name" = name, "invalid authentication request");
             return Err(ApiError::AuthFailed.into());
         }
         match issue_token(session, name.clone(), revision).await {

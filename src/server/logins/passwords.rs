@@ -31,7 +31,7 @@ use crate::runtime;
 use crate::runtime::blocking::SimScheduler;
 
 /// bcrypt ignores the bytes of a password beyond this length.
-pub const MAX_PASSWORD_BYTES: usize = 72;
+const MAX_PASSWORD_BYTES: usize = 72;
 
 /// Maximum number of valid passwords in the cache.
 const MAX_CACHED: usize = 1 << 16;
@@ -139,10 +139,7 @@ impl Passwords {
         password: String,
         secret: Secret,
     ) -> Result<bool, Error> {
-        // Reject early: no valid password is this long, and long passwords would fill the memory while they wait.
-        if password.len() > MAX_PASSWORD_BYTES {
-            return Ok(false);
-        }
+        let password = significant(password);
         if self.known.has(&password, &secret, false) {
             return Ok(true);
         }
@@ -189,7 +186,7 @@ impl ValidPasswords {
             std::hint::black_box(bcrypt::hash(password, cost)).ok();
             return false;
         };
-        let right = right && password.len() <= MAX_PASSWORD_BYTES && secret.is_real;
+        let right = right && secret.is_real;
         if right {
             self.keep(password, secret);
         }
@@ -198,6 +195,11 @@ impl ValidPasswords {
         }
         right
     }
+}
+
+/// Cuts off the end of a long password, which bcrypt ignores. Old releases of etcd let users set such passwords.
+pub fn significant(password: String) -> String {
+    password[..password.ceil_char_boundary(MAX_PASSWORD_BYTES)].into()
 }
 
 /// How many threads check passwords: half as many as there are processors.
@@ -357,7 +359,7 @@ mod tests {
             }
         }
         let secret = secret(&passwords, &long).await;
-        assert!(!check(&passwords, &(long.clone() + "p"), secret).await);
+        assert!(check(&passwords, &(long.clone() + "x"), secret).await);
         let refused = passwords
             .hash(&Account::default(), long + "p")
             .await
