@@ -32,6 +32,12 @@ fn check_urls(urls: &[String]) -> Result<(), ApiError> {
     }
 }
 
+fn trim(urls: &mut [String]) {
+    for url in urls {
+        *url = url.trim().to_string();
+    }
+}
+
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Member>> {
     session.member.allow_root(&session.who).await?;
@@ -54,9 +60,7 @@ async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Me
 
 /// Adds a member. The request must have passed [`check_add`].
 pub async fn add(session: &Session, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
-    for url in &mut request.peer_ur_ls {
-        *url = url.trim().to_string();
-    }
+    trim(&mut request.peer_ur_ls);
     let seconds = session.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
     let members = change(session, Change::Add(request), id).await?;
@@ -78,8 +82,9 @@ pub async fn remove(
 
 pub async fn update(
     session: &Session,
-    request: MemberUpdateRequest,
+    mut request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse> {
+    trim(&mut request.peer_ur_ls);
     if let Err(invalid) = check_urls(&request.peer_ur_ls) {
         let node = &session.member.node;
         node.query_local(|machine| machine.cluster.check_member(request.id).map(drop))?;
