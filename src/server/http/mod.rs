@@ -169,7 +169,8 @@ impl Http {
             .common_name
             .as_ref()
             .is_some_and(|name| !name.is_empty());
-        let is_call = self.gateway.is_some() && path.starts_with("/v3/");
+        let is_call =
+            self.gateway.is_some() && (path.starts_with("/v3/") || path.starts_with("/v3beta/"));
         if !is_named || !is_call || !self.member.node.query_local(|it| it.auth.is_enabled()) {
             return None;
         }
