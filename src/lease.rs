@@ -216,7 +216,7 @@ impl Lessor {
         self.insert(id, ttl, 0, generation);
         self.persist(batch, id);
         if self.primary {
-            self.refresh(id, now, Duration::ZERO);
+            self.schedule(id, now, Duration::from_secs(ttl.unsigned_abs()));
         }
         Ok(ttl)
     }
@@ -533,13 +533,6 @@ impl Lessor {
             lease.deadline = None;
             lease.checkpoint_at = None;
             // `checkpoint_under_way` stays set: this member may be the leader again before the checkpoint is applied.
-        }
-    }
-
-    fn refresh(&mut self, id: LeaseId, now: Uptime, extend: Duration) {
-        if let Some(lease) = self.leases.get(id) {
-            let left = lease.known_left() + extend;
-            self.schedule(id, now, left);
         }
     }
 

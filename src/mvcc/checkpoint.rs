@@ -51,8 +51,6 @@ const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
 const SIZES: u8 = b'M';
-/// Earlier builds wrote the sizes, and the head, without the largest record.
-const OLD_SIZES: u8 = b'S';
 const LARGE: u8 = b'L';
 const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
@@ -383,7 +381,7 @@ impl Reading {
                 let mut last = Vec::new();
                 while rest.has_remaining() {
                     match kind {
-                        SIZES | OLD_SIZES => self.size(&mut rest, kind == SIZES)?,
+                        SIZES => self.size(&mut rest)?,
                         LARGE => drop(
                             self.sizes
                                 .large
@@ -401,16 +399,16 @@ impl Reading {
 
     fn head(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.revision = number(rest)? as i64;
-        let block = size_block(rest, |rest| !rest.is_empty())?;
+        let block = size_block(rest)?;
         if block.records > 0 {
             self.sizes.restore(Sizes::number(self.revision), block);
         }
         (self.revision > 0).then_some(())
     }
 
-    fn size(&mut self, rest: &mut &[u8], has_largest: bool) -> Option<()> {
+    fn size(&mut self, rest: &mut &[u8]) -> Option<()> {
         let at = number(rest)? as i64;
-        let block = size_block(rest, |_| has_largest)?;
+        let block = size_block(rest)?;
         self.sizes.restore(at, block);
         (block.records > 0).then_some(())
     }
@@ -447,12 +445,8 @@ impl Reading {
     }
 }
 
-fn size_block(rest: &mut &[u8], has_largest: impl FnOnce(&[u8]) -> bool) -> Option<Block> {
-    let (records, bytes) = (number(rest)?, number(rest)?);
-    let largest = match has_largest(rest) {
-        true => number(rest)?,
-        false => bytes / records.max(1),
-    };
+fn size_block(rest: &mut &[u8]) -> Option<Block> {
+    let (records, bytes, largest) = (number(rest)?, number(rest)?, number(rest)?);
     Some(Block {
         records,
         bytes,

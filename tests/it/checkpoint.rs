@@ -522,18 +522,6 @@ fn a_key_of_many_versions_spans_blocks() {
 }
 
 #[test]
-fn sizes_without_the_largest_record_can_be_read() {
-    let (tables, mut blocks) = example(1100);
-    // The head and the sizes have one item each. Its last number is the size of the largest record.
-    for (block, (tag, old_tag)) in blocks.iter_mut().zip([(b'H', b'H'), (b'M', b'S')]) {
-        assert_eq!(std::mem::replace(&mut block[0], old_tag), tag);
-        block.pop();
-        while block.pop_if(|byte| *byte >= 0x80).is_some() {}
-    }
-    assert!(read(&blocks, &tables).is_ok());
-}
-
-#[test]
 fn missing_or_duplicate_blocks_are_rejected_and_corrupt_ones_do_not_panic() {
     let (tables, blocks) = example(1100);
     assert!(read(&blocks, &tables).is_ok());

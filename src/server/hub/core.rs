@@ -50,8 +50,6 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::rpc::WatchIds;
 use crate::rpc::charge_watch;
 
-const COMPACTED: &str = ApiError::Compacted.text();
-
 /// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;
 
@@ -268,7 +266,7 @@ impl Core {
         }
     }
 
-    /// Registers a watcher and sends the response. Returns true if the watcher has requested progress notifications.
+    /// Registers a watcher and sends the response.
     ///
     /// `now` is the store's revision when the request arrived. It may be before or after the last dispatched revision.
     /// A watch without a start revision reports exactly the writes after `now`.
@@ -278,20 +276,20 @@ impl Core {
         request: &WatchCreateRequest,
         who: Option<Arc<Who>>,
         now: i64,
-    ) -> bool {
+    ) {
         let header = self.header(now);
         let Some(of) = self.streams.get_mut(&stream) else {
-            return false;
+            return;
         };
         let Some(charge) = charge_watch(&of.outbox.watches, request) else {
             self.refuse(stream, &reason(ApiError::TooManyRequests), now);
-            return false;
+            return;
         };
         let watch_id = match of.admit(request) {
             Ok(watch_id) => watch_id,
             Err(reason) => {
                 self.refuse(stream, reason, now);
-                return false;
+                return;
             }
         };
         let created = WatchResponse {
@@ -300,7 +298,7 @@ impl Core {
         };
         of.outbox.push(Frame::control(header, watch_id, &created));
         let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
-        let (progress, start) = (watcher.progress, watcher.start);
+        let start = watcher.start;
         self.prev_kvs += usize::from(watcher.prev_kv);
         let id = self.watchers.insert(watcher);
         of.ids.insert(watch_id, id);
@@ -311,7 +309,6 @@ impl Core {
             true => self.end_compacted(id, self.compacted),
             false => self.place(id),
         }
-        progress
     }
 
     /// Rejects a create request.
@@ -962,9 +959,6 @@ impl Core {
 impl Stream {
     /// Checks a create request and chooses the watch ID. A rejected request uses no ID.
     fn admit(&mut self, request: &WatchCreateRequest) -> Result<i64, &'static str> {
-        if request.start_revision < 0 {
-            return Err(COMPACTED);
-        }
         let (key, end) = (&request.key, &request.range_end);
         if !end.is_empty() && *end != [0] && key >= end {
             return Err(EMPTY_RANGE);
