@@ -287,6 +287,32 @@ async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
     }
 }
 
+/// The replay of the log buffers a put, and then finds the damage, so that this put cannot be flushed.
+#[tokio::test]
+async fn member_whose_log_depends_on_a_damaged_leaf_votes_after_a_restart() {
+    let dir = TempDir::new("leaf-replayed");
+    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
+    let [healthy, damaged] = &mut servers[..] else {
+        panic!("two members");
+    };
+    damage_leaf(damaged).await;
+    damaged.restart();
+    damaged.logged("a stored record is damaged").await;
+    let keep_value = PutRequest {
+        key: vec![50],
+        ignore_value: true,
+        ..PutRequest::default()
+    };
+    let mut kv = KvClient::new(healthy.channel());
+    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
+    eventually("a put", async || kv.put(keep_value.clone()).await.is_ok()).await;
+    damaged.logged("cannot apply a log entry").await;
+    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
+    damaged.kill();
+    damaged.spawn();
+    eventually("a quorum", async || put(healthy, 0, 1).await.is_ok()).await;
+}
+
 #[tokio::test]
 async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
     let dir = TempDir::new("leaf-needed");

@@ -31,6 +31,7 @@ use crate::raft::state::apply::Answer;
 use crate::raft::state::apply::Applier;
 use crate::raft::state::install::Installer;
 use crate::raft::state::schedule::SnapshotSchedule;
+use crate::raft::state::snapshot;
 use crate::raft::state::snapshot::Incoming;
 use crate::raft::state::space::Space;
 use crate::raft::state::space::Writes;
@@ -39,6 +40,7 @@ pub struct Components {
     pub applier: Arc<Applier>,
     pub installer: Arc<Installer>,
     pub retention: Arc<Retention>,
+    is_disk_low: bool,
     /// Receives a message each time that an applied proposal finds this member over its quota.
     pub full: mpsc::UnboundedReceiver<Option<Answer>>,
 }
@@ -87,6 +89,7 @@ impl Components {
             applier,
             installer: Arc::new(installer),
             retention: Arc::new(Retention::new(options.kept_log_bytes, max_log_bytes)),
+            is_disk_low: opened.free_space.is_low(),
             full,
         }
     }
@@ -102,18 +105,22 @@ impl Components {
         placement: &Arc<Placement>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
-        let built = self.build_once(config.clone(), links, placement).await;
+        let opened = snapshot::meta(&state.machine.read()).map_err(|it| cannot_start(&it))?;
+        let built = self
+            .build_once(config.clone(), opened.clone(), links, placement)
+            .await;
         if built.is_ok() || !state.is_blocked.swap(false, Ordering::Relaxed) {
             return built;
         }
         let applied = state.machine.read().applied();
         log.forget_commits_after(applied.as_ref().map(entry::log_id_from));
-        self.build_once(config, links, placement).await
+        self.build_once(config, opened, links, placement).await
     }
 
     async fn build_once(
         &self,
         config: Config,
+        opened: entry::SnapshotMeta,
         links: &Arc<Links>,
         placement: &Arc<Placement>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
@@ -135,9 +142,13 @@ impl Components {
             log: log.clone(),
             apply_now: Arc::new(move |entry| applier.apply_now(entry)),
         };
-        let mut adapter = Adapter::new(self.applier.clone(), self.installer.clone());
+        let mut adapter = Adapter::new(self.applier.clone(), self.installer.clone(), opened);
         let replayed = replay(&mut store, &mut adapter).await;
         replayed.map_err(|error| cannot_start(&error))?;
+        // Replayed entries are purged only after a snapshot, and a low disk may get no further entries.
+        if self.is_disk_low {
+            self.applier.schedule.due.notify_one();
+        }
         let has_started = adapter.has_started();
         let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
         let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;

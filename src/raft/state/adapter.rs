@@ -67,17 +67,20 @@ pub struct Adapter {
     installer: Arc<Installer>,
     /// The last entry that openraft knows to be applied.
     last: Option<LogId>,
+    /// The state that the engine had on disk at startup.
+    opened: SnapshotMeta,
     /// True once openraft has finished its startup.
     has_started: Arc<AtomicBool>,
 }
 
 impl Adapter {
-    pub fn new(applier: Arc<Applier>, installer: Arc<Installer>) -> Adapter {
+    pub fn new(applier: Arc<Applier>, installer: Arc<Installer>, opened: SnapshotMeta) -> Adapter {
         let last = applier.state.machine.read().applied();
         Adapter {
             last: last.as_ref().map(entry::log_id_from),
             applier,
             installer,
+            opened,
             has_started: Arc::default(),
         }
     }
@@ -204,12 +207,12 @@ impl RaftStateMachine<Types> for Adapter {
         installed.map_err(|fault| self.stop(fault))
     }
 
-    /// Returns a snapshot of the current state. During startup, flushes the state first: openraft may then purge the
-    /// log up to the snapshot, which includes entries that were just replayed from the log.
+    /// Returns a snapshot of the current state. During startup, returns the state before the replay of the log, because
+    /// openraft may then purge the log up to the snapshot.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Content>>> {
-        let snapshot = self.capture()?;
+        let mut snapshot = self.capture()?;
         if !self.has_started.load(Ordering::Acquire) {
-            make_durable(&self.applier.state.tables, &snapshot).await?;
+            snapshot.meta = self.opened.clone();
         }
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }

@@ -184,11 +184,11 @@ fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
         let node = start(options.clone()).await;
         for number in 0..50 {
             put_at(&node, "k", &number.to_string()).await;
+            if number == 25 {
+                node.tables().flush().expect("flushed");
+            }
         }
-        assert!(
-            node.tables().flushed() < 10,
-            "the writes are only in the log"
-        );
+        assert!(node.tables().flushed() < 35, "the rest is only in the log");
     });
     until_crash(async {
         let node = start(options.clone()).await;

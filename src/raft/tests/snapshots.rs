@@ -145,7 +145,11 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
 
     // Close the log, so that it never reports anything as durable.
     node.log().close().expect("no disk error");
-    let mut adapter = Adapter::new(installer.applier.clone(), installer.clone());
+    let mut adapter = Adapter::new(
+        installer.applier.clone(),
+        installer.clone(),
+        Default::default(),
+    );
     let content = Content::Received(Box::new(received));
     let installed = adapter.install_snapshot(&meta, content).await;
     installed.expect_err("the write-ahead log is closed");
