@@ -141,7 +141,7 @@ pub struct Repair {
 /// Starts a member. The [`InitialState`] in `options` must be the result of [`Repair::identify`].
 ///
 /// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
-pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
+pub async fn start(mut options: Options, environment: Environment) -> Result<Node, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
     match (repair.note()?, options.initial.state) {
@@ -154,6 +154,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
         (Some(Note::Suspected(reason)), _) => {
             let files = repair.clone();
             blocking(move || files.drop_caches()).await?;
+            options.reads_all_records = true;
             let node = Node::start(options, environment).await?;
             let check = repair.clear_suspicion(node.clone(), reason);
             node.tasks().spawn("check suspicion", check);
@@ -235,7 +236,12 @@ impl Repair {
         // the repair.
         let is_damaged = damaged_at.is_some();
         if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
-            self.write(&Note::Suspected(reason.clone()))?;
+            // With its checkpoint, the member can start despite a damaged record, and the quorum may need it.
+            let is_failing = damaged_at.is_some_and(|now| self.check_rate(now).is_err());
+            match !is_failing && checkpoint::exists(&*self.disk, &self.snap)? {
+                true => self.clear()?,
+                false => self.write(&Note::Suspected(reason.clone()))?,
+            }
         }
         joined.map_err(|error| {
             Fault::CannotJoin(format!(
@@ -393,7 +399,7 @@ impl Repair {
         }
     }
 
-    /// Forces this start to read every record from the disk, so that corruption in the page cache is not found again.
+    /// Forces this start to read from the disk, so that corruption in the page cache is not found again.
     fn drop_caches(&self) -> storage::Result<()> {
         self.disk.create_dir(&self.snap)?;
         let _lock = self.disk.lock(&self.member)?;
@@ -401,7 +407,7 @@ impl Repair {
             let files = self.files(dir).unwrap_or_default();
             files.iter().for_each(|path| self.disk.drop_cached(path));
         }
-        checkpoint::discard(&*self.disk, &self.snap)
+        Ok(())
     }
 
     /// Moves all files to a subdirectory and creates an empty log for a new identity. Can be repeated after a crash.

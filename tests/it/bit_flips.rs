@@ -287,6 +287,22 @@ async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
     }
 }
 
+#[tokio::test]
+async fn member_with_a_damaged_leaf_votes_again_after_a_failed_repair() {
+    let dir = TempDir::new("leaf-unrepaired");
+    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
+    let damaged = &mut servers[1];
+    damage_leaf(damaged).await;
+    // The member has found the damage while the others had a quorum.
+    fs::write(damaged.data_dir().join("damaged"), "suspected").expect("a note");
+    damaged.spawn();
+    damaged
+        .wait_ready_or_end()
+        .expect_err("it cannot be replaced");
+    damaged.restart();
+    eventually("a quorum", async || put(&servers[0], 0, 1).await.is_ok()).await;
+}
+
 /// The replay of the log buffers a put, and then finds the damage, so that this put cannot be flushed.
 #[tokio::test]
 async fn member_whose_log_depends_on_a_damaged_leaf_votes_after_a_restart() {

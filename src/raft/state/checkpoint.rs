@@ -94,9 +94,19 @@ impl CheckpointConfig {
     }
 
     /// Restores the machine: from the checkpoint and the records after it, or else from every record.
-    pub fn restore(&self, tables: &Tables, options: &Options) -> Result<Machine, Fault> {
+    pub fn restore(
+        &self,
+        tables: &Tables,
+        options: &Options,
+        reads_all: bool,
+    ) -> Result<Machine, Fault> {
         let start = Instant::now();
-        let loaded = match self.load(tables) {
+        let loaded = if reads_all {
+            Ok(None)
+        } else {
+            self.load(tables)
+        };
+        let loaded = match loaded {
             Ok(loaded) => loaded,
             Err(Fault::Unsupported(reason)) => return Err(Fault::Unsupported(reason)),
             Err(fault) => {
@@ -104,9 +114,6 @@ impl CheckpointConfig {
                     error = %fault,
                     "cannot use the index checkpoint; reading all records instead"
                 );
-                // Delete the unusable checkpoint, so that no later start tries it again. From now on, the store does
-                // not keep the tombstones that this checkpoint depends on.
-                checkpoint::discard(&*self.disk, &self.dir)?;
                 None
             }
         };
@@ -133,6 +140,9 @@ impl CheckpointConfig {
                 took = %text::format_duration(start.elapsed()),
                 "restored the index from its checkpoint"
             );
+        } else if checkpoint::exists(&*self.disk, &self.dir)? {
+            // From now on, the store does not keep the tombstones that this checkpoint depends on.
+            checkpoint::discard(&*self.disk, &self.dir)?;
         }
         Ok(machine)
     }
