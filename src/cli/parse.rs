@@ -92,6 +92,8 @@ impl Kind {
         match flag.get_action() {
             ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
             ArgAction::Append => Kind::List,
+            // A size can have a unit, which its own parser reads.
+            _ if flag.get_value_names().is_some_and(|it| it == ["size"]) => Kind::Text,
             _ if value == TypeId::of::<bool>() => Kind::Bool,
             _ if value == TypeId::of::<i64>() => Kind::Int,
             _ if value == TypeId::of::<u64>() => Kind::Uint,
