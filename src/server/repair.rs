@@ -69,15 +69,6 @@ pub fn prepare(config: &Config, directories: &Directories) {
     }
 }
 
-/// Starts the Raft node. If other members could replace its data, the node stops when it finds damage.
-pub async fn start(options: raft::Options, environment: raft::Environment) -> Result<Node, Fault> {
-    let node = raft::repair::start(options, environment).await?;
-    if MEMBER.get().is_some_and(|member| member.has_others) {
-        node.stop_on_damage();
-    }
-    Ok(node)
-}
-
 /// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
 pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<KnownMember, String> {
     let asks = others

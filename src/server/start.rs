@@ -414,7 +414,7 @@ async fn start_member(
     });
     let options = raft_options(config, initial);
     repair::wait_for_space(config).await;
-    let started = repair::start(options, environment).await;
+    let started = raft::repair::start(options, environment).await;
     started.inspect_err(repair::restart_after)
 }
 

@@ -125,7 +125,6 @@ impl Tables {
             options,
             durable,
             fatal,
-            stops_on_damage: OnceLock::new(),
             damage: OnceLock::new(),
             free_space: OnceLock::new(),
             buffer: RwLock::default(),
@@ -149,25 +148,19 @@ impl Tables {
         Ok(Tables { shared })
     }
 
-    /// From now on, a read that finds damaged data stops the member, if the callback `may` returns true at that moment.
-    /// If it returns false, only the read fails. The reader may hold locks while the callback runs.
-    pub fn stop_on_damage(&self, may: impl Fn() -> bool + Send + Sync + 'static) {
-        self.shared.stops_on_damage.get_or_init(|| Box::new(may));
-    }
-
     /// From now on, writes stay in the buffer while the disk is full, or the engine is [read-only](Tables::read_only).
     pub fn pause_while_unwritable(&self, space: Arc<FreeSpace>) {
         self.shared.free_space.get_or_init(|| space);
     }
 
-    /// Reports a record that is missing, or that was readable but is invalid. See [`Tables::stop_on_damage`].
+    /// Reports a record that is missing, or that was readable but is invalid.
     pub fn note_damage(&self, fault: &Fault) {
         self.shared.note_damage(fault);
     }
 
-    /// The first damage that was found since startup and did not stop this member.
-    pub fn damage(&self) -> Option<&str> {
-        self.shared.damage.get().map(String::as_str)
+    /// The first damage that was found since startup.
+    pub fn damage(&self) -> Option<&Fault> {
+        self.shared.damage.get()
     }
 
     /// Returns the damage that prevents all further flushes, if any.
@@ -402,10 +395,7 @@ struct Shared {
     options: Options,
     durable: Durable,
     fatal: Fatal,
-    /// Decides whether a read that finds damage stops the member. See [`Tables::stop_on_damage`].
-    stops_on_damage: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// The first damage that was found, if it did not stop the member.
-    damage: OnceLock<String>,
+    damage: OnceLock<Fault>,
     /// The free disk space. If set, nothing is written to the engine while its disk is full.
     free_space: OnceLock<Arc<FreeSpace>>,
     /// Writes that are not yet in the engine. The apply loop adds them, and the engine thread takes them.
@@ -611,16 +601,13 @@ impl Shared {
     }
 
     fn note_damage(&self, fault: &Fault) {
-        if self.stops_on_damage.get().is_some_and(|may| may()) {
-            return (self.fatal)(fault.clone());
-        }
         self.damage.get_or_init(|| {
             tracing::error!(
                 error = %fault,
-                "a stored record is damaged: requests that read it fail, and this member continues. Restore the data from \
-                 another member or from a backup"
+                "a stored record is damaged: requests that read it fail. This member stops once the others have a quorum \
+                 without it. If there are none, repair the record or restore a backup"
             );
-            fault.to_string()
+            fault.clone()
         });
     }
 }

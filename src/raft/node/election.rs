@@ -135,7 +135,14 @@ impl Node {
         };
         let is_no_better = self.is_disk_low() || self.unfit_reason().is_some();
         let has_space = !pong.disk_low || is_no_better && pong.disk_room > 0;
-        has_space && !pong.slow && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
+        // A damaged member would pass the leadership back, and each change restarts all leases.
+        let can_lead = !self.is_slow() && self.free_space().deletion_room() > 0;
+        let is_futile =
+            pong.damaged && can_lead && (self.tables().damage().is_some() || self.is_disk_low());
+        has_space
+            && !pong.slow
+            && !is_futile
+            && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
     }
 
     /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.

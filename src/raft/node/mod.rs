@@ -121,6 +121,8 @@ struct Inner {
     start: u64,
     /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
+    /// True with `--force-new-cluster`. A restart would then remove the other members.
+    is_forced: bool,
     given_up: GivenUp,
 
     rules: Rules,
@@ -305,6 +307,7 @@ impl Node {
             peers,
             start: opened.start,
             is_new,
+            is_forced: options.force_new_cluster,
             given_up,
             rules: options.rules,
             changing: Semaphore::new(1),
@@ -413,9 +416,7 @@ impl Node {
         let measure = inner.state.clone().keep_measured(inner.fatal.clone());
         tasks.spawn("measure size", measure);
         if let Some(checkpointer) = self.checkpointer() {
-            let node = self.clone();
-            let is_needed = move || !node.has_quorum_without_self();
-            tasks.spawn_graceful("checkpoint", checkpointer.run(is_needed));
+            tasks.spawn_graceful("checkpoint", checkpointer.run());
         }
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);

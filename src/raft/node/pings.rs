@@ -68,6 +68,7 @@ impl Node {
                         self.campaign(&mut campaigned).await;
                     }
                     self.log_foreign();
+                    self.stop_if_damaged();
                     let is_far_behind = self.lacks_entries_beyond(MAX_LAG_ENTRIES);
                     self.0.is_far_behind.store(is_far_behind, Ordering::Relaxed);
                     let others = self.others();

@@ -197,7 +197,8 @@ impl Node {
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
             disk_room: self.free_space().deletion_room(),
-            slow: self.is_slow() || self.lags() || self.tables().read_only().is_some(),
+            slow: self.is_slow() || self.lags(),
+            damaged: self.tables().damage().is_some(),
             load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
             loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }

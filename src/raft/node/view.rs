@@ -97,18 +97,17 @@ impl Node {
         &self.0.state.tables
     }
 
-    /// From now on, a read that finds damaged data stops the process, and the next start repairs the member. If the
-    /// other members have no quorum without this member, only the read fails.
-    pub fn stop_on_damage(&self) {
-        let node = Arc::downgrade(&self.0);
-        let may = move || {
-            node.upgrade()
-                .is_some_and(|it| Node(it).has_quorum_without_self())
-        };
-        self.0.state.tables.stop_on_damage(may);
+    /// Stops the process if its data is damaged, unless the quorum needs this member. The next start repairs it.
+    pub(super) fn stop_if_damaged(&self) {
+        if let Some(damage) = self.tables().damage()
+            && !self.0.is_forced
+            && self.has_quorum_without_self()
+        {
+            self.end(damage);
+        }
     }
 
-    /// Returns true if a majority of the voters can commit without this member. The caller may hold the store's lock.
+    /// Returns true if a majority of the voters can commit without this member.
     pub(in crate::raft) fn has_quorum_without_self(&self) -> bool {
         let peers = &self.0.peers;
         // A voter that waits for a snapshot is fit, but cannot commit. The last ping may be older than many entries, so
@@ -120,7 +119,10 @@ impl Node {
             .map(|id| peers.applied(id).index)
             .max();
         let is_near = |id| Some(peers.applied(id).index + MAX_LAG_ENTRIES) >= newest;
-        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id))
+        // Of two damaged members, the one with the lower ID stops first, unless it cannot count on the other.
+        let is_unfit = self.is_slow() || self.is_disk_low();
+        let stays = |id| is_unfit || !peers.is_damaged(id) || id > self.0.identity.member_id;
+        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id) && stays(id))
     }
 
     /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.

@@ -79,6 +79,7 @@ struct Peer {
     disk_room: Option<u64>,
     /// True if the peer reports that its disk hangs, or that it is far behind with applying entries.
     is_slow: bool,
+    is_damaged: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
     /// The [start number](crate::raft::start::starts) of the process that last responded at the peer's address; 0 if
@@ -105,6 +106,7 @@ impl Peers {
         peer.is_disk_low = pong.disk_low;
         peer.disk_room = Some(pong.disk_room);
         peer.is_slow = pong.slow;
+        peer.is_damaged = pong.damaged;
         peer.has_reported_removal = false;
         peer.process = pong.process;
         peer.applied = pong.applied.unwrap_or_default();
@@ -188,6 +190,10 @@ impl Peers {
     /// Returns true if the disk of the member is nearly full.
     pub(super) fn is_disk_low(&self, id: u64) -> bool {
         self.is(id, |peer| peer.is_disk_low)
+    }
+
+    pub(super) fn is_damaged(&self, id: u64) -> bool {
+        self.is(id, |peer| peer.is_damaged)
     }
 
     /// The bytes that deletions can still write to the member's disks. `None` if it has never responded.

@@ -59,9 +59,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// slows down the next start.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
-/// Damaged records are read again after a pause, which doubles up to this limit.
-const LONGEST_AUDIT_PAUSE: Duration = Duration::from_secs(60);
-
 /// While a compaction runs, the pause before the next checkpoint is this multiple of the last checkpoint's duration,
 /// because a checkpoint blocks compaction.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
@@ -277,29 +274,6 @@ struct Unread {
     last: i64,
 }
 
-/// When to verify records again after damage was found.
-#[derive(Clone, Copy)]
-struct Retry {
-    at: Instant,
-    pause: Duration,
-}
-
-impl Retry {
-    fn new() -> Retry {
-        Retry {
-            at: Instant::now(),
-            pause: CHECK_INTERVAL,
-        }
-    }
-
-    fn later(self) -> Retry {
-        Retry {
-            at: Instant::now() + self.pause,
-            pause: (2 * self.pause).min(LONGEST_AUDIT_PAUSE),
-        }
-    }
-}
-
 /// The background task that writes checkpoints and verifies records.
 pub struct Checkpointer {
     pub place: CheckpointConfig,
@@ -310,20 +284,16 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Runs until the member stops. Stops the member if it finds damage, unless the quorum needs it (`is_needed`).
-    pub async fn run(self, is_needed: impl Fn() -> bool + Send + Sync) {
+    pub async fn run(self) {
         let checkpointer = Arc::new(self);
         let mut schedule = Schedule::new(checkpointer.place.min_records);
-        let (mut unread, mut retry) = (checkpointer.unread(), Retry::new());
+        let mut unread = checkpointer.unread();
         while !checkpointer.stop.is_cancelled() {
             let work = {
                 let checkpointer = checkpointer.clone();
                 move || -> Result<_, Fault> {
                     checkpointer.installer.follow_log()?;
-                    let audited = match Instant::now() >= retry.at {
-                        true => checkpointer.audit(unread),
-                        false => Ok(unread),
-                    };
+                    let audited = checkpointer.audit(unread);
                     if checkpointer.is_due(&mut schedule) {
                         checkpointer.write_or_warn(PAUSE_PER_SLICE, &mut schedule);
                     }
@@ -336,10 +306,9 @@ impl Checkpointer {
             });
             match audited {
                 Ok(left) => unread = left,
-                // Retry later, when the other members may have a quorum without this one.
-                Err(fault) if fault.is_damage() && is_needed() => {
+                Err(fault) if fault.is_damage() => {
                     checkpointer.state.tables.note_damage(&fault);
-                    retry = retry.later();
+                    unread = None;
                 }
                 Err(fault) => return checkpointer.fatal.stop(&fault),
             }

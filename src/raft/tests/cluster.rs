@@ -768,4 +768,7 @@ async fn leader_with_a_damaged_record_transfers_its_leadership() {
         .tables()
         .note_damage(&Fault::damaged("k", "a test"));
     until("the other member leads", || nodes[1 - first].is_leader()).await;
+    let (old, new) = (nodes[first].identity().member_id, &nodes[1 - first]);
+    new.tables().note_damage(&Fault::damaged("k", "a test"));
+    assert!(!new.is_prepared(old).await, "it is no better");
 }

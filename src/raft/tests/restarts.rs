@@ -354,7 +354,8 @@ fn a_sole_member_runs_with_a_damaged_record() {
             let reason = node
                 .tables()
                 .damage()
-                .expect("the start has found the damage");
+                .expect("the start has found the damage")
+                .to_string();
             assert!(reason.contains("does not match its checksum"), "{reason}");
 
             let refused = node.propose(put_if_undamaged("after"), Caller::default());
@@ -417,28 +418,17 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     let mut options = founder(&scratch, 2, 3);
     persistent(&mut options);
     damage_record(&options);
-    let met = Arc::new(AtomicU64::new(0));
     let start_damaged = async || {
         let (mut environment, reasons) = environment();
         environment.connect = Arc::new(net.clone());
         let started = Node::start(options.clone(), environment);
         let started = tokio::time::timeout(Duration::from_secs(60), started).await;
         let node = started.expect("it does not hang").expect("it starts");
-        let count = met.clone();
-        node.tables().stop_on_damage(move || {
-            count.fetch_add(1, Ordering::Relaxed);
-            false
-        });
         net.0.lock().insert(node.identity().member_id, node.clone());
         (node, reasons)
     };
     let (node, reasons) = start_damaged().await;
-    // Wait until the background audit reads the damaged record a second time. This shows that the first read did not
-    // stop the member.
-    until("the record is read again", || {
-        met.load(Ordering::Relaxed) > 1
-    })
-    .await;
+    until("the audit finds it", || node.tables().damage().is_some()).await;
     let done = nodes[0].propose(put_if_undamaged("then"), Caller::default());
     assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
     until("applying is blocked", || {

@@ -91,7 +91,7 @@ pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusRespons
         node.query_local(|machine| machine.status(status.id, status.leader, &node.alarms()));
     response
         .errors
-        .extend(node.tables().damage().map(String::from));
+        .extend(node.tables().damage().map(ToString::to_string));
     if node.is_disk_low() {
         response.errors.push(free_space::WARNING.into());
     }

@@ -312,7 +312,6 @@ impl Shared {
         let written = damage().map_or_else(|| self.write(&mut step), Err);
         written.or_else(|fault| {
             let damage = damage().ok_or(fault)?;
-            // This repeats at each interval, so the member stops once the others have a quorum without it.
             self.note_damage(&damage);
             Ok(self.refuse(&mut step, damage))
         })

@@ -221,7 +221,7 @@ impl Reports {
 }
 
 #[test]
-fn damage_is_fatal_only_if_stop_on_damage_allows_it() {
+fn damage_is_recorded_and_not_fatal() {
     let (disk, reports) = (Disk::default(), Reports::default());
     let log = Log(Arc::new(AtomicU64::new(u64::MAX)));
     let engine = Box::new(disk.clone());
@@ -229,21 +229,10 @@ fn damage_is_fatal_only_if_stop_on_damage_allows_it() {
     let mut batch = Batch::default();
     batch.put(Table::Meta, "a", "without a checksum");
     disk.commit(&batch).unwrap();
-    let read = || {
-        [
-            tables.get(Table::Meta, b"a").map(drop),
-            tables.scan(Table::Meta, b"", None, 9).map(drop),
-        ]
-        .map(|read| read.unwrap_err().to_string())
-    };
-    read();
-    let may = Arc::new(AtomicBool::new(false));
-    let asked = may.clone();
-    tables.stop_on_damage(move || asked.load(Ordering::Relaxed));
-    read();
+    let first = tables.get(Table::Meta, b"a").unwrap_err();
+    assert!(tables.scan(Table::Meta, b"", None, 9).is_err());
+    assert_eq!(tables.damage().unwrap().to_string(), first.to_string());
     assert!(reports.0.lock().is_empty());
-    may.store(true, Ordering::Relaxed);
-    assert_eq!(read()[..], reports.0.lock()[..]);
 }
 
 #[test]
