@@ -69,7 +69,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
 fn term(member: &Member) -> Option<u64> {
     let leadership = *member.node.leadership().borrow();
     let leads = leadership.leader && member.node.has_leader();
-    leads.then_some(leadership.term)
+    (leads && member.node.rejects_changes().is_none()).then_some(leadership.term)
 }
 
 fn is_large(deletion_bytes: usize) -> bool {

@@ -8,6 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::path::PathBuf;
@@ -283,6 +285,13 @@ async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
         }
         let refused = put(&server, 0, 1).await.expect_err("it is read-only");
         assert!(refused.message().contains("crc mismatch"), "{refused}");
+        let probe = TcpStream::connect(("127.0.0.1", server.client_port()));
+        let mut probe = probe.expect("a connection");
+        probe
+            .write_all(b"GET /health HTTP/1.0\r\n\r\n")
+            .expect("sent");
+        let health = std::io::read_to_string(probe).expect("a response");
+        assert!(health.contains("DAMAGED"), "{health}");
         server.stop();
     }
 }

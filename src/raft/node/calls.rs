@@ -303,9 +303,7 @@ impl Node {
         light_at: Option<i64>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
-        // No snapshot could ever contain this write, and no other member has it.
-        if let Some(damage) = self.tables().read_only()
-            && inner.log.sole_voter.is_alone()
+        if let Some(damage) = self.rejects_changes()
             && command::changes_data(&command)
         {
             return Err(damage.into());

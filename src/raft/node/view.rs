@@ -97,6 +97,13 @@ impl Node {
         &self.0.state.tables
     }
 
+    /// Returns the damage if this is the only member, and its engine is read-only. No snapshot could contain a change.
+    pub fn rejects_changes(&self) -> Option<Fault> {
+        self.tables()
+            .read_only()
+            .filter(|_| self.log().sole_voter.is_alone())
+    }
+
     /// Stops the process if its data is damaged, unless the quorum needs this member. The next start repairs it.
     pub(super) fn stop_if_damaged(&self) {
         if let Some(damage) = self.tables().damage()
