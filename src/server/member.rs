@@ -34,6 +34,7 @@ use crate::net::memory::Account;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
+use crate::rpc::Method;
 use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::task::Tracker;
@@ -184,14 +185,26 @@ impl Member {
         self.allocated.fetch_max(size, Ordering::Relaxed).max(size)
     }
 
+    /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs
+    /// neither this member's log nor its store.
+    pub fn has_leader_for(&self, method: Method) -> bool {
+        match method {
+            Method::LeaseKeepAlive => self.node.has_leader(),
+            _ => self.node.follows_leader(),
+        }
+    }
+
     /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
-    pub fn leader_lost(self: &Arc<Member>) -> impl Future<Output = Status> + Send + use<> {
+    pub fn leader_lost(
+        self: &Arc<Member>,
+        method: Method,
+    ) -> impl Future<Output = Status> + Send + use<> {
         let member = self.clone();
         async move {
             let mut without = 0;
             while without < 3 {
                 tokio::time::sleep(member.config.election.max(Duration::from_millis(1))).await;
-                without = if member.node.has_leader() {
+                without = if member.has_leader_for(method) {
                     0
                 } else {
                     without + 1

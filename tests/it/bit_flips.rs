@@ -23,6 +23,7 @@ use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::watch_client::WatchClient;
 use kv::proto::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -254,6 +255,15 @@ async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
     Ok(found.into_inner().kvs[0].value.to_vec())
 }
 
+/// A stream of one empty request that requires a leader.
+fn stream_with_leader<T: Default>() -> tonic::Request<tokio_stream::Once<T>> {
+    let mut request = tonic::Request::new(tokio_stream::once(T::default()));
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().expect("ASCII"));
+    request
+}
+
 /// Writes the keys 0 to 99, stops the member, and flips a bit of key 50 in sled's files.
 async fn damage_leaf(server: &mut Server) {
     for key in 0..100 {
@@ -356,6 +366,17 @@ async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
     .await;
     eventually("the quorum still writes", async || write(1).await).await;
     assert!(!damaged.log().contains("restarting this member"));
+    let mut watches = WatchClient::new(damaged.channel());
+    eventually("watches are refused", async || {
+        let refused = watches.watch(stream_with_leader()).await;
+        refused.is_err_and(|it| it.message().contains("no leader"))
+    })
+    .await;
+    let mut leases = LeaseClient::new(damaged.channel());
+    eventually("renewals are forwarded", async || {
+        leases.lease_keep_alive(stream_with_leader()).await.is_ok()
+    })
+    .await;
 
     away.restart();
     let repaired = eventually("a repair", async || get(damaged, 50).await.ok()).await;

@@ -15,6 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
 use super::Node;
+use super::Stall;
 use super::election::MAX_LAG_ENTRIES;
 use super::leaders;
 use crate::cluster::Cluster;
@@ -228,6 +229,18 @@ impl Node {
     /// Returns true if this member knows a leader that is alive.
     pub fn has_leader(&self) -> bool {
         self.0.leaders.live() != 0
+    }
+
+    /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that
+    /// require a leader then change to another member.
+    pub fn follows_leader(&self) -> bool {
+        let is_stuck = self.0.state.is_blocked.load(Ordering::Relaxed)
+            || self.misses_entries()
+            || matches!(
+                self.stall(),
+                Some(Stall::Log | Stall::Engine | Stall::Apply)
+            );
+        self.has_leader() && (!is_stuck || self.is_leader())
     }
 
     pub fn leadership(&self) -> watch::Receiver<Leadership> {

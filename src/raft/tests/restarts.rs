@@ -435,6 +435,10 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
         node.state().is_blocked.load(Ordering::Relaxed)
     })
     .await;
+    until("watches leave it", || {
+        node.has_leader() && !node.follows_leader()
+    })
+    .await;
     let refused = node.propose(put("k", "v"), Caller::default()).await;
     assert!(matches!(
         refused,

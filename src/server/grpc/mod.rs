@@ -212,7 +212,7 @@ impl Grpc {
                 return Err(ApiError::NotSupportedForLearner.into());
             }
             counted::note_version(headers, method.shape() == Shape::Unary)?;
-            if needs_leader(headers) && !member.node.has_leader() {
+            if needs_leader(headers) && !member.has_leader_for(method) {
                 return Err(ApiError::NoLeader.into());
             }
             if timeout == Some(Duration::ZERO) {

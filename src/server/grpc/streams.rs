@@ -102,7 +102,7 @@ fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd
         };
         tokio::select! {
             () = member.stop.cancelled(), if is_endless => ApiError::Stopped.into(),
-            status = member.leader_lost(), if needs_leader => status,
+            status = member.leader_lost(method), if needs_leader => status,
             Some(()) = expired => Unlisted::ContextDeadline.into(),
         }
     }))
