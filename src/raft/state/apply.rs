@@ -17,6 +17,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -67,6 +68,9 @@ pub struct Applier {
     pub out_of_space: mpsc::UnboundedSender<Option<Answer>>,
     /// A warning is logged for entries that take longer than this to apply.
     pub warn_apply: Duration,
+    /// Entries up to this index may have been acknowledged before the start, or by a member that was removed since. So
+    /// damage must not reject them.
+    pub acknowledged: AtomicU64,
     pub fatal: Fatal,
 }
 
@@ -187,6 +191,7 @@ impl Applier {
     /// Logs, once for each entry, that a damaged record prevents applying it.
     fn log_blocked(&self, index: u64, fault: &Fault) {
         self.state.tables.note_damage(fault);
+        self.acknowledged.fetch_max(index, Ordering::Relaxed);
         if !self.state.is_blocked.load(Ordering::Relaxed) {
             error!(
                 index,
@@ -233,7 +238,8 @@ impl Applier {
         };
         // Use the newest membership in the log, even if it follows this entry: after --force-new-cluster, the former
         // members apply nothing any more. A learner counts as another member, because it applies the same entries.
-        machine.is_alone = self.log.sole_voter.is_alone();
+        let is_alone = self.log.sole_voter.is_alone();
+        machine.is_alone = is_alone && context.index > self.acknowledged.load(Ordering::Relaxed);
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
             (Some(batch), None) => {
@@ -242,6 +248,13 @@ impl Applier {
                     return Ok(Some(Pause::Load(values)));
                 }
                 match self.apply_batch(machine, context, batch, values, outcome) {
+                    Err(fault) if fault.is_damage() && is_alone => {
+                        return Err(Fault::Stopped(format!(
+                            "log entry {} may have been acknowledged, and depends on {fault}. Restore a snapshot, or \
+                             start with --force-new-cluster to drop that request. Later writes then get other revisions",
+                            context.index
+                        )));
+                    }
                     Err(fault) if fault.is_damage() => {
                         self.log_blocked(context.index, &fault);
                         return Ok(Some(Pause::Blocked));

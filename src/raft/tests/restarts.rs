@@ -341,6 +341,19 @@ fn a_sole_member_runs_with_a_damaged_record() {
             assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
         });
         damage_record(&options);
+        until_crash(async {
+            let (environment, reasons) = environment();
+            let _node = Node::start(options.clone(), environment).await;
+            until("it stops", || !reasons.lock().is_empty()).await;
+            assert!(
+                reasons.lock()[0].contains("--force-new-cluster"),
+                "{reasons:?}"
+            );
+        });
+        let options = Options {
+            force_new_cluster: true,
+            ..options
+        };
         let (environment, reasons) = environment();
         until_crash(async {
             let node = Node::start(options.clone(), environment).await;
