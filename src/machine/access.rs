@@ -217,6 +217,11 @@ impl Machine {
         }
     }
 
+    pub fn check_renewal(&self, who: &Who, id: LeaseId) -> Result<(), ApiError> {
+        self.auth.check_user(who)?;
+        self.check_lease(who, Access::Write, id)
+    }
+
     /// Checks the permission for all keys of a lease. Passes if the lease does not exist.
     pub fn check_lease(&self, who: &Who, access: Access, id: LeaseId) -> Result<(), ApiError> {
         let first_from = |from: &[u8]| Some(&**self.lessor.keys_from(id, from)?.next()?);

@@ -186,9 +186,12 @@ mod tests {
     use super::super::alone::with_member;
     use super::*;
     use crate::auth::Caller;
+    use crate::auth::Who;
     use crate::error::ApiError;
     use crate::net::memory::Kind;
     use crate::proto::etcdserverpb::AlarmRequest;
+    use crate::proto::etcdserverpb::AuthUserAddRequest;
+    use crate::proto::etcdserverpb::AuthUserGrantRoleRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
     use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
@@ -317,7 +320,27 @@ mod tests {
         with_member("leases-and-epochs", async |node, clock| {
             grant(node).await;
             clock.advance(Duration::from_secs(50));
-            let renewed = node.renew(LeaseId(7), Some(0)).await;
+            let root = || String::from("root");
+            let add = AuthUserAddRequest {
+                name: root(),
+                ..Default::default()
+            };
+            let role = AuthUserGrantRoleRequest {
+                user: root(),
+                role: root(),
+            };
+            let enable = Command::AuthEnable(Default::default());
+            for command in [
+                Command::AuthUserAdd(add),
+                Command::AuthUserGrantRole(role),
+                enable,
+            ] {
+                node.propose(command, Caller::member())
+                    .await
+                    .expect("accepted");
+            }
+            let (who, client) = (Who::Anonymous, Default::default());
+            let renewed = node.renew_for(LeaseId(7), Some(0), &who, &client).await;
             assert!(matches!(
                 renewed,
                 Err(Error::Api(ApiError::AuthOldRevision))
@@ -336,8 +359,12 @@ mod tests {
                 clock.advance(Duration::from_secs(200));
                 node.scan_leases();
             }
-            let renewal = Renewal { id: 7, epoch: None };
-            let rejected = node.renew_here(renewal).now_or_never();
+            let renewal = Renewal {
+                id: 7,
+                epoch: None,
+                user: None,
+            };
+            let rejected = node.renew_here(&renewal).now_or_never();
             assert!(matches!(rejected, Some(Err(_))));
             let (renewed, ()) = tokio::join!(node.renew(LeaseId(7), None), async {
                 let expire =

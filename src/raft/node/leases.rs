@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use super::Node;
 use crate::auth::Caller;
+use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::lease::LeaseId;
@@ -40,7 +41,7 @@ pub(super) struct LateRenewals(Mutex<BTreeMap<LeaseId, (u64, u64)>>);
 
 impl LateRenewals {
     /// Keeps the newest Raft term and auth epoch for each lease.
-    fn insert(&self, renewal: kvpb::Renewal, term: u64) {
+    fn insert(&self, renewal: &kvpb::Renewal, term: u64) {
         let mut late = self.0.lock();
         if late.len() < MAX_LATE_RENEWALS {
             let newest = late.entry(LeaseId(renewal.id)).or_default();
@@ -59,20 +60,29 @@ impl LateRenewals {
 impl Node {
     /// Like [`Node::renew_for`], for this member itself.
     pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
-        self.renew_for(id, epoch, &self.limits().memory).await
+        self.renew_for(id, epoch, &Who::Member, &self.limits().memory)
+            .await
     }
 
     /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
-    /// roles that authorized the client. The leader rejects the renewal if it has a newer version.
+    /// roles that authorized `who`. The leader rejects the renewal if it has a newer version that does not.
     pub async fn renew_for(
         &self,
         id: LeaseId,
         epoch: Option<u64>,
+        who: &Who,
         client: &Account,
     ) -> Result<i64, Error> {
-        let renewal = kvpb::Renewal { id: id.0, epoch };
-        let here = || async { self.renew_here(renewal).await.map(Answer::Renewed) };
-        match self.ask_leader(Ask::Renew(renewal), client, here).await? {
+        let renewal = kvpb::Renewal {
+            id: id.0,
+            epoch,
+            user: Some(who.header(0)),
+        };
+        let here = || async { self.renew_here(&renewal).await.map(Answer::Renewed) };
+        match self
+            .ask_leader(Ask::Renew(renewal.clone()), client, here)
+            .await?
+        {
             Answer::Renewed(response) => Ok(response.ttl),
             _ => Err(ApiError::LeaderChanged.into()),
         }
@@ -159,7 +169,7 @@ impl Node {
     /// Renews a lease on this member, if it leads.
     pub async fn renew_here(
         &self,
-        renewal: kvpb::Renewal,
+        renewal: &kvpb::Renewal,
     ) -> Result<LeaseKeepAliveResponse, Error> {
         let id = LeaseId(renewal.id);
         let renewed = |ttl| LeaseKeepAliveResponse {
@@ -174,7 +184,10 @@ impl Node {
                 // it. With an outdated time, a lease could be renewed although its revocation is already proposed.
                 let mut machine = self.machine_mut();
                 if renewal.epoch.is_some_and(|it| it < machine.auth.epoch()) {
-                    return Err(ApiError::AuthOldRevision.into());
+                    let who = renewal.user.as_ref().map(Who::of).unwrap_or_default();
+                    machine
+                        .check_renewal(&who, id)
+                        .map_err(|_| ApiError::AuthOldRevision)?;
                 }
                 confirmed = confirmed || self.has_recent_quorum() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
@@ -229,7 +242,7 @@ impl Node {
 
     /// Records a forwarded lease renewal that this member was too busy to handle in time, so that `scan_leases` applies
     /// it later. Does not take the store's lock.
-    pub(super) fn record_late_renewal(&self, renewal: kvpb::Renewal) {
+    pub(super) fn record_late_renewal(&self, renewal: &kvpb::Renewal) {
         self.0.late_renewals.insert(renewal, self.term());
     }
 
@@ -293,7 +306,14 @@ mod tests {
             (4, 4, None),
         ];
         for (id, term, epoch) in renewals {
-            late.insert(kvpb::Renewal { id, epoch }, term);
+            late.insert(
+                &kvpb::Renewal {
+                    id,
+                    epoch,
+                    user: None,
+                },
+                term,
+            );
         }
         assert_eq!(late.take(5, 8), [1, 2].map(LeaseId));
         assert!(late.take(0, 0).is_empty());

@@ -416,8 +416,9 @@ impl Connection {
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
-                let renewed = self.on_main(async move |node| node.renew_here(request).await);
-                let late = || node.record_late_renewal(request);
+                let renewal = request.clone();
+                let renewed = self.on_main(async move |node| node.renew_here(&renewal).await);
+                let late = || node.record_late_renewal(&request);
                 let renewed = self.with_timeout(async { Ok(renewed.await) }).await;
                 Answer::Renewed(renewed.inspect_err(|_| late())??)
             }

@@ -886,3 +886,17 @@ async fn a_write_may_compare_a_thousand_values() {
     assert!(matches!(refused, Err(Error::Api(ApiError::TooManyOps))));
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn permitted_renewal_from_a_member_with_older_roles_is_accepted() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
+    node.propose(grant, Caller::default())
+        .await
+        .expect("granted");
+    let (older, who) = (node.machine().auth.epoch() - 1, Caller::default().who);
+    let renewed = node.renew_for(LeaseId(7), Some(older), &who, &node.limits().memory);
+    assert_eq!(renewed.await.expect("it is permitted"), 600);
+    node.shutdown().await;
+}

@@ -55,7 +55,11 @@ async fn forwarded_renewal_counts_although_the_leader_was_too_busy_to_answer() {
     let granted = leader.propose(grant, Caller::default()).await;
     granted.expect("granted");
 
-    let renewal = Ask::Renew(kvpb::Renewal { id: 7, epoch: None });
+    let renewal = Ask::Renew(kvpb::Renewal {
+        id: 7,
+        epoch: None,
+        user: None,
+    });
     let link = follower
         .links()
         .to(leader.identity().member_id, Lane::Clients);

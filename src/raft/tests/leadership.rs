@@ -419,8 +419,12 @@ async fn removed_leader_rejects_lease_renewals() {
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
     let granted = nodes[0].propose(grant, Caller::default()).await;
     granted.expect("there is a quorum");
-    let renewal = kvpb::Renewal { id: 7, epoch: None };
-    let renewed = former.renew_here(renewal).await;
+    let renewal = kvpb::Renewal {
+        id: 7,
+        epoch: None,
+        user: None,
+    };
+    let renewed = former.renew_here(&renewal).await;
     assert!(renewed.is_err(), "{renewed:?}");
     for node in nodes.into_iter().chain([former]) {
         net.stop(node).await;

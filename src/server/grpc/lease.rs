@@ -183,17 +183,13 @@ impl Renewals {
             // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
             // uses this epoch or a newer one.
             let epoch = member.node.query_local(|machine| machine.auth.epoch());
-            let allowed = member.allow(|machine| {
-                machine.auth.check_user(&who)?;
-                machine.check_lease(&who, Access::Write, id)
-            });
-            allowed.await?;
+            member.allow(|it| it.check_renewal(&who, id)).await?;
             match member
                 .node
-                .renew_for(id, Some(epoch), &self.session.remote.memory)
+                .renew_for(id, Some(epoch), &who, &self.session.remote.memory)
                 .await
             {
-                // The leader has newer users and roles. Catch up, and check the permission again.
+                // The leader's newer users and roles deny it. Catch up, to find the reason.
                 Err(Error::Api(ApiError::AuthOldRevision)) => member.node.read_index().await?,
                 renewed => break renewed?,
             }

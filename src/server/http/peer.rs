@@ -296,8 +296,9 @@ async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) 
     let renewal = Renewal {
         id: request.id,
         epoch: None,
+        user: None,
     };
-    match member.node.renew_here(renewal).await {
+    match member.node.renew_here(&renewal).await {
         Ok(response) if response.ttl > 0 => {
             let kind = HeaderValue::from_static("application/protobuf");
             answer(StatusCode::OK, kind, response.encode_to_vec())
