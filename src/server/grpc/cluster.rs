@@ -12,11 +12,11 @@ use crate::rpc::message;
 use crate::server::session::Session;
 
 /// Maximum size of a request that adds a member.
-const MAX_ADD_BYTES: usize = 64 << 10;
+pub const MAX_CHANGE_BYTES: usize = 64 << 10;
 
 /// Validates a new member. As in etcd, this happens before authentication, so the size of the request is limited.
 pub fn check_add(message: &[u8]) -> Result<()> {
-    if message.len() > MAX_ADD_BYTES {
+    if message.len() > MAX_CHANGE_BYTES {
         return Err(ApiError::RequestTooLarge.into());
     }
     let request: MemberAddRequest = message::decode(message)?;
