@@ -126,7 +126,7 @@ fn set(headers: &mut HeaderMap, name: HeaderName, number: u64) {
 
 /// The operation that a validated `/v2/keys` request asks for.
 enum Operation {
-    Get { recursive: bool, quorum: bool },
+    Get { recursive: bool },
     Watch(WatchOptions),
     Change { request: V2Request, quiet: bool },
 }
@@ -163,8 +163,8 @@ async fn run(
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     match operation {
-        Operation::Get { recursive, quorum } => {
-            get(member, &path, recursive, quorum, reads_children, account).await
+        Operation::Get { recursive } => {
+            get(member, &path, recursive, reads_children, account).await
         }
         Operation::Watch(watch_options) => {
             if watch_options.since > 0 {
@@ -273,7 +273,7 @@ fn parse(
         return Ok((Operation::Watch(watch_options), recursive));
     }
     if method == Method::GET || method == Method::HEAD {
-        return Ok((Operation::Get { recursive, quorum }, recursive));
+        return Ok((Operation::Get { recursive }, recursive));
     }
     let exist = form.get("prevExist").map(|_| exist);
     let compares = prev_index > 0 || !form.text("prevValue").is_empty();
@@ -321,13 +321,9 @@ async fn get(
     member: &Member,
     path: &str,
     recursive: bool,
-    quorum: bool,
     reads_children: bool,
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
-    if quorum && let Err(error) = member.node.read_index().await {
-        return Err(Refusal::of_request(Code::RaftInternal, error.to_string()));
-    }
     // Thousands of directory listings can start at once. Wait first, because a listing keeps old nodes in memory.
     if member.node.query_local(|it| it.v2.read(path).is_none()) {
         account.next_step().await;
@@ -702,7 +698,7 @@ mod tests {
                 };
                 propose(&server.member, request).await.expect("a new key");
             }
-            let unread = get(&server.member, "/1/a", false, false, true, &account).await;
+            let unread = get(&server.member, "/1/a", false, true, &account).await;
             assert!(account.weight() > 1_000_000);
             drop(unread);
             assert_eq!(account.weight(), 0);
