@@ -139,6 +139,8 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
                 expiry.min(limit / 5),
                 node.tables().index_bytes().min(limit / 5 * 2),
             );
+            // Writes continue until the next measurement, so the process passes the threshold at which they stop.
+            let expiry = expiry + expiry.min(limit / 25);
             memory::BUDGET.reserve(expiry + promotion.min(limit / 5), index);
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
