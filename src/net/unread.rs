@@ -46,6 +46,7 @@ use tokio::time::Sleep;
 use tracing::warn;
 
 use super::Turns;
+use super::memory::CONNECTIONS;
 use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
@@ -359,6 +360,8 @@ pub struct Reader<IO> {
     unsent: usize,
     charge: Charge,
     pause: Option<Box<Pause>>,
+    /// Wakes the connection while all connections are held.
+    hold: Option<Pin<Box<Sleep>>>,
     /// True if the last read of the socket found no data. Only then is it certain that the HTTP/2 library has processed
     /// all received frames, and has created their request bodies.
     has_waited: bool,
@@ -386,6 +389,7 @@ impl<IO> Reader<IO> {
             scanner: Scanner::new(),
             unsent: 0,
             pause: None,
+            hold: None,
             has_waited: false,
             sweeps: 0,
             sweeps_since: Instant::now(),
@@ -465,6 +469,11 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
             self.unread.bytes.store(0, Relaxed);
         }
         ready!(self.poll_charge(cx))?;
+        while CONNECTIONS.are_held() {
+            let sleep = || Box::pin(tokio::time::sleep(RETRY_INTERVAL));
+            ready!(self.hold.get_or_insert_with(sleep).as_mut().poll(cx));
+            self.hold = None;
+        }
         if self.scanner.calls.max(self.unread.unstarted.load(Relaxed)) >= CALLS_PER_POLL
             || self.scanner.frames >= FRAMES_PER_POLL
         {

@@ -16,6 +16,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -95,6 +97,8 @@ pub struct Connections {
     queue: Semaphore,
     /// Locked when a connection opens, starts or closes, and after each measurement of the process's size.
     state: Mutex<State>,
+    /// The number of measurements for which connections are still [held](Connections::are_held).
+    held_for: AtomicUsize,
 }
 
 /// A client counts separately on the essential listeners, so that its flood on another listener does not affect them.
@@ -280,6 +284,7 @@ impl Connections {
         Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             queue: Semaphore::const_new(1),
+            held_for: AtomicUsize::new(0),
             state: Mutex::new(State {
                 tolerated: 0,
                 overload: Overload {
@@ -343,6 +348,12 @@ impl Connections {
         let _weight = remote.memory.add_weight(buffer_bytes);
         let mut slot = self.insert(remote, false, usize::MAX);
         slot.evicted().await;
+    }
+
+    /// Returns true while no HTTP/2 connection may be read, because others are being closed to make the process smaller.
+    /// Thousands of connections would otherwise allocate faster than the closed ones free.
+    pub fn are_held(&self) -> bool {
+        self.held_for.load(Relaxed) > 0
     }
 
     /// Adds a connection. It has to wait for an admission, unless its source has fewer than `exempt` connections.
@@ -459,8 +470,12 @@ impl Connections {
         overload.tolerated = overload.tolerated.min(size + margin).max(limit - margin);
         if size <= overload.tolerated {
             (overload.rounds, overload.pause) = (0, 0);
+            self.held_for.store(0, Relaxed);
             return Vec::new();
         }
+        // Unlike the pause, this ends even if a blocked thread never closes its connections.
+        self.held_for
+            .store(self.held_for.load(Relaxed).saturating_sub(1), Relaxed);
         overload.pause = overload.pause.saturating_sub(usize::from(are_all_closed));
         let (round, is_paused) = (overload.rounds, overload.pause > 0);
         let is_due = match is_paused {
@@ -492,6 +507,10 @@ impl Connections {
         if has_closed || are_all_light {
             overload.rounds = if are_all_light { ROUNDS } else { round + 1 };
             (overload.size, overload.pause) = (size, PAUSE_MEASUREMENTS);
+            // Renewals wait too, so the rounds by number hold the connections only above the limit.
+            if round < ROUNDS || size > limit {
+                self.held_for.store(2 * PAUSE_MEASUREMENTS, Relaxed);
+            }
         } else if !is_paused {
             // The memory is used by stored data. So the clients that have reconnected may stay.
             (overload.rounds, overload.tolerated) = (0, size + margin);
@@ -645,6 +664,18 @@ mod tests {
             2,
             "it is above the limit"
         );
+    }
+
+    #[test]
+    fn clients_wait_until_closing_has_helped_but_not_for_a_blocked_thread() {
+        for (percent, pauses) in [(93, 1), (95, 2)] {
+            let connections = Connections::new();
+            let _never_closed = charged(&connections, 1000);
+            assert_eq!(measure(&connections, 95), [1000]);
+            assert!(connections.are_held());
+            (0..pauses).for_each(|_| drop(measure(&connections, percent)));
+            assert!(!connections.are_held(), "{percent}");
+        }
     }
 
     /// Opens ten idle connections without a login.

@@ -22,6 +22,8 @@ use crate::runtime::blocking::blocking;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two measurements by [`guard`] while the process has more than half of its limit.
 const SHORT_INTERVAL: Duration = Duration::from_millis(20);
+/// The same while the process grows fast towards the size at which connections are closed.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
@@ -157,6 +159,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
 /// waits neither for the store's lock nor for another thread.
 pub async fn guard() {
     let (mut next_count, mut last_warning) = (Instant::now(), None);
+    let (mut last_size, mut last_excess) = (usize::MAX, None);
     loop {
         let limit = BUDGET.closing_limit();
         let sockets = socket_bytes(Path::new("/")).unwrap_or(0);
@@ -202,8 +205,18 @@ pub async fn guard() {
                 );
             }
         }
-        let is_near = size > limit / 2;
-        tokio::time::sleep(if is_near { SHORT_INTERVAL } else { INTERVAL }).await;
+        let growth = size.saturating_sub(std::mem::replace(&mut last_size, size));
+        let is_too_large = size > limit - limit / 16;
+        last_excess = is_too_large.then(Instant::now).or(last_excess);
+        // After a round of closing, all held connections continue at once.
+        let is_rising =
+            growth > limit / 1000 || last_excess.is_some_and(|at| at.elapsed() < INTERVAL);
+        let pause = match size > limit / 2 {
+            true if is_rising && !is_too_large => SHORTEST_INTERVAL,
+            true => SHORT_INTERVAL,
+            false => INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
     }
 }
 
