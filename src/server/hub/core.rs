@@ -41,9 +41,7 @@ use crate::error::Unlisted;
 use crate::error::reason;
 use crate::metrics;
 use crate::mvcc::Event;
-use crate::mvcc::EventType;
 use crate::proto::KeyRange;
-use crate::proto::KeyRanges;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
@@ -491,27 +489,24 @@ impl Core {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
-        let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
+        let mut is_wanted = vec![false; events.len()];
         let served = self.take_behind(events, to).await;
-        for Served { id, .. } in &served {
+        for Served { id, found } in &served {
             let watcher = &self.watchers[*id];
             // Include a watcher even if its response queue is full, because the queue may drain while the previous
             // values are loaded.
-            if watcher.prev_kv && watcher.accepts(EventType::Put) {
-                puts.add(watcher.range.clone());
+            for at in found.iter().filter(|_| watcher.prev_kv) {
+                is_wanted[*at] |= watcher.wants(&events[*at]);
             }
-            if watcher.prev_kv && watcher.accepts(EventType::Delete) {
-                deletes.add(watcher.range.clone());
-            }
-            self.pairs += listing_weight(&watcher.range);
+            self.pairs += found.len();
             self.yield_if_due().await;
         }
         self.served = Some(served);
-        let wanted = events.iter().filter(|event| match event.kind {
-            EventType::Put => puts.contains(&event.kv.key),
-            EventType::Delete => deletes.contains(&event.kv.key),
-        });
-        wanted.cloned().collect()
+        let wanted = events
+            .iter()
+            .zip(is_wanted)
+            .filter(|(_, is_wanted)| *is_wanted);
+        wanted.map(|(event, _)| event.clone()).collect()
     }
 
     /// Yields to other tasks if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded.
