@@ -4,6 +4,8 @@
 //! of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -27,6 +29,8 @@ use crate::raft;
 use crate::raft::KnownMember;
 use crate::raft::Node;
 use crate::raft::repair::Repair;
+use crate::runtime::blocking::blocking;
+use crate::storage::disk;
 use crate::storage::disk::RealDisk;
 use crate::storage::free_space::FreeSpace;
 
@@ -36,6 +40,12 @@ const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 /// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
+/// The file in the member's directory with the peer URLs of the other members, one per line.
+const PEERS: &str = "peers";
+
+/// How often that file is compared with the members.
+const PEERS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The paths and settings that an automatic repair of this member needs. Not set with `--force-new-cluster`: a repair
 /// would restart the process with that flag, and so remove all members that have joined since.
 static MEMBER: OnceLock<Member> = OnceLock::new();
@@ -44,6 +54,7 @@ struct Member {
     files: Repair,
     /// True if `--initial-cluster` lists other members, which could replace this member's data.
     has_others: bool,
+    data_dir: PathBuf,
     directories: Directories,
 }
 
@@ -64,8 +75,41 @@ pub fn prepare(config: &Config, directories: &Directories) {
         MEMBER.get_or_init(|| Member {
             files: of(config),
             has_others: !join::others(config).is_empty(),
+            data_dir: config.data_dir.clone(),
             directories: directories.clone(),
         });
+    }
+}
+
+/// Returns the URLs that [`save_peers`] has saved, or none if they are unreadable.
+pub fn saved_peers(data_dir: &Path) -> Vec<Url> {
+    let (member, ..) = raft::member_dirs(data_dir, None);
+    let text = std::fs::read_to_string(member.join(PEERS)).unwrap_or_default();
+    text.lines().flat_map(Url::parse).collect()
+}
+
+/// Keeps the URLs of the other members in a file. A repair needs them when the data is unreadable, and the flags of the
+/// first member of a cluster, or of a discovered one, do not list them.
+pub async fn save_peers(node: Node, data_dir: PathBuf) {
+    let (member, ..) = raft::member_dirs(&data_dir, None);
+    let mut saved = None;
+    loop {
+        let (cluster, own) = (node.cluster(), node.identity().member_id);
+        let others = cluster.members().filter(|it| it.id != own);
+        let text = Vec::from_iter(others.flat_map(|it| it.peer_ur_ls.clone())).join("\n");
+        // A member that has just been replaced has no members yet.
+        if saved.as_ref() != Some(&text) && cluster.member(own).is_some() {
+            let member = member.clone();
+            let save = move || {
+                let before = std::fs::read_to_string(member.join(PEERS));
+                if before.unwrap_or_default() != text {
+                    disk::replace_text(&RealDisk, &member, PEERS, &text).ok()?;
+                }
+                Some(text)
+            };
+            saved = blocking(save).await;
+        }
+        tokio::time::sleep(PEERS_INTERVAL).await;
     }
 }
 
@@ -107,7 +151,9 @@ pub fn restart_after(fault: &Fault) {
         return replace_process(true);
     }
     let is_outdated = matches!(fault, Fault::Outdated(_));
-    let helps = |member: &&Member| is_outdated || member.has_others && fault.is_damage();
+    let has_others =
+        |member: &Member| member.has_others || !saved_peers(&member.data_dir).is_empty();
+    let helps = |member: &&Member| is_outdated || fault.is_damage() && has_others(member);
     let Some(member) = MEMBER.get().filter(helps) else {
         return;
     };

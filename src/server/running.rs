@@ -28,6 +28,7 @@ use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
 use super::monitor;
 use super::quorum;
+use super::repair;
 use super::router::Router;
 use super::router::greet;
 use super::router::settings;
@@ -133,6 +134,8 @@ impl Running {
     fn start_background_tasks(&self, hub: HubTask) {
         let (member, stop) = (&self.member, &self.background.stop);
         self.background.spawn_graceful("hub", hub.run(stop.clone()));
+        let peers = repair::save_peers(member.node.clone(), member.config.data_dir.clone());
+        self.background.spawn("save peers", peers);
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());

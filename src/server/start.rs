@@ -314,7 +314,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         advertise_peer_urls: config.advertise_peer.clone(),
         is_found: config.discovery.is_some(),
     };
-    let others = join::others(config);
+    let others = [join::others(config), repair::saved_peers(&config.data_dir)].concat();
     if !blank && (config.force_new_cluster || others.is_empty()) {
         return Ok(initial);
     }

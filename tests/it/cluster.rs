@@ -283,6 +283,30 @@ async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
     eventually("a put", async || put(&servers[2], "again").await.ok()).await;
 }
 
+/// kubeadm starts the first member like this.
+#[tokio::test]
+async fn damaged_member_whose_flags_list_no_others_is_replaced() {
+    let dir = TempDir::new("replaced-founder");
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);
+    let revision = eventually("a put", async || put(&servers[0], "k").await.ok()).await;
+    let member = servers[0].data_dir().join("member");
+    eventually("the peers are saved", async || {
+        member.join("peers").exists()
+    })
+    .await;
+    servers[0].stop();
+    let alone = initial_cluster(&servers[..1]);
+    servers[0].add_flag(alone);
+    corrupt_files(&member.join("wal"));
+    servers[0].restart();
+    assert!(
+        servers[0]
+            .log()
+            .contains("asking the other members to replace it")
+    );
+    same_everywhere(&servers, revision).await;
+}
+
 #[tokio::test]
 async fn member_with_a_corrupt_wal_is_replaced() {
     assert_damaged_member_is_replaced(|member| corrupt_files(&member.join("wal"))).await;
