@@ -77,7 +77,7 @@ const LIMIT_PER_LEASE: usize = 512;
 /// A new leader schedules all leases in one step. With many more, that would count as a stall on each leader in turn.
 const MAX_LEASES: usize = 1 << 21;
 
-/// The expiry of a lease is one step too, and cannot be rejected. This many keys take 1 to 3 s.
+/// The expiry of a lease is one step too, and cannot be rejected. This many keys take nearly 2 s.
 const MAX_LEASE_KEYS: usize = 1 << 20;
 
 /// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
