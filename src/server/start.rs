@@ -204,6 +204,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
     // a long startup.
     let settings = Settings {
         tls: tls.metrics.clone(),
+        is_essential: true,
         ..settings(config, true, true)
     };
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
@@ -332,6 +333,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
     };
     let settings = Settings {
         tls: tls.peer.clone(),
+        is_essential: true,
         ..settings(config, true, false)
     };
     let receive: &Receive<'_> = &|newcomer, decision| {
