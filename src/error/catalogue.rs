@@ -172,6 +172,7 @@ refusals! {
     // Errors that etcd does not have.
     ResponseTooLarge ResourceExhausted "etcdserver: the request was applied, but its response is too large to return; do not retry it, read the keys in smaller parts",
     DiskFull Unavailable "etcdserver: the disk of this member is full, and it misses recent changes; use another member",
+    MemberStuck Unavailable "etcdserver: this member cannot apply the changes of its cluster; use another member",
     DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
     TooManyChanges InvalidArgument "etcdserver: too many changes in the request; ask for at most 1000 origins at a time",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client read it too slowly; start it again",

@@ -29,6 +29,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::disk_faults::files_below;
+use crate::proxy::TIMEOUT;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
@@ -372,6 +373,11 @@ async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
         refused.is_err_and(|it| it.message().contains("no leader"))
     })
     .await;
+    let plain = watches.watch(stream_with_leader().into_inner()).await;
+    let mut plain = plain.expect("it needs no leader").into_inner();
+    let ended = tokio::time::timeout(TIMEOUT, plain.message()).await;
+    let ended = ended.expect("in time").expect_err("the stream ends");
+    assert!(ended.message().contains("use another member"), "{ended}");
     let mut leases = LeaseClient::new(damaged.channel());
     eventually("renewals are forwarded", async || {
         leases.lease_keep_alive(stream_with_leader()).await.is_ok()

@@ -14,6 +14,7 @@ use tracing::warn;
 
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
+use crate::error::Unlisted;
 use crate::metrics;
 use crate::runtime::clock::Uptime;
 use crate::runtime::supervisor::Group;
@@ -62,6 +63,8 @@ pub struct Progress {
     pub is_slow: bool,
     /// True if the member applies entries two seconds or more after their commit.
     pub lags: bool,
+    /// See [`Node::stuck`].
+    is_stuck: bool,
 }
 
 /// Counts for how long one kind of work has waited without progress.
@@ -101,6 +104,7 @@ struct Watchdog {
     log: Wait,
     threads: Wait,
     apply: Wait,
+    stuck: Wait,
     engine: Wait,
     /// The engine of an incoming snapshot.
     snapshot: Wait,
@@ -136,7 +140,11 @@ impl Watchdog {
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
         let lags = self.commits.check(log.committed(), node.state().index());
+        let stuck = self
+            .stuck
+            .check(node.has_leader() && !node.follows_leader(), 0);
         Progress {
+            is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
             lags,
             stall: waits.iter().find(|it| it.1 >= limit).map(|it| it.0),
             is_slow: waits.iter().any(|it| it.1 >= limit / 2),
@@ -172,7 +180,11 @@ impl Node {
     }
 
     fn report(&self, now: Progress) {
-        let before = self.0.progress.send_replace(now);
+        // Thousands of streams wait for a change.
+        let before = *self.0.progress.borrow();
+        self.0
+            .progress
+            .send_if_modified(|it| std::mem::replace(it, now) != now);
         metrics::STALLED.set(i64::from(now.stall.is_some()));
         match now.stall {
             stall if stall == before.stall => {}
@@ -208,6 +220,15 @@ impl Node {
             // Waiting on the channel cannot fail, because the node owns the sender.
             let _ = progress.changed().await;
         }
+    }
+
+    /// Returns once this member has had a leader for several seconds, but has not [followed](Node::follows_leader) it.
+    /// A call that waits for a change must then end. Otherwise its client could get a lock, and never learn of it.
+    pub async fn stuck(&self) -> Unlisted {
+        let _ = self.0.progress.subscribe().wait_for(|it| it.is_stuck).await;
+        // Clients open their stream again at once, possibly on this member.
+        tokio::time::sleep(self.timing().election).await;
+        Unlisted::MemberStuck
     }
 
     /// Returns true while the log waits for a disk that hangs.

@@ -15,7 +15,6 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
 use super::Node;
-use super::Stall;
 use super::election::MAX_LAG_ENTRIES;
 use super::leaders;
 use crate::cluster::Cluster;
@@ -236,10 +235,7 @@ impl Node {
     pub fn follows_leader(&self) -> bool {
         let is_stuck = self.0.state.is_blocked.load(Ordering::Relaxed)
             || self.misses_entries()
-            || matches!(
-                self.stall(),
-                Some(Stall::Log | Stall::Engine | Stall::Apply)
-            );
+            || self.stall().is_some();
         self.has_leader() && (!is_stuck || self.is_leader())
     }
 

@@ -331,6 +331,7 @@ impl Attempt<'_> {
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
                 () = self.client.session.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
                 own = turn.wait_until_first() => own?,
+                error = self.client.session.member.node.stuck() => return Err(error.into()),
                 () = self.keep_alive() => RangeResponse::default(),
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;

@@ -91,6 +91,7 @@ fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd
     // At shutdown, cancel only the streams that never end by themselves. Other streams may finish.
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);
+    let is_watch = matches!(method, Method::Watch | Method::Observe);
     let (member, deadline) = (session.member.clone(), session.deadline);
     if !(is_endless || needs_leader || deadline.is_some()) {
         return None;
@@ -103,6 +104,7 @@ fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd
         tokio::select! {
             () = member.stop.cancelled(), if is_endless => ApiError::Stopped.into(),
             status = member.leader_lost(method), if needs_leader => status,
+            error = member.node.stuck(), if is_watch && !needs_leader => error.into(),
             Some(()) = expired => Unlisted::ContextDeadline.into(),
         }
     }))

@@ -484,7 +484,11 @@ fn watch(
     let stopped = member.stop.clone().cancelled_owned();
     let events = Box::pin(watch_events(watch, events, listener.memory.account()));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
-        let event = events.next().await?;
+        let event = tokio::select! {
+            biased;
+            event = events.next() => event?,
+            _ = listener.member.node.stuck() => Err(ApiError::NoLeader),
+        };
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.
         let page = async { charged_page(event?, listener.memory.account()).await }.await;
