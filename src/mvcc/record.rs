@@ -322,7 +322,10 @@ impl Pages {
     pub fn new(from: i64, last: i64) -> Pages {
         Pages {
             next: Some(first_key(from.max(0)).to_vec()),
-            to: first_key(last.saturating_add(1).max(0)),
+            // A read to the end includes a key that damage has made negative, so that its checksum fails.
+            to: last
+                .checked_add(1)
+                .map_or([u8::MAX; KEY_BYTES], |end| first_key(end.max(0))),
             limit: 32,
         }
     }

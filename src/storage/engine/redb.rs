@@ -171,6 +171,27 @@ impl Redb {
     }
 }
 
+/// The last key that a scan has seen.
+#[derive(Default)]
+struct Order(Vec<u8>);
+
+impl Order {
+    /// Fails unless `key` has a valid prefix, follows the last key, and is on the expected side of the scan's start.
+    fn check(
+        &mut self,
+        key: &[u8],
+        is_expected: impl Fn(&[u8]) -> bool,
+    ) -> std::result::Result<(), redb::Error> {
+        let has_table = |table: &Table| key.starts_with(&[*table as u8, super::SPACE]);
+        let is_valid = key == SEQUENCE || Table::ALL.iter().any(has_table);
+        if !is_valid || key <= &self.0[..] || !is_expected(key) {
+            return Err(redb::Error::Corrupted("keys are out of order".into()));
+        }
+        key.clone_into(&mut self.0);
+        Ok(())
+    }
+}
+
 impl View for Redb {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let read = || -> std::result::Result<_, redb::Error> {
@@ -197,22 +218,27 @@ impl View for Redb {
         let read = || -> std::result::Result<_, redb::Error> {
             let handle = self.handle();
             let pairs = handle.begin_read()?.open_table(PAIRS)?;
-            let mut range = pairs.range(&from[..]..&to[..])?;
-            let (mut found, mut left) = (Vec::<Pair>::new(), budget);
-            while !left.is_spent()
-                && let Some(pair) = range.next()
-            {
-                let (key, value) = pair?;
-                let (key, value) = (&key.value()[PREFIX..], value.value());
-                left.spend(key, value);
-                found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            // redb verifies no checksum here. A damaged key can end a scan early, or move its start, without being in the
+            // range itself. So check the order of two more keys on each side.
+            let mut order = Order::default();
+            let before = Vec::from_iter(pairs.range(..&from[..])?.rev().take(2));
+            for pair in before.into_iter().rev() {
+                order.check(pair?.0.value(), |key| key < &from[..])?;
             }
-            // Check the key order: a corrupt key in a branch page can make a paged scan loop forever.
-            let first = found
-                .first()
-                .is_none_or(|(key, _)| key[..] >= from[PREFIX..]);
-            if !first || !found.is_sorted_by(|(a, _), (b, _)| a < b) {
-                return Err(redb::Error::Corrupted("keys are out of order".into()));
+            let (mut found, mut left, mut beyond) = (Vec::new(), budget, 0);
+            for pair in pairs.range(&from[..]..)? {
+                let (key, value) = pair?;
+                order.check(key.value(), |key| key >= &from[..])?;
+                if key.value() >= &to[..] {
+                    beyond += 1;
+                } else if !left.is_spent() {
+                    let (key, value) = (&key.value()[PREFIX..], value.value());
+                    left.spend(key, value);
+                    found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+                }
+                if left.is_spent() || beyond == 2 {
+                    break;
+                }
             }
             Ok(found)
         };

@@ -177,3 +177,36 @@ fn damage_is_never_served() {
         );
     }
 }
+
+/// A start from a checkpoint does not let redb verify its pages.
+#[test]
+fn damaged_table_prefix_does_not_shorten_a_scan_of_unverified_redb() {
+    use super::super::redb::Redb;
+    let scratch = TempDir::new();
+    let key = |number: u8| [&b"needle"[..], &[number]].concat();
+    let engine = Redb::open(&scratch.0).unwrap();
+    let mut batch = Batch::default();
+    (0..9).for_each(|number| batch.put(Table::Revisions, key(number), "v"));
+    batch.put(Table::Members, "z", "v");
+    batch.put(Table::Meta, "a", "v");
+    engine.commit(&batch).unwrap();
+    engine.flush().unwrap();
+    let path = engine.path().to_owned();
+    drop(engine);
+    let whole = std::fs::read(&path).unwrap();
+    for number in [0, 4, 8] {
+        let stored = super::super::full_key(Table::Revisions, &key(number));
+        let at = whole
+            .windows(stored.len())
+            .position(|it| it == stored)
+            .unwrap();
+        for bit in 0..16 {
+            let mut bytes = whole.clone();
+            bytes[at + bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(&path, bytes).unwrap();
+            let engine = Redb::open_unchecked(&scratch.0);
+            let found = engine.and_then(|it| it.scan(Table::Revisions, b"", None, 99));
+            assert_eq!(found.map_or(9, |it| it.len()), 9, "key {number}, bit {bit}");
+        }
+    }
+}
