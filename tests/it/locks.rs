@@ -4,10 +4,15 @@
 use std::future::Future;
 use std::time::Duration;
 
+use kv::proto::etcdserverpb::AlarmRequest;
+use kv::proto::etcdserverpb::AlarmType;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::RangeRequest;
+use kv::proto::etcdserverpb::StatusRequest;
+use kv::proto::etcdserverpb::alarm_request::AlarmAction;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::mvccpb::KeyValue;
 use kv::proto::v3lockpb::LockRequest;
 use kv::proto::v3lockpb::UnlockRequest;
@@ -141,4 +146,38 @@ async fn cancelled_call_does_not_release_a_lock_held_by_the_same_lease() {
     let stopped = tokio::task::spawn_blocking(move || lagging.stop()).await;
     stopped.expect("an end");
     assert_eq!(queue_keys(&here).await, [key.expect("the lock")]);
+}
+
+#[tokio::test]
+async fn key_of_a_cancelled_call_is_deleted_once_writes_work_again() {
+    let dir = TempDir::new("locks-left");
+    let server = Server::start(dir.path(), &[]);
+    let channel = server.channel();
+    let maintenance = || MaintenanceClient::new(channel.clone());
+    let alarm = async |action: AlarmAction| {
+        let request = AlarmRequest {
+            action: action as i32,
+            member_id: 1,
+            alarm: AlarmType::Corrupt as i32,
+        };
+        maintenance().alarm(request).await.expect("an answer");
+    };
+    let applied = async || {
+        let status = maintenance().status(StatusRequest {}).await;
+        status.expect("a status").into_inner().raft_applied_index
+    };
+    lock(&channel, lease(&channel).await)
+        .await
+        .expect("it is free");
+    let waiting = tokio::spawn(lock(&channel, lease(&channel).await));
+    until_waiting(&channel, 2).await;
+    alarm(AlarmAction::Activate).await;
+    let before = applied().await;
+    waiting.abort();
+    eventually_within(TIMEOUT, "a failed deletion", async || {
+        applied().await > before
+    })
+    .await;
+    alarm(AlarmAction::Deactivate).await;
+    until_waiting(&channel, 1).await;
 }

@@ -74,6 +74,10 @@ use crate::runtime::task;
 const TTL: i64 = 60;
 const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 
+/// The pause before the key of a failed call is deleted again. It doubles, because each attempt can take a log entry.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LONGEST_RETRY: Duration = Duration::from_secs(30);
+
 /// Limits the memory in which a member records the locks that it has granted. With this many lock keys or more, it
 /// drops the records that no call is using. The locks stay held, but a holder that locks again causes an extra write.
 const MAX_GRANTED: usize = 10_000;
@@ -192,12 +196,17 @@ pub async fn acquire(
             owns_lease,
             cancelled,
         };
-        let outcome = attempt.run(&name, &value).await;
+        let mut left = None;
+        let outcome = attempt.run(&name, &value, &mut left).await;
         let has_failed = outcome.is_err();
         let _ = sender.send(outcome);
         if owns_lease && has_failed {
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
             let _ = client.session.clean_up(revoke).await;
+        }
+        if let Some(delete) = left.filter(|_| !owns_lease) {
+            let stop = &client.session.member.stop;
+            stop.run_until_cancelled(attempt.retry(delete)).await;
         }
     });
     let lock = session.remote.turns.clone().run(lock);
@@ -229,7 +238,29 @@ impl Attempt<'_> {
         self.client.session.member.services.lock_keys.lock()
     }
 
-    async fn run(&self, name: &[u8], value: &[u8]) -> Result<Acquired, Status> {
+    /// Returns the deletion if it has failed. It depends on the key's revision, so it can be repeated.
+    async fn clean_up(&self, delete: TxnRequest) -> Option<TxnRequest> {
+        let deleted = self.client.session.clean_up(Command::Txn(delete.clone()));
+        deleted.await.is_err().then_some(delete)
+    }
+
+    /// Repeats a failed deletion. The client's lease may live for long, and its key would get the lock.
+    async fn retry(&self, delete: TxnRequest) {
+        let (mut left, mut pause) = (Some(delete), FIRST_RETRY);
+        while let Some(delete) = left {
+            tokio::time::sleep(pause).await;
+            pause = LONGEST_RETRY.min(2 * pause);
+            left = self.clean_up(delete).await;
+        }
+    }
+
+    /// Sets `left` if the call has failed, and its key could not be deleted.
+    async fn run(
+        &self,
+        name: &[u8],
+        value: &[u8],
+        left: &mut Option<TxnRequest>,
+    ) -> Result<Acquired, Status> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let session = &self.client.session;
         let who = session.who.clone().without_expiry();
@@ -250,7 +281,7 @@ impl Attempt<'_> {
         let written = self.keys().leave(&self.key, outcome.as_ref().ok());
         if let Some(written) = written {
             let delete = delete_if(&self.key, TargetUnion::ModRevision(written));
-            let _ = self.client.session.clean_up(Command::Txn(delete)).await;
+            *left = self.clean_up(delete).await;
         }
         outcome
     }
