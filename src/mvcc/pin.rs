@@ -11,6 +11,7 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::error::Unlisted;
+use crate::storage::View;
 
 /// Protects the versions that are visible at a revision, until it is dropped or a snapshot replaces the store.
 #[derive(Debug)]
@@ -37,7 +38,10 @@ impl Pin {
 
     /// Returns the error for a pinned record that could not be read: `Compacted` if a snapshot may have replaced the
     /// store, and otherwise the fault.
-    pub(super) fn explain(pin: Option<&Pin>, fault: Fault) -> Error {
+    pub(super) fn explain(pin: Option<&Pin>, view: &dyn View, fault: Fault) -> Error {
+        if pin.is_some_and(|it| !it.is_void()) {
+            view.note_missing(&fault);
+        }
         match pin.is_some_and(Pin::is_void) {
             true => ApiError::Compacted.into(),
             false => fault.into(),

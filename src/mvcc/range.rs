@@ -430,7 +430,7 @@ impl RangeScan {
                 loaded.map(|()| self.page)
             }
         };
-        let page = page.map_err(|fault| Pin::explain(self.pin.as_ref(), fault))?;
+        let page = page.map_err(|fault| Pin::explain(self.pin.as_ref(), view, fault))?;
         reserved?;
         if page.missing() > 0 {
             let status = too_long(self.longest + 1);

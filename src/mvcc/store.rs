@@ -27,6 +27,7 @@ use super::record::Pages;
 use super::values::Values;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::error::Fault;
 use crate::metrics;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
@@ -543,6 +544,7 @@ impl Store {
         Ok(Past {
             from,
             to: to.min(self.revision),
+            complete_from: from.max(self.compactor.compacted + 1).max(2),
             pin: self.pin(from),
             memory: usize::MAX,
         })
@@ -569,6 +571,8 @@ impl Lookup {
 pub struct Past {
     from: i64,
     to: i64,
+    /// From here on, each revision has a record.
+    complete_from: i64,
     pin: Pin,
     memory: usize,
 }
@@ -601,7 +605,7 @@ impl Past {
         };
         match self.pin.is_void() {
             true => Ok(None),
-            false => events.map(Some),
+            false => events.map(Some).inspect_err(|it| view.note_missing(it)),
         }
     }
 
@@ -627,9 +631,18 @@ impl Past {
         let &Past { from, to, .. } = self;
         let mut pages = Pages::new(from, to);
         let (mut events, mut last, mut revisions, mut bytes) = (Vec::new(), 0, 0, 0);
+        // A record with a damaged key is not found, so no checksum reveals its loss.
+        let check_gap = |last: i64, next: i64| match self.complete_from.max(last + 1) {
+            missing if missing < next => Err(Fault::damaged(
+                format!("revision {missing}"),
+                "its records are missing",
+            )),
+            _ => Ok(()),
+        };
         while let Some(page) = pages.read(view)? {
             for record in page {
                 if record.at.main != last {
+                    check_gap(last, record.at.main)?;
                     if revisions == max_revisions || bytes >= max_bytes {
                         return Ok((events, record.at.main));
                     }
@@ -645,6 +658,7 @@ impl Past {
                 events.push(Arc::new(record.into_event()));
             }
         }
+        check_gap(last, to.saturating_add(1))?;
         Ok((events, to.saturating_add(1).max(from)))
     }
 }

@@ -240,7 +240,7 @@ impl Chunks {
         let (begin, all) = (self.sent, self.found.len());
         let aim = begin.saturating_add(self.chunk_keys).min(all);
         let loaded = self.load(begin..aim, view);
-        let end = loaded.map_err(|fault| Pin::explain(self.pin.as_ref(), fault))?;
+        let end = loaded.map_err(|fault| Pin::explain(self.pin.as_ref(), view, fault))?;
         if end < aim && self.is_whole() {
             let status = too_long(self.ahead_bytes + 1);
             return Err(Error::Status(Box::new(status)));

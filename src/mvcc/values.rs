@@ -131,7 +131,7 @@ impl Values {
                 Entry::Vacant(vacant) => {
                     let kv = self.reader.load_kv(view, *at).map(without_key);
                     on_read();
-                    vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), fault))?)
+                    vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), view, fault))?)
                 }
             };
             bytes += kv.value.len();

@@ -356,6 +356,12 @@ impl Drop for Tables {
 }
 
 impl View for Tables {
+    fn note_missing(&self, fault: &Fault) {
+        if fault.is_damage() {
+            self.note_damage(fault);
+        }
+    }
+
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         if let Some(change) = self.shared.buffer.read().get(table, key) {
             return Ok(change.clone());

@@ -131,6 +131,9 @@ pub trait View {
         budget: Budget,
     ) -> Result<Vec<Pair>>;
 
+    /// Reports a record that is missing, or that was readable but is invalid. Ignores other faults.
+    fn note_missing(&self, _: &Fault) {}
+
     /// Returns the first `limit` pairs of `[from, to)`, however long they are.
     fn scan(
         &self,
@@ -262,6 +265,10 @@ pub trait Engine: View + Send + Sync + 'static {
 }
 
 impl<V: View + ?Sized> View for Arc<V> {
+    fn note_missing(&self, fault: &Fault) {
+        (**self).note_missing(fault);
+    }
+
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         (**self).get(table, key)
     }

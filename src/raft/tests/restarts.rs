@@ -551,3 +551,25 @@ async fn partial_flush_fails_the_start() {
         assert!(text.contains("but its records end at"), "{engine}: {text}");
     }
 }
+
+#[tokio::test]
+async fn missing_record_fails_a_replay_of_events_and_counts_as_damage() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    for key in ["a", "b", "c"] {
+        put_at(&node, key, "v").await;
+    }
+    let (tables, mut batch) = (&**node.tables(), Writes::default());
+    let records = tables
+        .scan(Table::Revisions, b"", None, 9)
+        .expect("readable");
+    batch.delete(Table::Revisions, records[1].0.clone());
+    tables.write(batch, node.status().applied);
+    let next_after = |from| {
+        let mut past = node.machine().store.past(from, 4).expect("not compacted");
+        Some(past.read(tables, 9, 1 << 20).ok()??.1)
+    };
+    assert_eq!([2, 3, 4].map(next_after), [Some(3), None, Some(5)]);
+    assert!(tables.damage().is_some());
+    node.shutdown().await;
+}

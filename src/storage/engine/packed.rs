@@ -291,7 +291,7 @@ impl<E: Engine> View for Packed<E> {
                 next = [key, &[0][..]].concat();
             }
             for (key, value) in page {
-                if key.len() == BLOCK_KEY {
+                if key.len() == BLOCK_KEY && key[RECORD_KEY] == BLOCK_TAG {
                     let (main, sub) = revision(&key);
                     let first = BlockId { main, sub };
                     merge.emit_before(&key[..RECORD_KEY]);
