@@ -40,7 +40,7 @@ impl Pin {
     /// store, and otherwise the fault.
     pub(super) fn explain(pin: Option<&Pin>, view: &dyn View, fault: Fault) -> Error {
         if pin.is_some_and(|it| !it.is_void()) {
-            view.note_missing(&fault);
+            view.note_damage(&fault);
         }
         match pin.is_some_and(Pin::is_void) {
             true => ApiError::Compacted.into(),

@@ -605,7 +605,7 @@ impl Past {
         };
         match self.pin.is_void() {
             true => Ok(None),
-            false => events.map(Some).inspect_err(|it| view.note_missing(it)),
+            false => events.map(Some).inspect_err(|it| view.note_damage(it)),
         }
     }
 

@@ -153,11 +153,6 @@ impl Tables {
         self.shared.free_space.get_or_init(|| space);
     }
 
-    /// Reports a record that is missing, or that was readable but is invalid.
-    pub fn note_damage(&self, fault: &Fault) {
-        self.shared.note_damage(fault);
-    }
-
     /// The first damage that was found since startup.
     pub fn damage(&self) -> Option<&Fault> {
         self.shared.damage.get()
@@ -356,9 +351,9 @@ impl Drop for Tables {
 }
 
 impl View for Tables {
-    fn note_missing(&self, fault: &Fault) {
+    fn note_damage(&self, fault: &Fault) {
         if fault.is_damage() {
-            self.note_damage(fault);
+            self.shared.note_damage(fault);
         }
     }
 

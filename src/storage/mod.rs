@@ -132,7 +132,7 @@ pub trait View {
     ) -> Result<Vec<Pair>>;
 
     /// Reports a record that is missing, or that was readable but is invalid. Ignores other faults.
-    fn note_missing(&self, _: &Fault) {}
+    fn note_damage(&self, _: &Fault) {}
 
     /// Returns the first `limit` pairs of `[from, to)`, however long they are.
     fn scan(
@@ -265,8 +265,8 @@ pub trait Engine: View + Send + Sync + 'static {
 }
 
 impl<V: View + ?Sized> View for Arc<V> {
-    fn note_missing(&self, fault: &Fault) {
-        (**self).note_missing(fault);
+    fn note_damage(&self, fault: &Fault) {
+        (**self).note_damage(fault);
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {

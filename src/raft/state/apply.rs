@@ -52,6 +52,7 @@ use crate::raft::log::entry::Types;
 use crate::raft::log::entry::Waiter;
 use crate::runtime::clock::Clock;
 use crate::storage::Batch as Writes;
+use crate::storage::View;
 use crate::telemetry::raw;
 use crate::text;
 

@@ -29,6 +29,7 @@ use crate::raft::fatal::Fatal;
 use crate::runtime::blocking::blocking;
 use crate::storage;
 use crate::storage::Table;
+use crate::storage::View;
 use crate::storage::buffer::Tables;
 use crate::storage::checkpoint;
 use crate::storage::checkpoint::Owner;

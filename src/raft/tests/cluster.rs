@@ -13,6 +13,7 @@ use crate::raft::peers::link::Links;
 use crate::raft::peers::network::Client;
 use crate::raft::peers::network::Network;
 use crate::raft::placement::Placement;
+use crate::storage::View;
 use crate::storage::wal;
 use crate::storage::wal::Wal;
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::raft::start::open::Opened;
+use crate::storage::View;
 use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Writer;
 

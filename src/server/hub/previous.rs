@@ -15,6 +15,7 @@ use crate::mvcc::Pin;
 use crate::net::memory;
 use crate::raft::Node;
 use crate::runtime::blocking::blocking;
+use crate::storage::View;
 
 /// The bytes that the hub needs to send an event, in addition to its previous value.
 const EVENT_BYTES: usize = 256;
@@ -152,6 +153,7 @@ impl Loader {
                         self.previous.encoded.insert(address(&event), encoded);
                     }
                     Err(fault) if fault.is_damage() => {
+                        self.node.tables().note_damage(&fault);
                         self.previous.is_damaged = true;
                         self.omit();
                     }
