@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::member::Member;
-use crate::error::Error;
 use crate::lease::LeaseId;
 use crate::lease::Lessor;
 use crate::machine::Command;
@@ -65,7 +64,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
 }
 
 /// Returns the current term if this member is the leader and has a quorum. The quorum matters because a leader that was
-/// paused may have been replaced.
+/// paused may have been replaced. Lease commands are applied only in this term, because a new leader extends all leases.
 fn term(member: &Member) -> Option<u64> {
     let leadership = *member.node.leadership().borrow();
     let leads = leadership.leader && member.node.has_leader();
@@ -100,12 +99,6 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
     })
 }
 
-/// Proposes a lease command that is applied only in the Raft term `term`. In a later term it would be outdated, because
-/// a new leader extends all leases.
-async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> {
-    node.propose_in(term, command).await
-}
-
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     let now = member.node.scan_leases();
@@ -121,7 +114,11 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
             .map(|id| it.lessor.key_count(LeaseId(*id)));
         it.store.deletion_bytes(keys.sum())
     });
-    match propose(&member.node, term, Command::LeaseExpire(request)).await {
+    match member
+        .node
+        .propose_in(term, Command::LeaseExpire(request))
+        .await
+    {
         Ok(()) => {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
             if is_large(bytes) && bytes > memory::spare_for_deletion() {
@@ -157,7 +154,7 @@ async fn expire_v2(node: &Node, term: u64) -> bool {
         return false;
     }
     let expire = Command::V2Expire(V2ExpireRequest {});
-    if let Err(error) = propose(node, term, expire).await {
+    if let Err(error) = node.propose_in(term, expire).await {
         warn!(error = %error, "cannot delete expired v2 keys; retrying");
         return false;
     }
@@ -173,7 +170,11 @@ async fn checkpoint(member: &Member, term: u64) {
         return;
     }
     let request = LeaseCheckpointRequest { checkpoints };
-    if let Err(error) = propose(&member.node, term, Command::LeaseCheckpoint(request)).await {
+    if let Err(error) = member
+        .node
+        .propose_in(term, Command::LeaseCheckpoint(request))
+        .await
+    {
         warn!(error = %error, "failed to checkpoint leases");
     }
 }
@@ -188,6 +189,7 @@ mod tests {
     use crate::auth::Caller;
     use crate::auth::Who;
     use crate::error::ApiError;
+    use crate::error::Error;
     use crate::net::memory::Kind;
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::AuthUserAddRequest;
@@ -273,7 +275,7 @@ mod tests {
                 let done = node.propose(command, Caller::default()).await;
                 done.expect("accepted");
             }
-            let mut renewal = std::pin::pin!(node.renew(id, None));
+            let mut renewal = std::pin::pin!(node.renew(id));
             tokio::select! {
                 biased;
                 early = &mut renewal => panic!("the checkpoint was not undone: {early:?}"),
@@ -366,10 +368,10 @@ mod tests {
             };
             let rejected = node.renew_here(&renewal).now_or_never();
             assert!(matches!(rejected, Some(Err(_))));
-            let (renewed, ()) = tokio::join!(node.renew(LeaseId(7), None), async {
+            let (renewed, ()) = tokio::join!(node.renew(LeaseId(7)), async {
                 let expire =
                     Command::LeaseExpire(expired(node, node.clock().uptime(), Uptime::default()));
-                propose(node, node.term(), expire).await.expect("revoked");
+                node.propose_in(node.term(), expire).await.expect("revoked");
             });
             assert_eq!(renewed.expect("an answer"), 0);
         })

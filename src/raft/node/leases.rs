@@ -59,8 +59,8 @@ impl LateRenewals {
 
 impl Node {
     /// Like [`Node::renew_for`], for this member itself.
-    pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
-        self.renew_for(id, epoch, &Who::Member, &self.limits().memory)
+    pub async fn renew(&self, id: LeaseId) -> Result<i64, Error> {
+        self.renew_for(id, None, &Who::Member, &self.limits().memory)
             .await
     }
 

@@ -84,8 +84,7 @@ async fn a_leader_that_is_behind_renews_many_leases() {
     while_behind(&held, async |node| {
         let renewals = async {
             for _ in 0..50 {
-                let epoch = Some(node.machine().auth.epoch());
-                let renewed = node.renew(LeaseId(7), epoch).await;
+                let renewed = node.renew(LeaseId(7)).await;
                 assert_eq!(renewed.expect("the member leads"), 600);
             }
         };
@@ -106,9 +105,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         let mut later = std::pin::pin!(node.propose(put("later", ""), Caller::default()));
         assert!((&mut later).now_or_never().is_none());
         // Unlike a watch, a lease renewal does not wait until everything is applied.
-        node.renew(LeaseId(7), None)
-            .await
-            .expect("the member leads");
+        node.renew(LeaseId(7)).await.expect("the member leads");
         let mut start = std::pin::pin!(node.watch_start(request, &node.limits().memory));
         let longer_than_a_lease = node.timing().election * 3 / 4;
         let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
@@ -127,12 +124,11 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
 async fn lease_is_not_renewed_after_its_revocation() {
     let held = Arc::new(AtomicBool::new(false));
     while_behind(&held, async |node| {
-        let epoch = node.machine().auth.epoch();
         let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: 7 });
         let mut revoked = std::pin::pin!(node.propose(revoke, Caller::default()));
         assert!((&mut revoked).now_or_never().is_none());
         let renewed = async {
-            let renewed = node.renew(LeaseId(7), Some(epoch));
+            let renewed = node.renew(LeaseId(7));
             held.store(false, Ordering::SeqCst);
             let lives = renewed.await.expect("the member leads") > 0;
             assert_eq!(lives, node.machine().lessor.exists(LeaseId(7)));

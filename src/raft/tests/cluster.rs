@@ -618,7 +618,7 @@ async fn requests_to_a_removed_member_fail_as_stopped() {
         tokio::join!(
             follower.propose(put("k", "v"), Caller::default()),
             follower.read_index(),
-            follower.renew(LeaseId(7), None),
+            follower.renew(LeaseId(7)),
         )
     };
     let asked = tokio::time::timeout(Duration::from_secs(30), asked).await;

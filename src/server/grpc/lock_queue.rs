@@ -388,7 +388,7 @@ impl Attempt<'_> {
                 true => tokio::time::sleep(RENEWAL).await,
                 false => std::future::pending().await,
             }
-            if let Ok(..=0) = node.renew(LeaseId(self.lease), None).await {
+            if let Ok(..=0) = node.renew(LeaseId(self.lease)).await {
                 return;
             }
         }
