@@ -52,8 +52,8 @@ static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
     files: Repair,
-    /// True if `--initial-cluster` lists other members, which could replace this member's data.
-    has_others: bool,
+    /// The peer URLs of the other members in `--initial-cluster`.
+    listed: Vec<Url>,
     data_dir: PathBuf,
     directories: Directories,
 }
@@ -74,18 +74,19 @@ pub fn prepare(config: &Config, directories: &Directories) {
     if !config.force_new_cluster {
         MEMBER.get_or_init(|| Member {
             files: of(config),
-            has_others: !join::others(config).is_empty(),
+            listed: join::others(config),
             data_dir: config.data_dir.clone(),
             directories: directories.clone(),
         });
     }
 }
 
-/// Returns the URLs that [`save_peers`] has saved, or none if they are unreadable.
-pub fn saved_peers(data_dir: &Path) -> Vec<Url> {
+/// Returns the URLs of the members that could replace this member's data: the `listed` ones, and those of [`save_peers`].
+pub fn others(listed: &[Url], data_dir: &Path) -> Vec<Url> {
     let (member, ..) = raft::member_dirs(data_dir, None);
     let text = std::fs::read_to_string(member.join(PEERS)).unwrap_or_default();
-    text.lines().flat_map(Url::parse).collect()
+    let saved = text.lines().flat_map(Url::parse);
+    listed.iter().cloned().chain(saved).collect()
 }
 
 /// Keeps the URLs of the other members in a file. A repair needs them when the data is unreadable, and the flags of the
@@ -124,12 +125,12 @@ pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<Kn
 /// Called when the cluster has removed this member. If a new member with the same address has replaced it, the process
 /// restarts and joins as that new member.
 pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
-    let Some(Member { files, .. }) = MEMBER.get().filter(|member| member.has_others) else {
+    let Some(member) = MEMBER.get() else {
         return;
     };
-    let others = join::others(config);
+    let others = others(&member.listed, &member.data_dir);
     let find = || find(config, dialer, &others).boxed();
-    if files.can_rejoin(node, &find).await {
+    if !others.is_empty() && member.files.can_rejoin(node, &find).await {
         warn!(
             "the cluster has replaced this member, probably because it was started without its disk; it moves its old \
              files aside and joins again"
@@ -151,8 +152,7 @@ pub fn restart_after(fault: &Fault) {
         return replace_process(true);
     }
     let is_outdated = matches!(fault, Fault::Outdated(_));
-    let has_others =
-        |member: &Member| member.has_others || !saved_peers(&member.data_dir).is_empty();
+    let has_others = |member: &Member| !others(&member.listed, &member.data_dir).is_empty();
     let helps = |member: &&Member| is_outdated || fault.is_damage() && has_others(member);
     let Some(member) = MEMBER.get().filter(helps) else {
         return;

@@ -315,7 +315,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         advertise_peer_urls: config.advertise_peer.clone(),
         is_found: config.discovery.is_some(),
     };
-    let others = [join::others(config), repair::saved_peers(&config.data_dir)].concat();
+    let others = repair::others(&join::others(config), &config.data_dir);
     if !blank && (config.force_new_cluster || others.is_empty()) {
         return Ok(initial);
     }
