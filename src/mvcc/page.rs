@@ -26,6 +26,9 @@ use crate::storage::View;
 /// The number of bytes that are left free before the first encoded key, for the gRPC prefix and the response header.
 const HEADROOM_BYTES: usize = 64;
 
+/// The most address space that an estimate reserves. No response is larger.
+const MAX_EXPECTED_BYTES: usize = 2 << 30;
+
 /// Tags of `RangeResponse.header` and `RangeResponse.kvs`, both length-delimited.
 const HEADER: u8 = 1 << 3 | 2;
 const KVS: u8 = 2 << 3 | 2;
@@ -91,8 +94,9 @@ impl Page {
     pub fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
+        let bytes = more.saturating_mul(average).min(MAX_EXPECTED_BYTES);
         // Ignore a failed reservation: it is only an estimate, and the buffers grow on demand.
-        let _ = self.bytes.try_reserve_exact(more.saturating_mul(average));
+        let _ = self.bytes.try_reserve_exact(bytes);
         let _ = self.ends.try_reserve_exact(more);
     }
 
@@ -243,6 +247,12 @@ impl Page {
         out
     }
 
+    /// Returns true if the encoded bytes can become the response without a copy. A response is charged only its length,
+    /// so it must not keep a much larger reservation.
+    fn is_ready(&self) -> bool {
+        self.gaps.is_empty() && self.bytes.len() > self.bytes.capacity() / 16
+    }
+
     /// Returns the encoded keys at the positions `items`, and frees the values that were loaded for them. All these
     /// values must be loaded. If `items` covers all keys, the page is empty afterwards.
     pub fn take(&mut self, items: Range<usize>) -> Encoded {
@@ -256,7 +266,7 @@ impl Page {
                 bytes
             }
             true => match std::mem::take(self) {
-                page if page.gaps.is_empty() && !page.bytes.is_empty() => page.bytes,
+                page if page.is_ready() => page.bytes,
                 page => page.copy(&items),
             },
         };

@@ -316,7 +316,11 @@ impl RangeScan {
             "a scan finds no more keys than it needs"
         );
         if keys == 0 && next.is_some() && self.sort.is_none() {
-            self.page.expect(all.min(self.fetch));
+            let passing = match self.bounds {
+                Some(_) => all.saturating_mul(self.keys()) / visited.max(1),
+                None => all,
+            };
+            self.page.expect(passing.min(self.fetch));
         }
         self.next = next;
         self.hold(store);

@@ -122,6 +122,24 @@ fn range_pauses_among_keys_that_did_not_exist_at_its_revision() {
 }
 
 #[test]
+fn response_does_not_keep_a_wrong_estimate_of_its_size() {
+    let mut bench = Bench::caching(256 << 20, 20_000);
+    bench.put(0..4, &vec![0; 300_000]);
+    for min_mod_revision in [0, bench.store.revision() - 3] {
+        let request = RangeRequest {
+            min_mod_revision,
+            ..everything()
+        };
+        let mut scan = RangeScan::start(&bench.store, &request).expect("readable");
+        while scan.step(&bench.store).expect("readable") {}
+        assert_eq!(scan.page.missing(), 0, "all values are cached");
+        let found = scan.finish(&bench.tables).expect("readable");
+        let bytes = found.into_encoded(&ResponseHeader::default()).bytes;
+        assert!(bytes.capacity() < 16 * bytes.len(), "{}", bytes.capacity());
+    }
+}
+
+#[test]
 fn a_read_at_the_compacted_revision_does_not_delay_the_compaction() {
     let mut bench = Bench::new(5000);
     bench.put_all(5000, b"new");
