@@ -29,6 +29,8 @@ const FILES_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a failed attempt to publish this member's attributes. It is short, because clients are not served
 /// until then.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// Memory for what connections allocate until the next measurement stops them. It does not depend on the limit.
+const BURST_BYTES: usize = 32 << 20;
 
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
@@ -141,7 +143,8 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
             );
             // Writes continue until the next measurement, so the process passes the threshold at which they stop.
             let expiry = expiry + expiry.min(limit / 25);
-            memory::BUDGET.reserve(expiry + promotion.min(limit / 5), index);
+            let at_once = expiry + promotion.min(limit / 5);
+            memory::BUDGET.reserve(at_once.max(BURST_BYTES.min(limit / 8)), index);
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
     };
