@@ -6,6 +6,7 @@ Prints one table row for each request and server. Fails if kv holds an election.
 
 import argparse
 import contextlib
+import multiprocessing
 import os
 import sys
 import tempfile
@@ -75,7 +76,7 @@ def once(member, path, message):
         member.channel().call(path, message)
 
 
-# Each case prepares the cluster, and returns the load and whether authentication is enabled.
+# Each case prepares the cluster, and returns the load for the leader, and whether authentication is enabled.
 
 
 def comparison(cluster, keys):
@@ -85,7 +86,7 @@ def comparison(cluster, keys):
     values_differ = field(1, 3) + field(2, 3) + field(3, key(0)) + field(7, b"x") + field(64, key(keys))
     # The empty nested transaction sends it through the log.
     txn = field(1, values_differ) + field(2, b"\x22\x00")
-    return lambda: repeat(cluster.leader(), b"reader", wire.KV + "Txn", txn), True
+    return lambda leader: repeat(leader, b"reader", wire.KV + "Txn", txn), True
 
 
 def compare(cluster):
@@ -102,20 +103,20 @@ def range_in_write(cluster):
     """three readers list 300,000 keys in a transaction that goes through the log, after a restart"""
     _, has_auth = comparison(cluster, 0)
     txn = field(2, field(1, wire.get(*MANY))) + field(2, b"\x22\x00")
-    return lambda: repeat(cluster.leader(), b"reader", wire.KV + "Txn", txn), has_auth
+    return lambda leader: repeat(leader, b"reader", wire.KV + "Txn", txn), has_auth
 
 
 def delete(cluster):
     """one deletion of 1,000,000 keys"""
     fill(cluster.leader(), 1_000_000)
-    return lambda: once(cluster.leader(), wire.KV + "DeleteRange", wire.delete(*MANY)), False
+    return lambda leader: once(leader, wire.KV + "DeleteRange", wire.delete(*MANY)), False
 
 
 def delete_prev_kv(cluster):
     """one deletion of 200,000 keys with `prev_kv`, after a restart"""
     fill(cluster.leader(), 200_000)
     restart(cluster)
-    return lambda: once(cluster.leader(), wire.KV + "DeleteRange", wire.delete(*MANY) + field(3, 1)), False
+    return lambda leader: once(leader, wire.KV + "DeleteRange", wire.delete(*MANY) + field(3, 1)), False
 
 
 def large_lease(cluster):
@@ -124,8 +125,8 @@ def large_lease(cluster):
     fill(cluster.leader(), 100_000, lease=7)
     enable_auth(cluster.leader())
 
-    def load():
-        channel = cluster.leader().channel(timeout=30).log_in(b"writer", b"writer")
+    def load(leader):
+        channel = leader.channel(timeout=30).log_in(b"writer", b"writer")
         with contextlib.suppress(wire.Refused, OSError):
             channel.pipeline(wire.KV + "Put", [wire.put(key(it), b"w", 7) for it in range(500)], in_flight=500)
 
@@ -136,7 +137,7 @@ def member_add(cluster):
     """25 unauthenticated `MemberAdd` requests per second, each with 5,000 addresses, the most that kv accepts"""
     enable_auth(cluster.leader())
     urls = field(1, b"http://a:1") * 5000
-    return lambda: repeat(cluster.leader(), None, "/etcdserverpb.Cluster/MemberAdd", urls, clients=1, pause=0.04), True
+    return lambda leader: repeat(leader, None, "/etcdserverpb.Cluster/MemberAdd", urls, clients=1, pause=0.04), True
 
 
 def dead_member(cluster):
@@ -144,7 +145,7 @@ def dead_member(cluster):
     leader = cluster.leader()
     next(member for member in cluster.members if member is not leader).kill()
     leader.channel().pipeline(wire.LEASE + "LeaseGrant", (wire.grant(3600, it + 1) for it in range(300_000)), in_flight=200)
-    return lambda: time.sleep(DURATION), False
+    return lambda _: time.sleep(DURATION), False
 
 
 CASES = [compare, compare_accepted, range_in_write, delete, delete_prev_kv, large_lease, member_add, dead_member]
@@ -161,7 +162,8 @@ def measure(cluster, load, has_auth):
     if has_auth:
         channel.log_in(b"root", b"root")
     before, waits = term(channel), []
-    loader = threading.Thread(target=load)
+    # A thread would hold the interpreter's lock while it copies large responses, and so delay the measured puts.
+    loader = multiprocessing.get_context("fork").Process(target=load, args=[cluster.leader()])
     begun = time.perf_counter()
     loader.start()
     while loader.is_alive() or not waits:
@@ -172,6 +174,7 @@ def measure(cluster, load, has_auth):
                 break
         waits.append(time.perf_counter() - start)
         loader.join(0.005)
+    assert loader.exitcode == 0, "the load has failed"
     took = time.perf_counter() - begun
     for _ in range(10):
         with contextlib.suppress(wire.Refused):
