@@ -21,6 +21,7 @@ use super::pings;
 use crate::cluster::Cluster;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::machine::Command;
 use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
@@ -39,6 +40,9 @@ use crate::runtime::clock::Uptime;
 /// The pause before a membership change is retried, because another change was in progress or there was no leader. Both
 /// conditions end within a few round trips.
 const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The timeout of [`Node::check_commit`]. A joining member waits a second longer for its response.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Why a membership change was not appended to the log, or why its outcome is unknown.
 enum Failure {
@@ -205,7 +209,27 @@ impl Node {
         }
     }
 
+    /// Commits an entry that changes nothing. Pings do not prove that a majority can commit: a member with a full or
+    /// hanging disk answers them too.
+    async fn check_commit(&self) -> Result<(), Failure> {
+        let nothing = Command::LeaseCheckpoint(Default::default());
+        let committed = self.propose_in(self.term(), nothing);
+        match tokio::time::timeout(COMMIT_TIMEOUT, committed).await {
+            Ok(committed) => committed.map_err(|_| Failure::Later),
+            Err(_) => Err(Failure::Refused(ApiError::Unhealthy.into())),
+        }
+    }
+
     async fn change_here(&self, change: &MemberChange) -> Result<LogId, Failure> {
+        // The replaced member may return with its data, so keep its vote unless the others can commit without it.
+        // An even number of voters has a smaller quorum afterwards, so fit members are proof enough there.
+        if let Some(Change::Replace(id)) = change.change
+            && self.is_leader()
+            && (self.raft().voter_ids().count() % 2 == 1 || self.is_needed_for_quorum(id))
+        {
+            self.check_change(change).map_err(Failure::Refused)?;
+            self.check_commit().await?;
+        }
         let _one_at_a_time = self.changing().acquire().await.expect("never closed");
         loop {
             if !self.is_leader() {

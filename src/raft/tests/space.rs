@@ -316,3 +316,28 @@ async fn compacted_tombstone_is_deleted_if_no_checkpoint_fits() {
     disk.set_others(0);
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn member_is_not_replaced_while_the_others_cannot_commit() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (disks, mut nodes) = start_three(&scratch, &net).await;
+    put_at(&nodes[0], "k", "v").await;
+    let at = leader(&nodes).await;
+    let (first, full) = (nodes[at].clone(), (at + 1) % 3);
+    leave_space_only_to_compact(&disks[full], &nodes[full]).await;
+    leave_free(&disks[full], 8 << 20);
+    until("a full disk", || nodes[full].free_space().is_full()).await;
+    let gone = nodes.remove((at + 2) % 3);
+    let id = gone.identity().member_id;
+    net.stop(gone).await;
+    let change = MemberChange {
+        change: Some(Change::Replace(id)),
+        new_id: 99,
+        ..MemberChange::default()
+    };
+    until("silence", || first.check_change(&change).is_ok()).await;
+
+    let replaced = tokio::time::timeout(2 * first.timing().election, first.lead_change(&change));
+    assert!(!matches!(replaced.await, Ok(Ok(_))));
+    assert!(first.raft().voter_ids().any(|voter| voter == id));
+}
