@@ -120,7 +120,7 @@ impl Node {
                 }
                 // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
                 // the change.
-                Err(Failure::Refused(_)) if unknown && self.is_done(change) => return Ok(()),
+                Err(Failure::Refused(_)) if unknown && self.is_done(change).await => return Ok(()),
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Later) => {}
                 // Do not retry a member update whose outcome is unknown: the retry could overwrite a later update.
@@ -151,8 +151,8 @@ impl Node {
         match answer {
             Ok(Answer::Changed(log_id)) => Ok(log_id),
             Ok(Answer::Refusal(refusal)) => match refusal.error() {
-                Some(ApiError::NoLeader | ApiError::Stopped) => Err(Failure::Later),
-                Some(ApiError::LeaderChanged) | None => Err(Failure::Unknown),
+                Some(ApiError::NoLeader) => Err(Failure::Later),
+                Some(ApiError::LeaderChanged | ApiError::Stopped) | None => Err(Failure::Unknown),
                 Some(error) => Err(Failure::Refused(error.into())),
             },
             Ok(_) => Err(Failure::Unknown),
@@ -161,8 +161,9 @@ impl Node {
         }
     }
 
-    /// Returns true if the applied state already contains the change.
-    fn is_done(&self, change: &MemberChange) -> bool {
+    /// Returns true if the change is already applied. Without a quorum, only this member's state counts.
+    async fn is_done(&self, change: &MemberChange) -> bool {
+        let _ = self.read_index().await;
         let machine = self.machine();
         let cluster = &machine.cluster;
         match &change.change {
