@@ -181,6 +181,11 @@ impl Log {
         self.state.lock().committed = applied;
     }
 
+    /// Returns true if openraft applies entries after `index`. It does not if their commit was forgotten.
+    pub fn is_committed_after(&self, index: u64) -> bool {
+        index_of(&self.state.lock().committed) > index
+    }
+
     /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
     /// contain both.
     pub fn contradicts(&self, id: LogId) -> bool {

@@ -589,8 +589,16 @@ impl Connection {
         }
         self.node.record_leader_contact(*vote.leader_id().node_id());
         // Begin no transfer during a stall. Each attempt would hang in one more thread, and pause the leader's
-        // compaction until it times out. A member that only fails to apply entries may need the snapshot to continue.
-        let stall = self.node.stall().filter(|it| *it != Stall::Apply);
+        // compaction until it times out. An installation also waits for a running apply, and all votes wait behind it.
+        // A damaged member that has restarted applies nothing, so the snapshot can repair it.
+        let is_applying = self
+            .node
+            .log()
+            .is_committed_after(self.node.state().index());
+        let stall = self
+            .node
+            .stall()
+            .filter(|it| *it != Stall::Apply || is_applying);
         if let Some(stall) = stall.filter(|_| part.offset == 0) {
             return Ok(refuse(stall));
         }
