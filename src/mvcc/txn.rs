@@ -80,9 +80,26 @@ const RANGE_WEIGHT: usize = 32;
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
 const LIGHT_KEYS: u64 = 1000;
 
+/// The limit for [`reading_parts`], unless `--max-txn-ops` allows more. They need no permission to write, and every
+/// member runs them in one step under the store's lock.
+const MAX_READING_PARTS: usize = 8192;
+
+/// Counts the comparisons, ranges and nested transactions on all levels.
+fn reading_parts(request: &TxnRequest) -> usize {
+    let ops = branches(request).map(|op| match &op.request {
+        Some(Request::RequestRange(_)) => 1,
+        Some(Request::RequestTxn(txn)) => 1 + reading_parts(txn),
+        _ => 0,
+    });
+    request.compare.len() + ops.sum::<usize>()
+}
+
 /// Validates a transaction without reading the store: its sizes, its keys, and that no key is written twice.
 pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     check_ops(request, max_ops, 0)?;
+    if reading_parts(request) > MAX_READING_PARTS.max(max_ops.saturating_mul(3)) {
+        return Err(ApiError::TooManyOps);
+    }
     check_writes(&request.success)?;
     check_writes(&request.failure)?;
     Ok(())

@@ -106,6 +106,15 @@ def range_in_write(cluster):
     return lambda leader: repeat(leader, b"reader", wire.KV + "Txn", txn), has_auth
 
 
+def nested_ranges(cluster):
+    """three readers send transactions with 7936 nested ranges, nearly the most that kv accepts"""
+    _, has_auth = comparison(cluster, 0)
+    txn = field(2, field(1, wire.get(b"/m", b"/n") + field(9, 1))) * 64
+    for count in (31, 4):
+        txn = field(2, field(4, txn)) * count
+    return lambda leader: repeat(leader, b"reader", wire.KV + "Txn", txn), has_auth
+
+
 def delete(cluster):
     """one deletion of 1,000,000 keys"""
     fill(cluster.leader(), 1_000_000)
@@ -148,7 +157,7 @@ def dead_member(cluster):
     return lambda _: time.sleep(DURATION), False
 
 
-CASES = [compare, compare_accepted, range_in_write, delete, delete_prev_kv, large_lease, member_add, dead_member]
+CASES = [compare, compare_accepted, range_in_write, nested_ranges, delete, delete_prev_kv, large_lease, member_add, dead_member]
 
 
 def term(channel):

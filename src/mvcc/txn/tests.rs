@@ -449,3 +449,22 @@ fn deleted_keys_are_counted_in_the_larger_branch() {
     assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
     assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
 }
+
+#[test]
+fn nested_reads_are_limited_in_total() {
+    let repeat = |request, count| TxnRequest {
+        success: vec![
+            RequestOp {
+                request: Some(request)
+            };
+            count
+        ],
+        ..TxnRequest::default()
+    };
+    let ranges = repeat(Request::RequestRange(range::tests::everything()), 64);
+    let middle = repeat(Request::RequestTxn(ranges), 31);
+    let outer = |count| repeat(Request::RequestTxn(middle.clone()), count);
+    assert_eq!(check(&outer(4), 128), Ok(()));
+    assert_eq!(check(&outer(5), 128), Err(ApiError::TooManyOps));
+    assert_eq!(check(&outer(5), 4000), Ok(()));
+}
