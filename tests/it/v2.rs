@@ -86,6 +86,17 @@ fn v2_and_v3_discovery_form_a_cluster() {
 }
 
 #[test]
+fn only_quorum_reads_need_a_quorum() {
+    let dir = TempDir::new("v2-quorum");
+    let mut members = Server::start_cluster(dir.path(), 2, &[]);
+    ask(&members[0], "PUT /v2/keys/k", "value=stored");
+    members[1].kill();
+    let read = |query| ask(&members[0], &format!("GET /v2/keys/k?{query}"), "");
+    assert!(read("quorum=false&sorted=false").contains("stored"));
+    assert!(read("%71uorum=true").contains(r#""errorCode":300"#));
+}
+
+#[test]
 fn watcher_is_removed_when_it_fires_or_disconnects() {
     let dir = TempDir::new("v2-wait");
     let mut server = Server::start(dir.path(), &[]);

@@ -21,6 +21,11 @@ const MAX_PARAMETERS: usize = 10_000;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Form(Vec<(String, String)>);
 
+/// Returns true if the query of a read has `quorum=true`. etcd's client sends `quorum=false` with all other reads.
+pub fn asks_for_quorum(query: &str) -> bool {
+    Form::parse(b"", query).is_ok_and(|form| form.bool("quorum").unwrap_or(false))
+}
+
 impl Form {
     /// Reads the parameters from the query, and from the body if it is a form.
     pub async fn read(request: &BufferedRequest, client: &Arc<Account>) -> Result<Form, Refusal> {

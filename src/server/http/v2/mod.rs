@@ -97,7 +97,7 @@ pub async fn route(
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
     // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.
-    if !is_plain_read(&request)
+    if (!is_read || form::asks_for_quorum(request.uri().query().unwrap_or_default()))
         && let Err(error) = member.node.read_index().await
     {
         return match page {
@@ -132,15 +132,6 @@ pub async fn route(
     let id = HeaderValue::try_from(id).expect("hex digits make a header value");
     response.headers_mut().insert(CLUSTER_ID, id);
     response
-}
-
-/// Returns true if the request may be served from local state. False if the query contains `quorum`, or a percent
-/// escape that could hide `quorum`.
-fn is_plain_read(request: &BufferedRequest) -> bool {
-    let query = request.uri().query().unwrap_or_default();
-    matches!(*request.method(), Method::GET | Method::HEAD)
-        && !query.contains("quorum")
-        && !query.contains('%')
 }
 
 /// Returns true if v3 authentication is off, or if the client has its root role.
