@@ -116,8 +116,9 @@ fn stamp(path: &str) -> Option<Stamp> {
     let changed = (file.ctime(), file.ctime_nsec());
     let since = Duration::new(changed.0.try_into().ok()?, changed.1.try_into().ok()?);
     let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + since);
-    age.ok().filter(|age| *age > SETTLED_AFTER)?;
-    Some(Stamp {
+    // The time of a file is in the future if the clock was set back.
+    let age = age.unwrap_or_else(|ahead| ahead.duration());
+    (age > SETTLED_AFTER).then_some(Stamp {
         file: (file.dev(), file.ino(), file.size()),
         modified: (file.mtime(), file.mtime_nsec()),
         changed,
