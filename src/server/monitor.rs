@@ -9,6 +9,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::config::Config;
+use super::hub::KEPT_TIME;
 use super::member::Member;
 use super::process;
 use super::version;
@@ -22,6 +23,7 @@ use crate::proto::kvpb::ClusterMemberAttrSetRequest;
 use crate::raft::Node;
 use crate::release::VERSION;
 use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Uptime;
 use crate::text;
 
 /// How often open files are counted, as in etcd.
@@ -134,6 +136,8 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
     let reserve = async {
         loop {
+            let before = node.clock().uptime().0.saturating_sub(KEPT_TIME);
+            node.evict_idle_history(Uptime(before));
             let (expiry, promotion) =
                 node.query_local(|it| (it.expiry_bytes(), it.lessor.promotion_bytes()));
             let limit = memory::BUDGET.limit();

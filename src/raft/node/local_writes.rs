@@ -79,6 +79,11 @@ impl Node {
         self.machine_mut().store.limit_cache(percent)
     }
 
+    /// Frees the events of a large change, if no key has changed since `before`.
+    pub fn evict_idle_history(&self, before: Uptime) {
+        self.state().history.evict_if_idle(before);
+    }
+
     /// Lets a test outside this module change the state machine under the store's lock.
     #[cfg(test)]
     pub fn change_local(&self, change: impl FnOnce(&mut crate::machine::Machine)) {

@@ -162,6 +162,23 @@ impl History {
         Evicted { _links: dropped }
     }
 
+    /// Evicts all changes if they exceed the limit, and the newest was applied before `before`. Only later changes would
+    /// otherwise free a large deletion, and a member whose memory is full accepts few.
+    pub fn evict_if_idle(&self, before: Uptime) {
+        let mut chain = self.chain.lock();
+        let newest = &chain.links.back().expect("a chain is never empty").change;
+        if chain.bytes <= self.limit || newest.at >= before {
+            return;
+        }
+        let start = Change {
+            events: Vec::new(),
+            ..**newest
+        };
+        let old = std::mem::replace(&mut *chain, Chain::new(start));
+        drop((chain, old));
+        self.notify();
+    }
+
     /// Wakes the waiting readers.
     pub fn notify(&self) {
         self.more.notify_waiters();
@@ -255,6 +272,23 @@ mod tests {
 
     fn revisions(read: &[Arc<Change>]) -> Vec<i64> {
         read.iter().map(|change| change.revision).collect()
+    }
+
+    #[test]
+    fn large_change_is_evicted_without_later_changes() {
+        let at = |seconds| Uptime(Duration::from_secs(seconds));
+        let history = History::new(start(1), 1000);
+        history.push([change(2, 1)]);
+        history.evict_if_idle(at(9));
+        history.push([change(3, 5000)]);
+        history.evict_if_idle(at(3));
+        let mut old = history.after(1).expect("nothing is evicted yet");
+        history.evict_if_idle(at(4));
+        assert_eq!(history.read(&mut old, 9).unwrap_err(), Behind);
+        assert!(history.after(2).is_none());
+        let mut new = history.after(3).expect("the newest revision");
+        history.push([change(4, 1)]);
+        assert_eq!(revisions(&history.read(&mut new, 9).unwrap()), [4]);
     }
 
     #[test]

@@ -77,7 +77,7 @@ const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 
 /// The longest time for which a large change is kept for unsynced watchers.
-const KEPT_TIME: Duration = Duration::from_secs(30);
+pub const KEPT_TIME: Duration = Duration::from_secs(30);
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
