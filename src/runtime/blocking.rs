@@ -139,6 +139,13 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
 }
 
+/// Drops a value that takes long to free on a blocking thread, and does not wait for that.
+pub fn discard(value: impl Send + 'static) {
+    if let (None, Ok(runtime)) = (SimScheduler::current(), Handle::try_current()) {
+        runtime.spawn_blocking(move || drop(value));
+    }
+}
+
 /// Like [`blocking`], but runs short work inline, because switching threads would take longer than the work.
 pub async fn blocking_if<T: Send + 'static>(
     is_long: bool,

@@ -56,6 +56,7 @@ use crate::raft::peers::wire::write_frame;
 use crate::raft::propose::queue;
 use crate::raft::state::snapshot::Content;
 use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::discard;
 use crate::runtime::threads::run_on;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
@@ -168,8 +169,7 @@ impl Node {
     /// Frees a partly received snapshot whose sender is no longer the leader.
     pub(super) fn drop_outdated_snapshot(&self) {
         if let Some(outdated) = self.installer().incoming.take_outdated(self.vote()) {
-            let discard = blocking(move || drop(outdated));
-            self.tasks().spawn("discard snapshot", discard);
+            discard(outdated);
         }
     }
 

@@ -34,6 +34,7 @@ use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::StoredMembership;
 use crate::raft::log::entry::Types;
 use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::discard;
 use crate::storage::buffer::Tables;
 
 /// How many proposals are applied before the store's lock is released, so that readers can run. The value equals two
@@ -204,7 +205,10 @@ impl RaftStateMachine<Types> for Adapter {
             // Meanwhile, openraft neither writes to the log nor votes: its commands wait for this installation.
             tokio::time::sleep(RESTART_DELAY).await;
         }
-        installed.map_err(|fault| self.stop(fault))
+        let old = installed.map_err(|fault| self.stop(fault))?;
+        // Votes and appends wait until this function returns.
+        discard(old);
+        Ok(())
     }
 
     /// Returns a snapshot of the current state. During startup, returns the state before the replay of the log, because

@@ -55,11 +55,16 @@ impl Installer {
         Ok(receiver)
     }
 
-    /// Replaces the engine and the state machine with the received ones. Blocks.
+    /// Replaces the engine and the state machine with the received ones. Blocks. Returns the old data, which can take
+    /// seconds to drop.
     ///
     /// Without a received state machine, only commits the new engine for the next start, and fails with
     /// [`Fault::NeedsRestart`]. The old state stays readable until then.
-    pub fn install(&self, meta: &SnapshotMeta, received: Received) -> Result<(), Fault> {
+    pub fn install(
+        &self,
+        meta: &SnapshotMeta,
+        received: Received,
+    ) -> Result<impl Send + use<>, Fault> {
         let Applier {
             state,
             log,
@@ -122,9 +127,7 @@ impl Installer {
             took = %text::format_duration(clock.uptime().saturating_sub(start)),
             "applied snapshot"
         );
-        // Free the old data only after the lock is released, because that can take seconds.
-        drop(replaced);
-        Ok(())
+        Ok((replaced, received.guards))
     }
 
     /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From

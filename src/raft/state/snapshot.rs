@@ -138,9 +138,8 @@ pub struct Received {
     pub ready: Ready,
     /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
     pub committed: CancellationToken,
-    _memory: SecondIndex<'static>,
-    /// The directory lock. Dropped last, as in [`Receiver`].
-    _lock: Arc<DirLock>,
+    /// The memory reserve and the directory lock. Dropped last, as in [`Receiver`].
+    pub guards: (SecondIndex<'static>, Arc<DirLock>),
 }
 
 /// Tables whose scans fail with [`Fault::NoResource`] while the process is larger than `memory_bytes`.
@@ -267,8 +266,7 @@ impl Receiver {
             machine,
             ready,
             committed: CancellationToken::new(),
-            _memory: self.memory,
-            _lock: self.lock,
+            guards: (self.memory, self.lock),
         };
         Ok((meta, received))
     }
