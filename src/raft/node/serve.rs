@@ -552,8 +552,8 @@ impl Connection {
                     let _ = node.load_stored(command, None).await;
                 }
             });
-            // Limit the preloading to half an election timeout, because the forwarding member times out after a whole
-            // one. Values that are still missing are loaded when the entry is applied.
+            // Limit the preloading to half an election timeout, so that the forwarding member does not time out.
+            // Values that are still missing are loaded when the entry is applied.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
         let (taken, result) = oneshot::channel();

@@ -132,6 +132,10 @@ pub struct Links {
 /// response only after the whole snapshot is installed.
 const SEPARATE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// Entries and forwarded proposals may take this many election timeouts. Their responses wait for up to two syncs, or
+/// for a long entry.
+const APPEND_TIMEOUTS: u32 = 3;
+
 impl Links {
     pub fn new(
         own: Identity,
@@ -155,7 +159,11 @@ impl Links {
     pub fn to(&self, id: u64, lane: Lane) -> Link {
         let mut links = self.links.lock();
         let link = links.entry((id, lane));
-        link.or_insert_with(|| self.create(id, lane, self.timeout))
+        let timeout = match lane {
+            Lane::Append => APPEND_TIMEOUTS * self.timeout,
+            _ => self.timeout,
+        };
+        link.or_insert_with(|| self.create(id, lane, timeout))
             .clone()
     }
 
@@ -303,10 +311,10 @@ impl LinkTask {
     async fn use_connection(&mut self, wire: Box<dyn Wire>, first: Request) {
         let (read, write) = tokio::io::split(Metered::new(wire, self.to));
         let waiting = Waiting::default();
-        let timeout = self.timeout;
+        let (timeout, interval) = (self.timeout, self.connect_timeout);
         let error = tokio::select! {
             biased;
-            error = read_responses(read, &waiting, timeout) => error,
+            error = read_responses(read, &waiting, timeout, interval) => error,
             error = self.write_requests(write, &waiting, first) => error,
         };
         for (_, _, waiter) in waiting.into_inner().requests.into_values() {
@@ -373,14 +381,16 @@ pub async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
+/// Returns when the connection fails, or a request is older than `timeout`. That is checked at least once per `interval`.
 async fn read_responses(
     read: ReadHalf<Metered>,
     waiting: &Waiting,
     timeout: Duration,
+    interval: Duration,
 ) -> io::Error {
     let mut frames = Frames::new(read);
     loop {
-        let next = tokio::time::timeout(timeout, frames.next::<PeerResponse>()).await;
+        let next = tokio::time::timeout(interval, frames.next::<PeerResponse>()).await;
         match next {
             Ok(Ok(Some((number, response)))) => {
                 let waiter = waiting.lock().remove(number);
@@ -442,7 +452,7 @@ mod tests {
     /// Returns a link, and the other end of its connection.
     fn link() -> (Link, DuplexStream) {
         let (links, far) = links();
-        (links.to(2, Lane::Append), far)
+        (links.to(2, Lane::Control), far)
     }
 
     fn links() -> (Links, DuplexStream) {
@@ -499,6 +509,14 @@ mod tests {
         };
         let (answer, ()) = tokio::join!(link.ask(ask), slow);
         assert!(matches!(answer, Ok(Answer::Appended(_))), "{answer:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn append_times_out_after_three_election_timeouts() {
+        let ((links, _far), start) = (links(), Instant::now());
+        let asked = links.to(2, Lane::Append).ask(append(1)).await;
+        asked.expect_err("the peer does not respond");
+        assert!((3 * TIMEOUT..5 * TIMEOUT).contains(&start.elapsed()));
     }
 
     #[tokio::test(start_paused = true)]
