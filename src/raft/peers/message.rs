@@ -51,6 +51,7 @@ pub fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
         }
     });
     kvpb::Append {
+        heartbeat: false,
         vote: Some(entry::vote_record(&request.vote)),
         previous: record(&request.prev_log_id),
         committed: record(&request.leader_commit),

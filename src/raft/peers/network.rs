@@ -171,7 +171,9 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        InFlight::send(&self.link, &self.log, &request).answer.await
+        InFlight::send(&self.link, &self.log, &request, self.heartbeats)
+            .answer
+            .await
     }
 
     fn stream_append<'s, S>(
@@ -260,12 +262,20 @@ struct InFlight {
 }
 
 impl InFlight {
-    fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> InFlight {
+    fn send(
+        link: &Link,
+        log: &Log,
+        request: &AppendEntriesRequest<Types>,
+        heartbeat: bool,
+    ) -> InFlight {
         // Raise the commit index before it is sent. The receiver may acknowledge these writes to clients before
         // openraft reports the commit here, and a read on another thread would miss them: see `Node::read_index`.
         let commit = request.leader_commit;
         log.raise_committed(commit.map_or(0, |id| id.index()));
-        let append = message::append(request);
+        let append = Append {
+            heartbeat,
+            ..message::append(request)
+        };
         let last = request.entries.last().map(|entry| entry.log_id);
         // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
         let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
@@ -330,7 +340,8 @@ where
         {
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let sent = InFlight::send(&self.link, &self.log, &request);
+                    let heartbeat = self.retention.is_none();
+                    let sent = InFlight::send(&self.link, &self.log, &request, heartbeat);
                     self.bytes += sent.bytes;
                     self.in_flight.push_back(sent);
                 }

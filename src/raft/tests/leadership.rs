@@ -264,6 +264,28 @@ async fn leader_whose_disk_hangs_transfers_leadership() {
     }
 }
 
+#[tokio::test]
+async fn leader_keeps_its_quorum_while_the_followers_sync_slowly() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (nodes, disks) = with_disks(&scratch, &net).await;
+    let leads = leader(&nodes).await;
+    let node = &nodes[leads];
+    put_at(node, "k", "v").await;
+    let mut leadership = node.leadership();
+    leadership.mark_unchanged();
+    let (election, _) = node.timing().millis();
+    for other in [1, 2] {
+        disks[(leads + other) % 3].slow_down(election * 3 / 2);
+    }
+    for _ in 0..2 {
+        put_at(node, "k", "v").await;
+    }
+    assert!(
+        !leadership.has_changed().expect("it runs"),
+        "this restarts all leases"
+    );
+}
+
 /// The member only has to write a vote, and openraft waits for that write.
 #[tokio::test]
 async fn member_whose_disk_hangs_rejects_entries_and_snapshots() {
