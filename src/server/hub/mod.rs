@@ -73,9 +73,6 @@ const SLICE_BYTES: usize = 16 << 20;
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 
-/// All watchers wait this long at most for previous values from the disk. Watchers that need more catch up separately.
-const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
-
 /// The longest time for which a large change is kept for unsynced watchers.
 pub const KEPT_TIME: Duration = Duration::from_secs(30);
 
@@ -124,6 +121,8 @@ pub struct HubTask {
     next_slice: Instant,
     /// A large change that watchers with `prev_kv` get as their next slice. The history may have evicted it by then.
     kept: Option<Arc<Change>>,
+    /// See [`Previous::load_soon`].
+    late: Option<previous::Loading>,
 }
 
 impl Hub {
@@ -154,6 +153,7 @@ impl Hub {
             slice_bytes: SLICE_BYTES,
             next_slice: Instant::now(),
             kept: None,
+            late: None,
         };
         let hub = Hub {
             commands,
@@ -355,6 +355,7 @@ impl HubTask {
             () = tokio::task::yield_now(), if busy => {}
             Ok(()) = self.auth.changed() => self.recheck_permissions().await,
             () = self.tail.wait(), if !busy && !self.core.is_idle() => {}
+            Some(_) = OptionFuture::from(self.late.as_mut()) => self.late = None,
             () = self.drained.wait(), if !busy => {}
             Some(stream) = self.closed.recv(), if !busy => self.core.close(stream).await,
             Some(command) = self.commands.recv(), if !busy => {
@@ -484,9 +485,8 @@ impl HubTask {
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
             let wanted = self.core.with_previous(events).await;
-            let (node, bytes) = (self.node.clone(), self.slice_bytes);
-            let per_revision = |events| previous::free_bytes(events).min(SLICE_BYTES);
-            let loading = Previous::load(node, wanted, bytes, per_revision, SYNCED_LOAD_TIME);
+            let loading =
+                Previous::load_soon(self.node.clone(), wanted, self.slice_bytes, &mut self.late);
             let Some(previous) = loading.await? else {
                 self.jump().await;
                 return Ok(true);

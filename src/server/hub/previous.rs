@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 
+use super::SLICE_BYTES;
 use super::outbox::SMALL_RESPONSE_BYTES;
 use crate::error::Fault;
 use crate::mvcc::Event;
@@ -23,6 +26,11 @@ const EVENT_BYTES: usize = 256;
 /// The previous values of more events, or of more bytes, are loaded on a blocking thread even if they are cached.
 const INLINE_EVENTS: usize = 1024;
 const INLINE_BYTES: usize = 1 << 20;
+
+/// All watchers wait this long for previous values from the disk, and for a read that has begun until the timeout.
+/// Watchers that need more catch up separately.
+const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
+const SYNCED_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the maximum bytes of previous values in one revision, if `events` remain to be sent. They may be copied once, and
 /// must fit into the largest response.
@@ -41,11 +49,45 @@ pub struct Previous {
     pub is_damaged: bool,
 }
 
+pub type Loading = BoxFuture<'static, Result<Option<Previous>, Fault>>;
+
 fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
 }
 
 impl Previous {
+    fn new(events: usize, incomplete: Vec<i64>) -> Previous {
+        Previous {
+            encoded: HashMap::with_capacity_and_hasher(events, FixedState::default()),
+            to: i64::MAX,
+            incomplete,
+            is_damaged: false,
+        }
+    }
+
+    /// Like [`Previous::load`], for the synced watchers, which all wait for it. A load that times out is kept in `late`.
+    /// No other one begins until it ends, because each would take another thread.
+    pub async fn load_soon(
+        node: Node,
+        events: Vec<Arc<Event>>,
+        max_bytes: usize,
+        late: &mut Option<Loading>,
+    ) -> Result<Option<Previous>, Fault> {
+        late.take_if(|it| it.now_or_never().is_some());
+        let mut revisions = Vec::from_iter(events.iter().map(|it| it.revision()));
+        revisions.dedup();
+        if late.is_none() && !events.is_empty() {
+            let per_revision = |events| free_bytes(events).min(SLICE_BYTES);
+            let mut loading =
+                Previous::load(node, events, max_bytes, per_revision, SYNCED_LOAD_TIME).boxed();
+            match tokio::time::timeout(SYNCED_LOAD_TIMEOUT, &mut loading).await {
+                Ok(loaded) => return loaded,
+                Err(_) => *late = Some(loading),
+            }
+        }
+        Ok(Some(Previous::new(0, revisions)))
+    }
+
     /// Loads the previous values of whole revisions, until they take `max_bytes`. Never reads the disk on this thread.
     /// Returns `None` if a snapshot has replaced the store meanwhile.
     ///
@@ -59,12 +101,7 @@ impl Previous {
         revision_bytes: fn(usize) -> usize,
         max_time: Duration,
     ) -> Result<Option<Previous>, Fault> {
-        let previous = Previous {
-            encoded: HashMap::with_capacity_and_hasher(events.len(), FixedState::default()),
-            to: i64::MAX,
-            incomplete: Vec::new(),
-            is_damaged: false,
-        };
+        let previous = Previous::new(events.len(), Vec::new());
         if events.is_empty() {
             return Ok(Some(previous));
         }

@@ -330,21 +330,18 @@ async fn short_histories_are_sent_while_many_previous_values_are_read() {
     .await;
 }
 
-/// The test unblocks the engine from the runtime thread, so the hub must not block that thread.
 #[tokio::test]
-async fn a_blocked_engine_does_not_block_the_runtime() {
+async fn a_blocked_engine_does_not_block_the_hub() {
     let held = Held::default();
     with_member_on(held.clone(), 0, "held-values", async |node, _| {
         let (mut task, stream) = watched(node).await;
         put_names(node, 3).await;
         held.reads.store(true, Ordering::SeqCst);
         delete_names(node).await;
-        let dispatch = async { while task.step().await.expect("the store is readable") {} };
-        let let_go = async {
-            until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
-            held.reads.store(false, Ordering::SeqCst);
-        };
-        tokio::join!(dispatch, let_go);
+        while task.step().await.expect("the store is readable") {}
+        held.reads.store(false, Ordering::SeqCst);
+        assert_eq!(deletions_received(&stream), 0);
+        while task.read_back().await.expect("the store is readable") {}
         assert_eq!(deletions_received(&stream), 3);
     })
     .await;
