@@ -549,7 +549,6 @@ impl Node {
         let joining = effective.nodes().find(|(id, peer)| {
             peer.joins
                 && !voters.contains(id)
-                && self.peers().is_active(**id)
                 && self.has_caught_up(**id)
                 && self.keeps_up(**id, rounds)
         });
