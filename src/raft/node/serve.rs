@@ -654,7 +654,7 @@ impl Connection {
         let committed = received.committed.clone();
         let snapshot = Snapshot {
             meta,
-            snapshot: Content::Received(Box::new(received)),
+            snapshot: Content(Some(Box::new(received))),
         };
         let install = self.node.raft().install_full_snapshot(vote, snapshot);
         let vote = match committed.run_until_cancelled(install).await {

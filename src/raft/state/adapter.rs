@@ -102,7 +102,7 @@ impl Adapter {
         meta.last_log_id = self.last;
         Ok(Snapshot {
             meta,
-            snapshot: Content::Own,
+            snapshot: Content(None),
         })
     }
 
@@ -188,8 +188,12 @@ impl RaftStateMachine<Types> for Adapter {
         }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, content: Content) -> io::Result<()> {
-        let Content::Received(received) = content else {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        mut content: Content,
+    ) -> io::Result<()> {
+        let Some(received) = content.0.take() else {
             return Err(io::Error::other(
                 "cannot install a snapshot that this member has created itself",
             ));

@@ -28,6 +28,7 @@ use crate::proto::kvpb::MembershipRecord;
 use crate::raft::log::entry;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
+use crate::runtime::blocking::discard;
 use crate::storage::Budget;
 use crate::storage::Pair;
 use crate::storage::Table;
@@ -43,12 +44,17 @@ use crate::text;
 /// on the same disk.
 const SYNC_BYTES: u64 = 2 << 20;
 
-/// openraft's snapshot data.
-pub enum Content {
-    /// This member's own state, which is read only when the snapshot is sent. Nothing is copied in advance.
-    Own,
-    /// A snapshot received from another member.
-    Received(Box<Received>),
+/// openraft's snapshot data: a snapshot from another member, or `None` for this member's own state. That is read only
+/// when the snapshot is sent.
+pub struct Content(pub Option<Box<Received>>);
+
+/// openraft drops a snapshot that it rejects on the consensus thread.
+impl Drop for Content {
+    fn drop(&mut self) {
+        if let Some(received) = self.0.take() {
+            discard(received);
+        }
+    }
 }
 
 /// The newest incoming transfer. It replaces any earlier one, because a deposed leader abandons its transfer silently.

@@ -150,7 +150,7 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
         installer.clone(),
         Default::default(),
     );
-    let content = Content::Received(Box::new(received));
+    let content = Content(Some(Box::new(received)));
     let installed = adapter.install_snapshot(&meta, content).await;
     installed.expect_err("the write-ahead log is closed");
     assert_eq!(get(&node, "k"), "own");
