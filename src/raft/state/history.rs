@@ -194,19 +194,26 @@ impl History {
     /// Returns a cursor that reads the changes after `revision`. `None` if some of them were already evicted from the
     /// history.
     pub fn after(&self, revision: i64) -> Option<Cursor> {
-        let position = self.last_link(|change| change.revision <= revision)?;
-        Some(Cursor(Arc::downgrade(&position)))
+        self.with_last(
+            |change| change.revision <= revision,
+            |link| Cursor(Arc::downgrade(link)),
+        )
     }
 
     /// Returns the last change for which `is_past` is true. `None` if that change was evicted.
     pub fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
-        Some(self.last_link(is_past)?.change.clone())
+        self.with_last(is_past, |link| link.change.clone())
     }
 
-    fn last_link(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Link>> {
+    /// Does not return the link: it would keep the later ones alive, so a reader could miss a restart.
+    fn with_last<T>(
+        &self,
+        is_past: impl Fn(&Change) -> bool,
+        read: fn(&Arc<Link>) -> T,
+    ) -> Option<T> {
         let chain = self.chain.lock();
         let later = chain.links.partition_point(|link| is_past(&link.change));
-        chain.links.get(later.checked_sub(1)?).cloned()
+        chain.links.get(later.checked_sub(1)?).map(read)
     }
 
     /// Reads up to `limit` changes after `cursor`, and advances it. Takes no lock.
