@@ -86,18 +86,25 @@ impl Leases {
         self.len == 0
     }
 
+    /// Converts all leases. Releases each shard at once, because every change of a shared shard copies it.
+    fn convert<T>(self, each: impl Fn(LeaseId, &Lease) -> T) -> Vec<T> {
+        let mut all = Vec::with_capacity(self.len);
+        for shard in self.shards {
+            all.extend(shard.iter().map(|(id, lease)| each(*id, lease)));
+        }
+        all
+    }
+
     /// All IDs, ordered by deadline on the leader, and by ID on other members.
-    pub fn ids(&self) -> Vec<LeaseId> {
-        let leases = self.iter().map(|(id, lease)| (lease.deadline, *id));
-        let mut order: Vec<_> = leases.collect();
+    pub fn ids(self) -> Vec<LeaseId> {
+        let mut order = self.convert(|id, lease| (lease.deadline, id));
         order.sort_unstable();
         order.into_iter().map(|(_, id)| id).collect()
     }
 
     /// The records of [`Table::Leases`](crate::storage::Table::Leases), in the order of that table.
-    pub fn records(&self) -> Vec<LeaseRecord> {
-        let mut records = Vec::with_capacity(self.len);
-        records.extend(self.iter().map(|(id, lease)| lease.record(*id)));
+    pub fn records(self) -> Vec<LeaseRecord> {
+        let mut records = self.convert(|id, lease| lease.record(id));
         records.sort_unstable_by_key(|record| LeaseId(record.id).table_key());
         records
     }

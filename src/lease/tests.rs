@@ -331,7 +331,7 @@ fn cloned_leases_do_not_change_with_the_lessor() {
     let leases: Vec<_> = (1..=5000).map(|id| (id, 10)).collect();
     let mut lessor = granted(&leases);
     let clone = lessor.leases();
-    let before = clone.records();
+    let before = clone.clone().records();
     assert!(before.iter().map(|record| record.id).eq(1..=5000));
     let batch = &mut Batch::default();
     lessor.revoke(batch, LeaseId(1)).expect("it exists");
