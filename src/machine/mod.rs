@@ -502,9 +502,11 @@ impl Machine {
                 Reply::LeaseExpire(self.expire(batch, request, origin)?)
             }
             Command::LeaseCheckpoint(request) => {
-                for checkpoint in &request.checkpoints {
+                for (at, checkpoint) in request.checkpoints.iter().enumerate() {
                     let id = LeaseId(checkpoint.id);
-                    self.lessor.checkpoint(batch, id, checkpoint.remaining_ttl);
+                    if self.has_lease(id, request.generations.get(at)) {
+                        self.lessor.checkpoint(batch, id, checkpoint.remaining_ttl);
+                    }
                 }
                 Reply::LeaseCheckpoint(LeaseCheckpointResponse {
                     header: self.header(),
@@ -611,6 +613,12 @@ impl Machine {
         Ok(())
     }
 
+    /// Returns true if the lease exists, and was not granted again since the leader has read its `generation`.
+    fn has_lease(&self, id: LeaseId, generation: Option<&u32>) -> bool {
+        let is_same = |now| generation.is_none_or(|then| *then == now);
+        self.lessor.generation(id).is_some_and(is_same)
+    }
+
     /// Revokes the leases that still exist, each in its own revision. Returns their number.
     fn expire(
         &mut self,
@@ -620,9 +628,7 @@ impl Machine {
     ) -> Result<usize, ApiError> {
         let mut revoked = 0;
         for (at, id) in request.leases.iter().copied().map(LeaseId).enumerate() {
-            // The lease may have been revoked and granted again since the leader found it expired.
-            let is_same = |now| request.generations.get(at).is_none_or(|then| *then == now);
-            if self.lessor.generation(id).is_some_and(is_same) {
+            if self.has_lease(id, request.generations.get(at)) {
                 self.revoke(batch, id, origin)?;
                 revoked += 1;
             }

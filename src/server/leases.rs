@@ -16,7 +16,6 @@ use crate::machine::Command;
 use crate::metrics;
 use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
-use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::kvpb::LeaseExpireRequest;
 use crate::proto::kvpb::V2ExpireRequest;
 use crate::raft::Node;
@@ -163,13 +162,12 @@ async fn expire_v2(node: &Node, term: u64) -> bool {
 
 async fn checkpoint(member: &Member, term: u64) {
     let now = member.node.clock().uptime();
-    let checkpoints = member
+    let request = member
         .node
         .take_lease_checkpoints(now, CHECKPOINTS_PER_ENTRY);
-    if checkpoints.is_empty() {
+    if request.checkpoints.is_empty() {
         return;
     }
-    let request = LeaseCheckpointRequest { checkpoints };
     if let Err(error) = member
         .node
         .propose_in(term, Command::LeaseCheckpoint(request))
@@ -196,8 +194,10 @@ mod tests {
     use crate::proto::etcdserverpb::AuthUserGrantRoleRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
+    use crate::proto::etcdserverpb::LeaseRevokeRequest;
     use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
     use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+    use crate::proto::kvpb::LeaseCheckpointRequest;
     use crate::proto::kvpb::Renewal;
     use crate::proto::kvpb::V2Request;
 
@@ -220,6 +220,27 @@ mod tests {
             clock.advance(Duration::from_secs(200));
             server.prepare().await.expect("ready");
             assert!(remaining(node) >= Some(100), "{:?}", remaining(node));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn checkpoint_does_not_shorten_a_later_lease_with_the_same_id() {
+        with_member("lease-checkpoint-id", async |node, clock| {
+            let propose = async |command| {
+                let done = node.propose(command, Caller::member()).await;
+                done.expect("accepted");
+            };
+            let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 400 });
+            propose(grant.clone()).await;
+            clock.advance(Duration::from_secs(390));
+            let old = node.take_lease_checkpoints(node.clock().uptime(), 9);
+            assert_eq!(old.checkpoints.len(), 1);
+            propose(Command::LeaseRevoke(LeaseRevokeRequest { id: 7 })).await;
+            propose(grant).await;
+            propose(Command::LeaseCheckpoint(old)).await;
+            node.restart_leases();
+            assert!(remaining(node) >= Some(400), "{:?}", remaining(node));
         })
         .await;
     }
@@ -269,6 +290,7 @@ mod tests {
             for command in [
                 Command::LeaseGrant(LeaseGrantRequest { id: id.0, ttl: 600 }),
                 Command::LeaseCheckpoint(LeaseCheckpointRequest {
+                    generations: Vec::new(),
                     checkpoints: vec![checkpoint],
                 }),
             ] {

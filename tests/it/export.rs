@@ -12,9 +12,9 @@ use kv::machine::command;
 use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::LeaseCheckpoint;
-use kv::proto::etcdserverpb::LeaseCheckpointRequest;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::PutRequest;
+use kv::proto::kvpb::LeaseCheckpointRequest;
 use kv::proto::kvpb::LeaseRecord;
 use kv::storage::Engine;
 use kv::storage::engine::memory::Memory;
@@ -219,6 +219,7 @@ fn lease_checkpoints_are_left_out() {
     let written = exported([
         Command::LeaseGrant(LeaseGrantRequest { id, ttl }),
         Command::LeaseCheckpoint(LeaseCheckpointRequest {
+            generations: Vec::new(),
             checkpoints: vec![LeaseCheckpoint { id, remaining_ttl }],
         }),
     ]);

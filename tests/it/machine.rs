@@ -39,7 +39,6 @@ use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::Compare;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::LeaseCheckpoint;
-use kv::proto::etcdserverpb::LeaseCheckpointRequest;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::LeaseRevokeRequest;
 use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
@@ -55,6 +54,7 @@ use kv::proto::kvpb::AuthenticateRequest;
 use kv::proto::kvpb::ClusterMemberAttrSetRequest;
 use kv::proto::kvpb::ClusterVersionSetRequest;
 use kv::proto::kvpb::DowngradeInfoSetRequest;
+use kv::proto::kvpb::LeaseCheckpointRequest;
 use kv::proto::kvpb::LeaseExpireRequest;
 use kv::proto::kvpb::Membership;
 use kv::proto::kvpb::Origin;
@@ -553,6 +553,7 @@ fn parse_command(line: &str) -> Option<Command> {
             ..Default::default()
         }),
         "checkpoint" => Command::LeaseCheckpoint(LeaseCheckpointRequest {
+            generations: Vec::new(),
             checkpoints: vec![LeaseCheckpoint {
                 id: words.number(0),
                 remaining_ttl: words.named("remaining"),
@@ -846,6 +847,7 @@ fn random_command(random: &mut fastrand::Rng, revision: i64) -> Command {
             ..Default::default()
         }),
         4 => Command::LeaseCheckpoint(LeaseCheckpointRequest {
+            generations: Vec::new(),
             checkpoints: vec![LeaseCheckpoint {
                 id: random.i64(1..12),
                 remaining_ttl: random.i64(0..900),

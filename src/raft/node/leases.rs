@@ -18,11 +18,11 @@ use crate::metrics;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
-use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::kvpb;
+use crate::proto::kvpb::LeaseCheckpointRequest;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Lane;
@@ -285,6 +285,7 @@ impl Node {
             remaining_ttl: 0,
         };
         let command = Command::LeaseCheckpoint(LeaseCheckpointRequest {
+            generations: Vec::new(),
             checkpoints: vec![checkpoint],
         });
         self.propose(command, Caller::member()).await.map(|_| ())

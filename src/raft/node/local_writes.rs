@@ -5,10 +5,11 @@
 use std::time::Instant;
 
 use super::Node;
+use crate::lease::LeaseId;
 use crate::metrics;
 use crate::mvcc::HashKv;
 use crate::mvcc::Progress;
-use crate::proto::etcdserverpb::LeaseCheckpoint;
+use crate::proto::kvpb::LeaseCheckpointRequest;
 use crate::runtime::clock::Uptime;
 use crate::storage::buffer::deletions_per_flush;
 
@@ -70,8 +71,15 @@ impl Node {
     }
 
     /// Returns up to `limit` lease checkpoints that are due at `now`. The caller proposes them.
-    pub fn take_lease_checkpoints(&self, now: Uptime, limit: usize) -> Vec<LeaseCheckpoint> {
-        self.machine_mut().lessor.take_checkpoints(now, limit)
+    pub fn take_lease_checkpoints(&self, now: Uptime, limit: usize) -> LeaseCheckpointRequest {
+        let lessor = &mut self.machine_mut().lessor;
+        let due = lessor.take_checkpoints(now, limit).into_iter();
+        let due = due.filter_map(|it| Some((it, lessor.generation(LeaseId(it.id))?)));
+        let (checkpoints, generations) = due.unzip();
+        LeaseCheckpointRequest {
+            checkpoints,
+            generations,
+        }
     }
 
     /// Limits the value cache, to enforce `--memory-limit`. See [`crate::mvcc::Store::limit_cache`].
