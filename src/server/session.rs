@@ -204,9 +204,10 @@ impl Member {
         use Method::*;
         let who = self.authorize_v3(method, credentials).await?;
         // Snapshots and new members get the v2 keys. A client that enables v3 authentication can get them as its root.
+        // Their hash could confirm a guess.
         if matches!(
             method,
-            Snapshot | MemberAdd | MemberUpdate | AuthEnable | Follow
+            Snapshot | Hash | MemberAdd | MemberUpdate | AuthEnable | Follow
         ) {
             Box::pin(self.allow_v2_keys(method, credentials, &who)).await?;
         }
