@@ -6,6 +6,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -150,6 +151,12 @@ impl Role {
         self.times.lock().last_contact.map(|(_, at)| at)
     }
 
+    /// Returns the last member that has acted as the leader, unless it was silent for `limit`.
+    pub fn last_sender(&self, now: Uptime, limit: Duration) -> Option<u64> {
+        let (id, at) = self.times.lock().last_contact?;
+        (now.saturating_sub(at) < limit).then_some(id)
+    }
+
     /// Returns since when there is no leader. `None` if there is one, or there never was one.
     pub fn vacant(&self) -> Option<Uptime> {
         let vacant = self.times.lock().vacant;
@@ -208,7 +215,6 @@ impl Role {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn leader_is_established_only_after_applying_an_entry_of_its_term() {

@@ -125,14 +125,21 @@ impl Node {
     {
         let mut route = self.route();
         let timeout = self.timing().election;
+        let target = |reported| match self.leader_while_disk_hangs() {
+            Some(leader) => Route::To {
+                leader,
+                term: self.term(),
+            },
+            None => reported,
+        };
         let answered = async {
             loop {
-                let is_remote = matches!(*route.borrow(), Route::To { .. });
+                let is_remote = matches!(target(*route.borrow()), Route::To { .. });
                 let permit = match is_remote {
                     true => Some(self.limits().forwarded.acquire_shared(client).await),
                     false => None,
                 };
-                let to = *route.borrow_and_update();
+                let to = target(*route.borrow_and_update());
                 let answer = match to {
                     Route::Here { .. } => here().await,
                     Route::To { leader, .. } => {

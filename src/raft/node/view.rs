@@ -227,7 +227,18 @@ impl Node {
 
     /// Returns true if this member knows a leader that is alive.
     pub fn has_leader(&self) -> bool {
-        self.0.leaders.live() != 0
+        self.0.leaders.live() != 0 || self.leader_while_disk_hangs().is_some()
+    }
+
+    /// Returns the sender of recent heartbeats while the log's disk hangs. openraft reports a new leader only after it has
+    /// saved the term.
+    pub(super) fn leader_while_disk_hangs(&self) -> Option<u64> {
+        let sender = || {
+            self.0
+                .role
+                .last_sender(self.clock().uptime(), self.timing().election)
+        };
+        self.disk_hangs().then(sender)?
     }
 
     /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that

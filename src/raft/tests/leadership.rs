@@ -254,7 +254,16 @@ async fn leader_whose_disk_hangs_transfers_leadership() {
     disk.slow_down(3_600_000);
     put_at(&nodes[0], "k", "v").await;
     until("another one leads", || nodes.iter().any(Node::is_leader)).await;
-    put_at(&nodes[0], "k", "w").await;
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
+    nodes[0]
+        .propose(grant, Caller::default())
+        .await
+        .expect("granted");
+
+    // The former leader cannot save the new term, so openraft never reports the new leader to it.
+    let stuck = tokio::time::timeout(20 * former.timing().election, former.stuck());
+    stuck.await.expect("its watches and lock calls end");
+    assert_eq!(former.renew(LeaseId(7)).await.expect("forwarded"), 100);
 
     disk.recover(&former);
     nodes.push(former);
