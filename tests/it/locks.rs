@@ -2,6 +2,8 @@
 //! no key behind.
 
 use std::future::Future;
+use std::io::Write;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use kv::proto::etcdserverpb::AlarmRequest;
@@ -179,5 +181,26 @@ async fn key_of_a_cancelled_call_is_deleted_once_writes_work_again() {
     })
     .await;
     alarm(AlarmAction::Deactivate).await;
+    until_waiting(&channel, 1).await;
+}
+
+#[tokio::test]
+async fn disconnect_cancels_a_lock_call_whose_chunked_body_ends_late() {
+    let dir = TempDir::new("locks-chunked");
+    let server = Server::start(dir.path(), &[]);
+    let channel = server.channel();
+    lock(&channel, lease(&channel).await)
+        .await
+        .expect("it is free");
+    let body = format!(
+        r#"{{"name":"bG9jaw==","lease":"{}"}}"#,
+        lease(&channel).await
+    );
+    let head = "POST /v3/lock/lock HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked";
+    let mut socket = TcpStream::connect(("127.0.0.1", server.client_port())).expect("it listens");
+    write!(socket, "{head}\r\n\r\n{:x}\r\n{body}\r\n", body.len()).expect("sent");
+    until_waiting(&channel, 2).await;
+    socket.write_all(b"0\r\n\r\n").expect("sent");
+    drop(socket);
     until_waiting(&channel, 1).await;
 }

@@ -121,12 +121,12 @@ impl Gateway {
         let (parts, body) = request.into_parts();
         let (parts, timeout) = metadata::translate(parts, route.method)?;
         let charge = remote.memory.charge(Kind::Requests);
-        let values = Values::new(body, self.member.config.max_receive_bytes(), charge);
+        let mut values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
             // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
             return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
         }
-        let frame = first(route, values).await?;
+        let frame = first(route, &mut values).await?;
         let called = self.grpc.unary(
             route.method,
             parts.headers,
@@ -134,7 +134,11 @@ impl Gateway {
             timeout,
             remote,
         );
-        let (frame, _, charge) = called.await?;
+        let (frame, _, charge) = tokio::select! {
+            biased;
+            called = called => called?,
+            Err(closed) = values.discard_rest() => return Err(closed),
+        };
         let source = charge.unsent(frame.len());
         let pieces = json::write(route.gives, frame.slice(message::PREFIX..), Escape::Needed);
         drop(frame);
@@ -202,7 +206,7 @@ pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<
 }
 
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
-async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
+async fn first(route: &Route, values: &mut Values) -> Result<Bytes, Status> {
     let text = values.first().await?.unwrap_or_default();
     read_any(route.takes, text, values.account().clone()).await
 }

@@ -60,7 +60,7 @@ pub async fn call(
     gateway: &Gateway,
     route: &'static Route,
     parts: Parts,
-    values: Values,
+    mut values: Values,
     timeout: Option<Duration>,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
@@ -78,7 +78,8 @@ pub async fn call(
                 .await
         }
         _ => {
-            let message = Full::new(first(route, values).await?);
+            let message = Full::new(first(route, &mut values).await?);
+            drop(values);
             grpc.stream(method, parts.headers, message, timeout, remote)
                 .await
         }

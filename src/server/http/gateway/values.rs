@@ -27,6 +27,9 @@ const TEXT_PER_BYTE: usize = 4;
 /// multiple of the size limit.
 const MAX_TIMES_LONGEST: usize = 16;
 
+/// Only a line break and the end of the body usually follow the value of a unary call.
+const MAX_TRAILING_FRAMES: usize = 8;
+
 pub struct Values {
     body: Input,
     ended: bool,
@@ -64,6 +67,19 @@ impl Values {
     pub async fn first(&mut self) -> Result<Option<Bytes>, Status> {
         let first = poll_fn(|cx| self.poll_next(cx));
         within(async { first.await.transpose() }).await
+    }
+
+    /// Reads the body to its end. Only then does hyper notice that an HTTP/1 client has disconnected, and cancel its call.
+    pub async fn discard_rest(mut self) -> Result<(), Status> {
+        self.forget();
+        for _ in 0..MAX_TRAILING_FRAMES {
+            if self.ended {
+                break;
+            }
+            let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await;
+            self.ended = frame.transpose().map_err(Status::from_error)?.is_none();
+        }
+        Ok(())
     }
 
     /// Returns the next JSON value of the body. If the body ends in the middle of a value, returns that incomplete
@@ -178,7 +194,9 @@ mod tests {
         assert_eq!(account.used(Kind::Requests), text.len());
         drop(value);
         let route = crate::rpc::paths::find("/v3/kv/range").expect("a route");
-        let frame = super::super::first(route, values()).await.expect("a frame");
+        let frame = super::super::first(route, &mut values())
+            .await
+            .expect("a frame");
         assert_eq!(account.used(Kind::Requests), frame.len());
     }
 
