@@ -3,7 +3,6 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use futures_util::TryStreamExt;
@@ -62,10 +61,8 @@ impl Components {
             clock: environment.clock.clone(),
             out_of_space,
             warn_apply: options.warn_apply,
-            acknowledged: AtomicU64::new(match options.force_new_cluster {
-                true => 0,
-                false => log.last_index(),
-            }),
+            replayed: log.last_index(),
+            is_forced: options.force_new_cluster,
             fatal: environment.fatal.clone(),
         });
         let space = Space {

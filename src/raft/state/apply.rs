@@ -17,7 +17,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -69,9 +68,10 @@ pub struct Applier {
     pub out_of_space: mpsc::UnboundedSender<Option<Answer>>,
     /// A warning is logged for entries that take longer than this to apply.
     pub warn_apply: Duration,
-    /// Entries up to this index may have been acknowledged before the start, or by a member that was removed since. So
-    /// damage must not reject them.
-    pub acknowledged: AtomicU64,
+    /// The last index at startup. Entries up to it may have been acknowledged by an earlier process.
+    pub replayed: u64,
+    /// With `--force-new-cluster`, damage may reject even these entries.
+    pub is_forced: bool,
     pub fatal: Fatal,
 }
 
@@ -192,7 +192,6 @@ impl Applier {
     /// Logs, once for each entry, that a damaged record prevents applying it.
     fn log_blocked(&self, index: u64, fault: &Fault) {
         self.state.tables.note_damage(fault);
-        self.acknowledged.fetch_max(index, Ordering::Relaxed);
         if !self.state.is_blocked.load(Ordering::Relaxed) {
             error!(
                 index,
@@ -240,7 +239,12 @@ impl Applier {
         // Use the newest membership in the log, even if it follows this entry: after --force-new-cluster, the former
         // members apply nothing any more. A learner counts as another member, because it applies the same entries.
         let is_alone = self.log.sole_voter.is_alone();
-        machine.is_alone = is_alone && context.index > self.acknowledged.load(Ordering::Relaxed);
+        machine.is_alone = is_alone
+            && match context.index <= self.replayed {
+                true => self.is_forced,
+                // A member that was removed after this entry may have acknowledged it.
+                false => machine.cluster.members().len() <= 1,
+            };
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
             (Some(batch), None) => {
