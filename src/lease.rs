@@ -554,6 +554,11 @@ impl Lessor {
         self.scanned = Some(now);
     }
 
+    /// The time of the last [`Lessor::scan`].
+    pub fn last_scan(&self) -> Option<Uptime> {
+        self.scanned
+    }
+
     /// Returns when a lease with this deadline expires.
     fn with_grace(&self, deadline: Uptime) -> Uptime {
         match deadline > self.grace.start {

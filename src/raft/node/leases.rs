@@ -16,6 +16,7 @@ use crate::lease::Renewal;
 use crate::machine::Command;
 use crate::metrics;
 use crate::net::memory::Account;
+use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
@@ -31,6 +32,9 @@ use crate::runtime::clock::Uptime;
 
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The longest time without a new check for expired leases. It exceeds the time for which a member holds its clients.
+const MAX_SCAN_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
@@ -261,6 +265,13 @@ impl Node {
         let now = self.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);
+        }
+        // Renewals wait while a member does not read from its clients. That counts as a pause of the leader.
+        if (CONNECTIONS.are_held() || self.peers().hold_clients())
+            && let Some(last) = machine.lessor.last_scan()
+            && now < last + MAX_SCAN_DELAY
+        {
+            return last;
         }
         machine.lessor.scan(now, self.timing().election);
         now

@@ -25,6 +25,7 @@ use crate::error::Fault;
 use crate::error::Unlisted;
 use crate::machine::command;
 use crate::metrics;
+use crate::net::memory::CONNECTIONS;
 use crate::proto::kvpb::Append;
 use crate::proto::kvpb::Forward;
 use crate::proto::kvpb::Forwarded;
@@ -200,6 +201,7 @@ impl Node {
             disk_room: self.free_space().deletion_room(),
             slow: self.is_slow() || self.lags(),
             damaged: self.tables().damage().is_some(),
+            holds_clients: CONNECTIONS.are_held(),
             load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
             loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }

@@ -896,3 +896,42 @@ async fn permitted_renewal_from_a_member_with_older_roles_is_accepted() {
     assert_eq!(renewed.await.expect("it is permitted"), 600);
     node.shutdown().await;
 }
+
+#[tokio::test]
+async fn lease_does_not_expire_while_a_member_holds_its_clients() {
+    let (scratch, clock) = (Scratch::new(), Arc::new(ManualClock::default()));
+    let (mut environment, _) = environment();
+    environment.clock = clock.clone();
+    let mut options = scratch.options(Kind::Memory);
+    options.timing = Default::default();
+    let node = Node::start(options, environment)
+        .await
+        .expect("the member starts");
+    until("the member leads", || node.is_leader()).await;
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 2 });
+    node.propose(grant, Caller::default())
+        .await
+        .expect("granted");
+    let expires_within = |scans, holds_clients| {
+        let pong = kvpb::Pong {
+            holds_clients,
+            ..Default::default()
+        };
+        node.peers().answered(9, &pong, node.clock().uptime());
+        (0..scans).any(|_| {
+            clock.advance(Duration::from_millis(250));
+            let now = node.scan_leases();
+            !node
+                .machine()
+                .lessor
+                .expired_if(now, 1, |_| true)
+                .is_empty()
+        })
+    };
+    assert!(!expires_within(6, false));
+    assert!(!expires_within(6, true));
+    assert!(!expires_within(2, false), "the renewal has time to arrive");
+    assert_eq!(node.renew(LeaseId(7)).await.expect("renewed"), 2);
+    assert!(expires_within(24, true), "the delay is limited");
+    node.shutdown().await;
+}
