@@ -25,6 +25,7 @@ use tracing::warn;
 
 use super::backlog::Backlog;
 use super::by_key::ByKey;
+use super::encoded::EVENTS_PER_STEP;
 use super::encoded::Encoded;
 use super::encoded::Previous;
 use super::frame;
@@ -853,8 +854,12 @@ impl Core {
                 .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
             if !wanted.is_empty() {
+                let many = match wanted.len() > EVENTS_PER_STEP && watcher.outbox.has_capacity() {
+                    true => Some(encoded.take_in_steps(&wanted, watcher.prev_kv).await),
+                    false => None,
+                };
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
-                let encode = || encoded.take(&wanted, watcher.prev_kv);
+                let encode = || many.unwrap_or_else(|| encoded.take(&wanted, watcher.prev_kv));
                 let admitted = match self.lacks_memory {
                     true => watcher.outbox.admit_small(encode),
                     false => watcher.outbox.admit(encode),

@@ -7,6 +7,9 @@ use bytes::Bytes;
 use super::frame::Events;
 use crate::mvcc::Event;
 
+/// This many events are encoded or freed in about 2 ms.
+pub const EVENTS_PER_STEP: usize = 16_384;
+
 /// Encodes an event with the previous value of its key, if that is available.
 pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
 
@@ -33,6 +36,16 @@ impl<'a, 'b> Encoded<'a, 'b> {
             [at] => Events::One(self.one(*at, prev_kv)),
             _ => Events::new(wanted.iter().map(|at| self.one(*at, prev_kv)).collect()),
         }
+    }
+
+    /// Like [`Encoded::take`], but lets other tasks run after each [`EVENTS_PER_STEP`].
+    pub async fn take_in_steps(&mut self, wanted: &[usize], prev_kv: bool) -> Events {
+        let mut events = Vec::with_capacity(wanted.len());
+        for step in wanted.chunks(EVENTS_PER_STEP) {
+            events.extend(step.iter().map(|at| self.one(*at, prev_kv)));
+            tokio::task::yield_now().await;
+        }
+        Events::new(events)
     }
 
     fn one(&mut self, at: usize, prev_kv: bool) -> Bytes {

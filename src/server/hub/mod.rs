@@ -14,6 +14,7 @@ mod outbox;
 mod previous;
 mod watcher;
 
+use std::ops::Range;
 use std::pin::Pin;
 use std::pin::pin;
 use std::sync::Arc;
@@ -56,6 +57,7 @@ use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::rpc::request_bytes;
+use crate::runtime::blocking::blocking_if;
 
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
 /// reconnect. When the queue is full, streams wait.
@@ -570,6 +572,19 @@ impl HubTask {
             }
             Slice::Replaced => return Ok(()),
         };
+        self.send_events(events, from..next, bytes, lacks_memory)
+            .await
+    }
+
+    /// Sends the `events` of these `revisions`, as far as their previous values fit into `bytes`.
+    async fn send_events(
+        &mut self,
+        events: Vec<Arc<Event>>,
+        revisions: Range<i64>,
+        bytes: usize,
+        lacks_memory: bool,
+    ) -> Result<(), Fault> {
+        let (from, next) = (revisions.start, revisions.end);
         let mut wanted = self.core.with_previous_behind(&events, next).await;
         if self.core.defer_previous(&events, next, wanted.len()).await {
             wanted.clear();
@@ -588,7 +603,7 @@ impl HubTask {
         );
         let previous = self.serve_during(loading).await??;
         self.recheck_if_auth_changed().await;
-        match previous {
+        match &previous {
             Some(previous) => {
                 let has_gaps = !lacks_memory || previous.is_damaged;
                 let to = match previous.incomplete.first().filter(|_| has_gaps) {
@@ -605,6 +620,8 @@ impl HubTask {
             // Queue the watchers again, without sending anything.
             None => self.core.catch_up(&events, from, &mut Event::encoded).await,
         }
+        let is_long = events.len() > encoded::EVENTS_PER_STEP;
+        blocking_if(is_long, move || drop((events, previous))).await;
         Ok(())
     }
 }
