@@ -398,7 +398,10 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         let dir = TempDir::new("full");
         let (_disk, filler, mut server) = on_small_disk(dir.path(), engine, 128);
         server.restart();
-        assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
+        assert_eq!(fill(&server, 0, 98, 10_000).0, 98);
+        // Flush now, so that the next flush is a second away. A disk that fills during one restarts the member.
+        block_on(defragment(&server)).expect("flushed");
+        assert_eq!(fill(&server, 98, 100, 10_000).0, 2);
         fill_disk(&filler);
         wait_for_space_alarm(&server);
         let refusal = put_until(&server, false).expect("a refusal");
