@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use openraft::raft::AppendEntriesResponse;
 use openraft::vote::RaftLeaderId;
 use prost::Message;
+use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -65,6 +66,10 @@ use crate::runtime::threads::run_on;
 /// exceeds the 128 appends that a leader pipelines, so that appends never wait.
 const MAX_PENDING_REQUESTS: usize = 256;
 
+/// Requests for the sender's clients do not count towards that limit, because renewals would wait unread behind them.
+/// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.
+const MAX_CLIENT_REQUESTS: usize = 4096;
+
 /// With this many unapplied entries, a follower learns of no further commits. It is half of openraft's queue for them.
 const MAX_UNAPPLIED: u64 = 1 << 17;
 
@@ -79,6 +84,8 @@ struct Connection {
     introduction: OnceLock<Introduction>,
     /// The number of the last snapshot transfer that began on this connection.
     snapshot: AtomicU64,
+    /// One permit for each of [`MAX_CLIENT_REQUESTS`].
+    clients: Semaphore,
 }
 
 impl Node {
@@ -110,6 +117,7 @@ impl Node {
             is_addressed,
             introduction: OnceLock::new(),
             snapshot: AtomicU64::new(0),
+            clients: Semaphore::new(MAX_CLIENT_REQUESTS),
         });
         let (read, mut write) = tokio::io::split(Metered::new(wire, from));
         let mut frames = Frames::new(read);
@@ -117,6 +125,7 @@ impl Node {
         let mut answers = FuturesUnordered::new();
         let mut out = BytesMut::new();
         loop {
+            let for_clients = MAX_CLIENT_REQUESTS - connection.clients.available_permits();
             tokio::select! {
                 biased;
                 () = self.stopped() => return Ok(()),
@@ -128,7 +137,7 @@ impl Node {
                     send(&mut write, &out).await?;
                     out.clear();
                 }
-                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS => {
+                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
                     let Some((number, request)) = next? else {
                         return Ok(());
                     };
@@ -444,11 +453,12 @@ impl Connection {
     }
 
     /// Awaits `answer`, but fails shortly before the requesting member would time out. That member will retry, and its
-    /// abandoned requests would count towards [`MAX_PENDING_REQUESTS`].
+    /// abandoned requests would count towards [`MAX_CLIENT_REQUESTS`].
     async fn with_timeout<T>(
         &self,
         answer: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
+        let _permit = self.clients.try_acquire().map_err(|_| ApiError::NoLeader)?;
         // After an election timeout without a response, the sender closes the connection and fails all its requests.
         let limit = self.node.timing().election * 3 / 4;
         let answered = tokio::time::timeout(limit, answer).await;

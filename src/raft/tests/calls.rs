@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::machine::command::Quota;
+use crate::raft::peers::link::Ask;
+use crate::raft::peers::wire;
 use crate::runtime::clock::ManualClock;
 
 #[tokio::test]
@@ -91,6 +93,31 @@ async fn a_leader_that_is_behind_renews_many_leases() {
         let renewed = tokio::time::timeout(Duration::from_secs(10), renewals).await;
         renewed.expect("answers in time");
         assert!(node.status().committed > node.status().applied);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn forwarded_requests_are_read_while_many_wait_for_apply() {
+    let held = Arc::new(AtomicBool::new(false));
+    while_behind(&held, async |node| {
+        let (mut near, far) = tokio::io::duplex(1 << 20);
+        let waiting = std::iter::repeat_n(Ask::TimeToLive(Default::default()), 2048);
+        let mut out = bytes::BytesMut::new();
+        for (number, ask) in (0..).zip(waiting.chain([Ask::AppliedBefore(0)])) {
+            let request = kvpb::PeerRequest {
+                ask: Some(ask),
+                ..Default::default()
+            };
+            wire::write_frame(&mut out, number, &request);
+        }
+        wire::send(&mut near, &out).await.expect("sent");
+        let mut frames = wire::Frames::new(near);
+        let first = tokio::select! {
+            first = frames.next::<kvpb::PeerResponse>() => first,
+            ended = node.answer_all(9, Box::new(far)) => panic!("{ended:?}"),
+        };
+        assert_eq!(first.expect("a frame").expect("a response").0, 2048);
     })
     .await;
 }
