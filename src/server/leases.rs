@@ -27,9 +27,11 @@ const LEASES_PER_ENTRY: usize = 250;
 /// The pause between two log entries that revoke expired leases, while more leases have expired. It leaves about half
 /// of the time to other requests.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
-/// The pause between the expiries of two leases with many keys while memory is short. The first deletion is flushed and
-/// freed meanwhile.
-const LOW_MEMORY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause between the expiries of two leases with many keys while memory is short, or after a slow one. The first
+/// deletion is flushed and freed meanwhile, and the renewals that it has delayed are handled.
+const LARGE_PAUSE: Duration = Duration::from_secs(1);
+/// A deletion that needs more memory is large under any limit. It has over 100,000 keys.
+const LARGE_BYTES: usize = 64 << 20;
 /// Maximum number of lease checkpoints in one log entry, as in etcd.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
@@ -71,7 +73,7 @@ fn term(member: &Member) -> Option<u64> {
 }
 
 fn is_large(deletion_bytes: usize) -> bool {
-    deletion_bytes > memory::BUDGET.limit() / 32
+    deletion_bytes > LARGE_BYTES.min(memory::BUDGET.limit() / 32)
 }
 
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
@@ -120,8 +122,10 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     {
         Ok(()) => {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
-            if is_large(bytes) && bytes > memory::spare_for_deletion() {
-                *large_from = member.node.clock().uptime() + LOW_MEMORY_PAUSE;
+            let end = member.node.clock().uptime();
+            let is_slow = end > now + Lessor::SCAN_INTERVAL;
+            if is_large(bytes) && (is_slow || bytes > memory::spare_for_deletion()) {
+                *large_from = end + LARGE_PAUSE;
             }
             !expired(&member.node, now, *large_from).leases.is_empty()
         }
