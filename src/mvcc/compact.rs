@@ -274,6 +274,10 @@ impl Store {
             newest.is_none_or(|job| job.revision == self.compacted()),
             "each compaction continues where the previous one ends"
         );
+        if newest.is_none() {
+            // Only writes during a compaction enlarge its slices.
+            self.compactor.written = 0;
+        }
         begin_at(batch, revision);
         self.compactor.jobs.push_back(Job {
             revision,
