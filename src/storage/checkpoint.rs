@@ -28,9 +28,6 @@ const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
 
-/// The size limit of a block. A greater length in the file means corruption.
-const MAX_BLOCK_BYTES: usize = 64 << 20;
-
 /// The checkpoint file is synced each time that this many bytes were written to it. One large sync at the end would
 /// delay the log's syncs.
 const SYNC_BYTES: u64 = 4 << 20;
@@ -110,10 +107,7 @@ impl Writer {
 
     /// Appends a block, which must not be empty.
     pub fn append(&mut self, block: &[u8]) -> Result<()> {
-        assert!(
-            (1..=MAX_BLOCK_BYTES).contains(&block.len()),
-            "a block is empty or too large"
-        );
+        assert!(!block.is_empty(), "a block is empty");
         self.frame(block)
     }
 
@@ -234,7 +228,7 @@ impl Reader {
             return Ok(None);
         }
         let length = u32::from_le_bytes(self.take()?) as usize;
-        if length > MAX_BLOCK_BYTES || length as u64 > self.length {
+        if length as u64 > self.length {
             return Err(self.damaged());
         }
         self.fill(length + 4)?;
