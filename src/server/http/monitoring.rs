@@ -178,6 +178,7 @@ fn measure(member: &Member) {
         let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
         metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
     }
+    metrics::KNOWN_PEERS.reset();
     for known in member.node.cluster().members() {
         let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];
         let labels = [labels[0].as_str(), labels[1].as_str()];
