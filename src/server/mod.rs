@@ -91,6 +91,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     process::use_small_pages();
     net::raise_file_limit();
     report_panics();
+    if let Some(word) = args.iter().find(|word| word.to_str().is_none()) {
+        return refuse(&format!("the argument {word:?} is not valid UTF-8"));
+    }
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
     let environment = configure::environment();
