@@ -119,10 +119,13 @@ impl Login {
             Claim::Anonymous | Claim::Malformed => return None,
             Claim::Certificate(name) => User::find(member, name)?,
             Claim::Basic { user, password } => {
-                let hash = User::find(member, user)?.password;
+                // An unknown user takes as long as root, or the time would show which users exist.
+                let found = User::find(member, user);
+                let is_real = found.is_some();
+                let hash = found.or_else(|| User::find(member, ROOT))?.password;
                 let secret = Secret {
                     hash: hash.clone().into_bytes(),
-                    is_real: true,
+                    is_real,
                     ..Secret::default()
                 };
                 let passwords = &member.logins.passwords;
