@@ -111,7 +111,12 @@ impl Proposer {
         let mut in_flight = InFlight::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
         loop {
-            let to = *route.borrow_and_update();
+            let to = match *route.borrow_and_update() {
+                // An entry of a new term can be applied before its leader is reported. A proposal for the old leader
+                // would then not be repeated.
+                Route::To { term, .. } if term < *self.terms.borrow() => Route::Nowhere,
+                to => to,
+            };
             let max_in_flight = match self.log.is_sole_voter() {
                 true => ENTRIES_IN_FLIGHT,
                 false => ENTRIES_IN_FLIGHT_TO_OTHERS,
