@@ -652,18 +652,22 @@ impl Newcomer {
     }
 
     /// Returns true if another member is the leader, and has a quorum without this member.
+    /// Does not return while members respond without a leader, because they may be in an election.
     pub async fn have_leader(&self) -> bool {
-        let mut answers = self.ask_all(
-            self.own,
-            Lane::Control,
-            Ask::ReadIndex(ReadIndex::default()),
-        );
-        while let Some(answer) = answers.next().await {
-            if let Ok(Answer::ReadIndex(_)) = answer {
-                return true;
+        loop {
+            let ask = Ask::ReadIndex(ReadIndex::default());
+            let (mut answers, mut has_answer) = (self.ask_all(self.own, Lane::Control, ask), false);
+            while let Some(answer) = answers.next().await {
+                if let Ok(Answer::ReadIndex(_)) = answer {
+                    return true;
+                }
+                has_answer |= answer.is_ok();
             }
+            if !has_answer {
+                return false;
+            }
+            sleep(MIN_PAUSE).await;
         }
-        false
     }
 }
 
