@@ -26,6 +26,7 @@ etcd=go.etcd.io/etcd
 
 # The tags of 3.4 are not valid module versions. This is the commit of 3.4.13 that Kubernetes 1.20 depends on.
 build 3.4 $etcd@v0.5.0-alpha.5.0.20200910180754-dd1b699fc489 etcd=$etcd etcdctl=$etcd/etcdctl
-for version in 3.5.36 3.6.17 3.7.1; do
-    build "${version%.*}" "$etcd/server/v3@v$version $etcd/etcdutl/v3@v$version" etcd=$etcd/server/v3 etcdutl=$etcd/etcdutl/v3
+for version in 3.5.36 3.6.17 3.7.5; do
+    build "${version%.*}" "$etcd/server/v3@v$version $etcd/etcdctl/v3@v$version $etcd/etcdutl/v3@v$version" \
+        etcd=$etcd/server/v3 etcdctl=$etcd/etcdctl/v3 etcdutl=$etcd/etcdutl/v3
 done
