@@ -40,6 +40,7 @@ use crate::support::TempDir;
 use crate::support::eventually;
 use crate::support::initial_cluster;
 use crate::support::inject_delay;
+use crate::support::wait_until;
 
 pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
     let request = PutRequest {
@@ -407,6 +408,42 @@ async fn member_that_removes_itself_returns_the_remaining_members() {
     let left = removed.expect("an answer").into_inner().members;
     let is_gone = left.iter().all(|member| member.id != id);
     assert!(left.len() == 2 && is_gone, "{left:?}");
+}
+
+#[tokio::test]
+async fn removal_right_after_a_failure_is_rejected_if_it_would_cost_the_quorum() {
+    let dir = TempDir::new("removal-after-crash");
+    let servers = Server::start_cluster(dir.path(), 3, &[]);
+    for signal in ["-STOP", "-KILL"] {
+        // The cluster accepts a learner only after all members have been connected for a while.
+        let mut cluster = ClusterClient::new(servers[0].channel());
+        let learner = MemberAddRequest {
+            peer_ur_ls: vec!["http://127.0.0.1:1".into()],
+            is_learner: true,
+        };
+        let add = async || cluster.member_add(learner.clone()).await;
+        let added = eventually("a healthy cluster", add).await.into_inner();
+        let id = added.member.expect("the learner").id;
+        let removed = cluster.member_remove(MemberRemoveRequest { id }).await;
+        removed.expect("the quorum does not need a learner");
+
+        let at = leader(&servers).await;
+        let [leader, failed, other] = [0, 1, 2].map(|n| &servers[(at + n) % 3]);
+        let id = member_id(other).await.expect("it runs");
+        let mut cluster = ClusterClient::new(leader.channel());
+        failed.signal(signal);
+        // The signal may take effect only after `kill` has returned.
+        let stat = format!("/proc/{}/stat", failed.pid());
+        let state = || fs::read_to_string(&stat).expect("a child process");
+        wait_until("it has failed", || {
+            [") T ", ") Z "].iter().any(|it| state().contains(it))
+        });
+        let removed = cluster.member_remove(MemberRemoveRequest { id }).await;
+        let error = removed.expect_err("the quorum needs the member");
+        assert_eq!(error.message(), "etcdserver: unhealthy cluster");
+        eventually("a put", async || put(leader, "key").await).await;
+        failed.signal("-CONT");
+    }
 }
 
 #[tokio::test]

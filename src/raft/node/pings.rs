@@ -89,6 +89,15 @@ impl Node {
         }
     }
 
+    /// Pings the members that count as active, and returns when each has responded or counts as inactive.
+    pub(super) async fn ping_active_members(&self) {
+        let active = self.peers().active().into_iter();
+        let mut answers: FuturesUnordered<_> = active.map(|(id, _)| self.ping(id)).collect();
+        while let Some((id, answer, took)) = answers.next().await {
+            self.handle_ping_result(id, answer, took);
+        }
+    }
+
     /// Returns true if the leader's silence could reach an election timeout before the next regular ping.
     fn misses_heartbeats(&self) -> bool {
         let (now, timing) = (self.clock().uptime(), self.timing());
