@@ -149,6 +149,11 @@ impl Cluster {
         self.given_up.contains(&incarnation)
     }
 
+    /// Returns true if `--force-new-cluster` created this cluster.
+    pub fn is_forced(&self) -> bool {
+        !self.given_up.is_empty()
+    }
+
     /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set,
     /// and is then added to the list of former incarnations.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {

@@ -169,7 +169,8 @@ pub async fn start(mut options: Options, environment: Environment) -> Result<Nod
         // The data is outdated and no other members are known, so the start fails. If other members were known,
         // `Repair::identify` would already have asked them to replace this member.
         (Some(Note::Outdated(reason)), _) => Err(Fault::Misconfigured(format!(
-            "{reason}. Start this member with an --initial-cluster that lists the other members, to get their data"
+            "{reason}. To get the data of the other members, start this member with an --initial-cluster that lists \
+             them. To keep its own data instead, stop them, and start it once with --force-new-cluster"
         ))),
         _ => Node::start(options, environment).await,
     }

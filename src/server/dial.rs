@@ -35,6 +35,10 @@ pub const PROTOCOL: HeaderValue = HeaderValue::from_static("kv-peer");
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
+/// The sender's peer URLs, separated by commas. A greeting lacks them, because its sender may belong to no cluster yet.
+pub const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+/// In the response of `/members`: the IDs of the removed members, separated by commas.
+pub const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -87,7 +91,11 @@ impl Connect for PeerDialer {
         lane: Lane,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         let urls = self.known.lock().get(&to).cloned().unwrap_or_default();
-        let to = if lane == Lane::Hello { ANY_MEMBER } else { to };
+        let own_urls = self.known.lock().get(&from.member_id).cloned();
+        let (to, own_urls) = match lane {
+            Lane::Hello => (ANY_MEMBER, None),
+            _ => (to, own_urls.and_then(|it| it.join(",").try_into().ok())),
+        };
         let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
         let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);
         Box::pin(async move {
@@ -98,19 +106,26 @@ impl Connect for PeerDialer {
             // Try all URLs concurrently, so that an unresponsive one does not delay the others.
             let attempts = urls
                 .iter()
-                .map(|url| Box::pin(upgrade(&dialer, url, from, to)));
+                .map(|url| Box::pin(upgrade(&dialer, url, from, own_urls.clone(), to)));
             select_ok(attempts).await.map(|(wire, _)| wire)
         })
     }
 }
 
-async fn upgrade(dialer: &Dialer, url: &str, from: Identity, to: u64) -> io::Result<Box<dyn Wire>> {
+async fn upgrade(
+    dialer: &Dialer,
+    url: &str,
+    from: Identity,
+    own_urls: Option<HeaderValue>,
+    to: u64,
+) -> io::Result<Box<dyn Wire>> {
     let url = Url::parse(url).map_err(io::Error::other)?;
     let target = url.target();
     let mut request = Dialer::request(&target, PATH, Bytes::new())?;
     let headers = request.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, PROTOCOL);
+    headers.extend(own_urls.map(|urls| (PEER_URLS, urls)));
     for (name, id) in [
         (CLUSTER_ID, from.cluster_id),
         (FROM, from.member_id),

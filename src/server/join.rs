@@ -44,6 +44,13 @@ struct Row {
     client_urls: Vec<String>,
 }
 
+/// The response of `/members`.
+struct MemberList {
+    cluster_id: u64,
+    rows: Vec<Row>,
+    removed: Vec<u64>,
+}
+
 /// The addresses of the other members in `--initial-cluster`.
 pub fn others(config: &Config) -> Vec<Url> {
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
@@ -61,13 +68,13 @@ pub async fn find_by_address(
     dialer: &Dialer,
     other: &Url,
 ) -> Result<KnownMember, String> {
-    let (cluster_id, rows) = fetch_members(dialer, slice::from_ref(other)).await?;
+    let list = fetch_members(dialer, slice::from_ref(other)).await?;
     let urls = config.advertise_peer.clone();
-    let (own, rows) = blocking(move || (find_own(&urls, &rows, resolve), rows)).await;
+    let (own, list) = blocking(move || (find_own(&urls, &list.rows, resolve), list)).await;
     let own = own.ok_or(
         "no member of the cluster has this member's peer URLs; check --initial-advertise-peer-urls",
     )?;
-    Ok(known(cluster_id, own, rows))
+    Ok(known(own, list))
 }
 
 fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
@@ -77,7 +84,12 @@ fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
     found.map(|row| row.id)
 }
 
-fn known(cluster_id: u64, own: u64, rows: Vec<Row>) -> KnownMember {
+fn known(own: u64, list: MemberList) -> KnownMember {
+    let MemberList {
+        cluster_id,
+        rows,
+        removed,
+    } = list;
     let voters = rows.iter().filter(|row| !row.is_learner);
     let (all, others) = (
         voters.clone().count(),
@@ -92,6 +104,7 @@ fn known(cluster_id: u64, own: u64, rows: Vec<Row>) -> KnownMember {
             .into_iter()
             .map(|row| (row.id, row.peer_urls))
             .collect(),
+        removed,
         dispensable: others > all / 2,
     }
 }
@@ -114,17 +127,17 @@ pub async fn find_by_name(
     members: &Members,
 ) -> Result<KnownMember, String> {
     let others = others(config);
-    let (cluster_id, rows) = fetch_members(dialer, &others).await?;
+    let list = fetch_members(dialer, &others).await?;
     check_versions(dialer, &others).await?;
     let urls = config.advertise_peer.clone();
-    let (own, rows) = blocking(move || (find_own(&urls, &rows, resolve), rows)).await;
+    let (own, list) = blocking(move || (find_own(&urls, &list.rows, resolve), list)).await;
     let has_run = |row: &Row| Some(row.id) == own && !row.client_urls.is_empty();
     if let Some(own) = own
-        && rows.iter().any(has_run)
+        && list.rows.iter().any(has_run)
     {
-        return Ok(known(cluster_id, own, rows));
+        return Ok(known(own, list));
     }
-    let learners = rows.iter().filter(|row| row.is_learner).count();
+    let learners = list.rows.iter().filter(|row| row.is_learner).count();
     if learners > config.max_learners {
         let text = format!(
             "the cluster has {learners} learners, more than --max-learners={} allows; start this member with a higher limit",
@@ -133,31 +146,41 @@ pub async fn find_by_name(
         return Err(text);
     }
     let (name, members) = (config.name.clone(), members.clone());
-    let (own, rows) = blocking(move || (find(&name, &members, &rows, resolve), rows)).await;
-    Ok(known(cluster_id, own?, rows))
+    let (own, list) = blocking(move || (find(&name, &members, &list.rows, resolve), list)).await;
+    Ok(known(own?, list))
 }
 
-fn read_rows(page: Page) -> Option<Vec<Row>> {
-    let is_success = page.status.is_success();
-    serde_json::from_slice(&page.body)
-        .ok()
-        .filter(|_| is_success)
+fn read_members(page: &Page) -> Option<MemberList> {
+    let removed = page.headers.get(dial::REMOVED);
+    let removed = removed
+        .and_then(|ids| ids.to_str().ok())
+        .unwrap_or_default();
+    let removed = removed
+        .split(',')
+        .flat_map(|id| u64::from_str_radix(id, 16));
+    let list = MemberList {
+        cluster_id: dial::cluster_id(page)?,
+        rows: serde_json::from_slice(&page.body).ok()?,
+        removed: removed.collect(),
+    };
+    page.status.is_success().then_some(list)
 }
 
-async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<(u64, Vec<Row>), String> {
+async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, String> {
     let mut sorted = others.to_vec();
     sorted.sort();
     for url in sorted {
         match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
             // Status 503 means that the other member is still starting: try the next one.
             Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {}
-            Ok(page) => {
-                let id = dial::cluster_id(&page);
-                if let (Some(id), Some(rows)) = (id, read_rows(page)) {
-                    return Ok((id, rows));
+            Ok(page) => match read_members(&page) {
+                // The other member has not applied any entry yet.
+                Some(list) if list.rows.is_empty() => {}
+                Some(list) => return Ok(list),
+                None => {
+                    warn!(address = %url, "cannot read the member list that another member returned")
                 }
-                warn!(address = %url, "cannot read the member list that another member returned");
-            }
+            },
             Err(error) => warn!(
                 address = %url,
                 error = %error,

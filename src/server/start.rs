@@ -31,6 +31,7 @@ use super::repair;
 use super::router::settings;
 use super::running::Running;
 use super::running::Security;
+use super::startup_listener::Callers;
 use super::startup_listener::StartupListener;
 use super::startup_log;
 use super::tls::Tls;
@@ -327,9 +328,17 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         }
         false => BTreeMap::new(),
     };
-    let find = || match blank {
-        true => join::find_by_name(config, &tls.dialer, &members).boxed(),
-        false => repair::find(config, &tls.dialer, &others).boxed(),
+    let callers = Callers::default();
+    let find = || {
+        let callers = Vec::from_iter(callers.lock().iter().cloned());
+        match blank {
+            // The flags of a cluster's first member list no others, so ask those that have connected.
+            true if others.is_empty() && !callers.is_empty() => {
+                async move { repair::find(config, &tls.dialer, &callers).await }.boxed()
+            }
+            true => join::find_by_name(config, &tls.dialer, &members).boxed(),
+            false => repair::find(config, &tls.dialer, &others).boxed(),
+        }
     };
     let settings = Settings {
         tls: tls.peer.clone(),
@@ -337,7 +346,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         ..settings(config, true, false)
     };
     let receive: &Receive<'_> = &|newcomer, decision| {
-        let listener = StartupListener::for_peers(&newcomer, peer, &settings);
+        let listener = StartupListener::for_peers(&newcomer, &callers, peer, &settings);
         async move {
             let listener = listener.map_err(|error| error.to_string())?;
             let state = decision.await;

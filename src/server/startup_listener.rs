@@ -1,11 +1,13 @@
 //! Serves the peer and metrics addresses during startup, until the Raft node runs.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
 use http::Request;
 use http::Response;
 use http::StatusCode;
+use parking_lot::Mutex;
 
 use super::body::Body;
 use super::dial;
@@ -18,12 +20,16 @@ use crate::net::Bound;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Settings;
+use crate::net::Url;
 use crate::raft::Newcomer;
 use crate::runtime::supervisor::Group;
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::supervisor::Tasks;
 use crate::runtime::task::Tracker;
 use crate::runtime::threads::Threads;
+
+/// The peer URLs of the running members that have connected during startup.
+pub type Callers = Arc<Mutex<BTreeSet<Url>>>;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
 pub struct StartupListener {
@@ -32,13 +38,16 @@ pub struct StartupListener {
 
 impl StartupListener {
     /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
+    /// Adds the peer URLs of these members to `callers`.
     pub fn for_peers(
         newcomer: &Arc<Newcomer>,
+        callers: &Callers,
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
         let service = Peers {
             newcomer: newcomer.clone(),
+            callers: callers.clone(),
             peer_connections: Tracker::default(),
         };
         StartupListener::open(service, sockets, settings)
@@ -85,6 +94,7 @@ impl Drop for StartupListener {
 
 struct Peers {
     newcomer: Arc<Newcomer>,
+    callers: Callers,
     peer_connections: Tracker,
 }
 
@@ -99,10 +109,15 @@ impl net::Service for Peers {
         let newcomer = self.newcomer.clone();
         let own = newcomer.identity();
         let has_id = peer::read_id(&request, dial::CLUSTER_ID) == Some(own.cluster_id);
+        let urls = peer::sender_urls(&request).and_then(|urls| Url::parse_list(urls).ok());
+        let is_running = urls.is_some();
+        self.callers.lock().extend(urls.into_iter().flatten());
         let serve = async move |from, wire| newcomer.serve(from, wire).await;
         let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
         if response.status() == StatusCode::PRECONDITION_FAILED {
-            self.newcomer.meet_running_cluster(has_id);
+            if has_id || is_running {
+                self.newcomer.meet_running_cluster(has_id);
+            }
             // This member has not joined a cluster yet, so respond with 503 and not with a cluster ID mismatch.
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }

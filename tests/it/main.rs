@@ -44,6 +44,7 @@ mod local_cluster;
 mod locks;
 mod machine;
 mod membership_disk_loss;
+mod membership_founders;
 mod membership_restore;
 mod memory;
 mod mvcc;

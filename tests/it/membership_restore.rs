@@ -28,13 +28,13 @@ fn run(words: &[&str]) {
     assert!(output.status.success(), "{words:?}: {output:?}");
 }
 
-fn save(server: &Server, file: &str) {
+pub fn save(server: &Server, file: &str) {
     let endpoint = format!("--endpoints={}", server.client_url());
     run(&["ctl", &endpoint, "snapshot", "save", file]);
 }
 
 /// Replaces the data directory of a stopped member with one restored from a snapshot.
-fn restore(servers: &[Server], number: usize, file: &str) {
+pub fn restore(servers: &[Server], number: usize, file: &str) {
     let server = &servers[number];
     fs::remove_dir_all(server.data_dir()).expect("a directory");
     run(&[

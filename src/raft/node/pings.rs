@@ -33,6 +33,10 @@ use crate::text;
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only
+/// briefly for a ping before it founds a new cluster: see `start/newcomer.rs`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// This process stops if another process has responded at its peer address for this many election timeouts.
 const DUPLICATE_ELECTIONS: u32 = 5;
 
@@ -51,8 +55,11 @@ impl Node {
                 Some((id, answer, took)) = answers.next() => {
                     asked.remove(&id);
                     self.handle_ping_result(id, answer, took);
+                    if !self.peers().is_active(id) {
+                        next = next.min(Instant::now() + RETRY_INTERVAL);
+                    }
                 }
-                // Ping a member as soon as it connects, because requests may be waiting for it to count as healthy.
+                // Ping a member as soon as it connects or disconnects. Requests may be waiting for it to count as healthy.
                 () = self.peers().changed.notified() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
                     let (term, led) = (self.term(), self.has_leader());
@@ -116,8 +123,9 @@ impl Node {
         let (_, effective) = self.effective();
         let cluster = self.cluster();
         let mut others = BTreeSet::new();
+        // The links also learn this member's own URLs, which they send with each new connection.
         let mut learn = |id, urls: &[String]| {
-            if id != own && others.insert(id) {
+            if others.insert(id) {
                 self.links().learn(id, urls);
             }
         };
@@ -128,6 +136,7 @@ impl Node {
         for member in cluster.members() {
             learn(member.id, &member.peer_ur_ls);
         }
+        others.remove(&own);
         others
     }
 
@@ -212,16 +221,16 @@ impl Node {
         if self.has_leader() {
             return warn!(
                 "foreign-members" = ?raw(members),
-                "refusing members of another cluster, because a backup was restored or members were started without \
-                 their data. The refused members may have the only copy of your data. If you do not need it: to add them \
+                "refusing members of another cluster: they have another --initial-cluster-token, a backup was restored, \
+                 or members were started without their data. The refused members may have the only copy of your data. If you do not need it: to add them \
                  to this cluster, stop them, empty their data directories and start them with \
                  --initial-cluster-state=existing"
             );
         }
         error!(
             "foreign-members" = ?raw(members),
-            "other members belong to another cluster, because a backup was restored, or members were started without \
-             their data or with --force-new-cluster. Before you delete anything, check whether the other members have \
+            "other members belong to another cluster: they have another --initial-cluster-token, a backup was restored, \
+             or members were started without their data or with --force-new-cluster. Before you delete anything, check whether the other members have \
              your data, with `kv ctl endpoint status`. If not, stop them, and restart this member with \
              --force-new-cluster. If they do, stop this member, empty its data directory, and start it with \
              --initial-cluster-state=existing"

@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::Node;
 use super::Stall;
+use crate::cluster::cluster_id;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
@@ -94,6 +95,7 @@ impl Node {
         self.peers().connected(from);
         let served = self.answer_requests(from, wire, true).await;
         if self.peers().disconnected(from) {
+            self.peers().changed.notify_one();
             self.on_disconnect(from);
         }
         served
@@ -235,6 +237,25 @@ impl Node {
             non_founder: false,
             member_id: self.identity().member_id,
             process: 0,
+        }
+    }
+
+    /// Called when a running member connects whose cluster has this member's cluster ID or member ID. Stops this member
+    /// if it has founded its cluster alone and without data, and has never known `from`. This member has then lost its
+    /// disk, and the others were unreachable when it started.
+    ///
+    /// A cluster from a restore, an import or `--force-new-cluster` continues: the operator has chosen its data.
+    pub fn stop_if_founded_again(&self, from: u64, peer_urls: &str) {
+        let (own, cluster) = (self.identity(), self.cluster());
+        let began_empty = own.cluster_id == cluster_id(&[own.member_id])
+            && !cluster.is_imported()
+            && !cluster.is_forced();
+        if began_empty && self.is_alone_and_never_knew(from) {
+            self.end(&Fault::Outdated(format!(
+                "unknown member {from:x} at {peer_urls} has connected with the ID of this cluster: this member was \
+                 started without its data, or with an older copy, while the others were unreachable. Its files are \
+                 kept, and have the only copy of the writes that it has accepted since"
+            )));
         }
     }
 

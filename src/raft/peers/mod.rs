@@ -49,7 +49,7 @@ const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Peers {
     /// The state of each peer, by member ID.
     known: Mutex<BTreeMap<u64, Peer>>,
-    /// Notified when a member without a connection opens one.
+    /// Notified when a member opens its first connection, or closes its last one.
     pub(super) changed: Notify,
     pub(super) foreign: Foreign,
 }

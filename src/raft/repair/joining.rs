@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use tracing::info;
+use tracing::warn;
 
 use super::Decision;
 use super::Receive;
@@ -17,6 +18,7 @@ use crate::raft::start::newcomer;
 use crate::raft::start::newcomer::Find;
 use crate::raft::start::newcomer::KnownMember;
 use crate::raft::start::newcomer::Newcomer;
+use crate::raft::start::newcomer::OTHER_TOKEN;
 
 /// How a starting member communicates with the other members. `'a` is the lifetime of a [`Decision`].
 pub struct Joining<'a, 'b> {
@@ -49,35 +51,44 @@ impl<'a> Joining<'a, '_> {
 
     /// For a member without any files: founds the cluster if the flags describe a new one, or joins the running one.
     pub(super) async fn found_or_join(&self, initial: &Initial) -> Result<InitialState, Fault> {
-        if initial.state == InitialState::New {
-            match self.found(initial).await? {
-                InitialState::Existing(None) => {
-                    info!("the cluster runs already, so this member joins it again");
-                }
-                state => return Ok(state),
-            }
+        if initial.state != InitialState::New {
+            let known = (self.find)().await.map_err(Fault::CannotJoin)?;
+            return self.join(known).await.map_err(Fault::CannotJoin);
         }
-        let joined = match (self.find)().await {
-            Ok(known) => self.join(known).await,
-            Err(reason) if initial.state == InitialState::New => Err(format!(
+        let founder = Arc::new(Newcomer::founder(initial, self.connect.clone())?);
+        let state = self.found(&founder, initial.is_local()).await;
+        let state = state.map_err(Fault::CannotJoin)?;
+        if state != InitialState::Existing(None) {
+            return Ok(state);
+        }
+        let joined = match find_with_retries(self.find).await {
+            Ok(known) if founder.has_token_of(&known) => {
+                info!("the cluster runs already, so this member joins it again");
+                self.join(known).await
+            }
+            Ok(_) if founder.is_alone() => {
+                warn!("{OTHER_TOKEN}");
+                Ok(InitialState::New)
+            }
+            Ok(_) => Err(OTHER_TOKEN.into()),
+            Err(reason) => Err(format!(
                 "the cluster of this member runs already, but cannot be joined: {reason}. Start this member with \
                  an --initial-cluster that lists all members which \"member list\" shows. If this is to be a new \
                  cluster, stop the members of the other one, or remove this member there with \"member remove\""
             )),
-            Err(reason) => Err(reason),
         };
         joined.map_err(Fault::CannotJoin)
     }
 
-    /// Negotiates with the other founders. Returns `Existing(None)` if the cluster is already running.
-    async fn found(&self, initial: &Initial) -> Result<InitialState, Fault> {
-        let founder = Arc::new(Newcomer::founder(initial, self.connect.clone())?);
-        if founder.is_alone() && initial.is_local() {
-            return Ok(InitialState::New);
-        }
+    /// Negotiates with the other founders. Returns `Existing(None)` if a cluster is already running.
+    fn found(&self, founder: &Arc<Newcomer>, is_local: bool) -> Decision<'a> {
         let (newcomer, find) = (founder.clone(), self.find);
-        let founded = async move { newcomer.found(find).await };
-        let founded = (self.receive)(founder, founded.boxed()).await;
-        founded.map_err(Fault::CannotJoin)
+        let founded = async move {
+            if newcomer.is_alone() && is_local {
+                return Ok(newcomer.found_locally().await);
+            }
+            newcomer.found(find).await
+        };
+        (self.receive)(founder.clone(), founded.boxed())
     }
 }

@@ -70,6 +70,7 @@ impl Others {
         Ok(KnownMember {
             own: self.identity(),
             members: [SILENT, FOLLOWER, LEADER].map(|id| (id, vec![])).into(),
+            removed: Vec::new(),
             dispensable: true,
         })
     }

@@ -21,7 +21,9 @@
 //!   because the missing one may know of a running cluster.
 //! * The membership may have changed since the cluster was founded. If a member that is not in `--initial-cluster`
 //!   connects to a founder, the cluster exists. No founder that learns of this founds another cluster: see
-//!   [`Newcomer::serve`], and [`Node::serve`] for a member that founded its cluster alone.
+//!   [`Newcomer::serve`]. The flags of a sole founder list no other members, so it waits briefly for such a connection.
+//!   If one comes only later, [`Node::stop_if_founded_again`] stops the member.
+//! * A founder joins only a cluster that was founded with its `--initial-cluster-token`: see [`Newcomer::has_token_of`].
 //! * A founder that cannot tell whether the cluster exists waits. After a power failure, the members with data may take
 //!   minutes to start.
 //! * Flags are sometimes copied unchanged from one machine to the next. So every response contains the sender's ID and
@@ -95,8 +97,12 @@ const SELF_CHECK_RETRY_TIME: Duration = Duration::from_secs(1);
 /// connections but does not respond: that process is still starting, and may have the cluster's data.
 ///
 /// A sole founder also waits this long, because it may have lost its data and the other members will then connect. They
-/// try twice a second, but an attempt that began before this host was up takes two seconds.
+/// try ten times a second, but an attempt that began before this host was up takes two seconds.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a sole founder waits for members on its own machine, whose attempts fail at once. This is the case with the
+/// default flags, so the time allows for several attempts, and for a start within a second.
+const LOCAL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// After an unknown member has connected, how long a founder waits for the other founders to report whether they know
 /// that member.
@@ -111,6 +117,11 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The error text that names the usual cause of two processes with the same identity.
 const COPIED_FLAGS: &str =
     "Two members probably have the same flags: give each member its own --name and peer URL";
+
+/// The message of a founder that meets a running cluster with another token.
+pub const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
+    or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
+    or start it with --initial-cluster-state=existing and an empty data directory";
 
 /// A member without a log.
 pub struct Newcomer {
@@ -138,6 +149,8 @@ pub struct KnownMember {
     pub own: Identity,
     /// The IDs and peer URLs of all members, including this one.
     pub members: Vec<(u64, Vec<String>)>,
+    /// The IDs of all members that the cluster has removed.
+    pub removed: Vec<u64>,
     /// True if the other voters are a majority without this member.
     pub dispensable: bool,
 }
@@ -214,6 +227,16 @@ impl Newcomer {
         self.others.is_empty()
     }
 
+    /// Returns true if the cluster of `known` was founded with the token of this founder, also if it was restored or has
+    /// changed its members. The ID of a founder is derived from the token, and a cluster keeps the IDs of removed members.
+    pub fn has_token_of(&self, known: &KnownMember) -> bool {
+        let members = known.members.iter().map(|(id, _)| id);
+        known.own.cluster_id == self.own.cluster_id
+            || members
+                .chain(&known.removed)
+                .any(|id| self.urls.contains_key(id))
+    }
+
     /// Serves another member's connection until it ends or this member starts. Replies to a greeting that this member
     /// has not started yet, and rejects all other requests.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
@@ -261,7 +284,7 @@ impl Newcomer {
 
     /// Called when a running cluster has another member at this member's address. Prevents founding in two cases:
     /// - `has_id`: that cluster has this member's cluster ID, so it has replaced this member.
-    /// - This member is a sole founder. That cluster is then probably its own, restored from a backup.
+    /// - This member is a sole founder. That cluster may be its own, restored from a backup: the token decides.
     pub fn meet_running_cluster(&self, has_id: bool) {
         self.note_non_founder(has_id || self.is_alone());
     }
@@ -290,6 +313,13 @@ impl Newcomer {
         state
     }
 
+    /// Like [`Newcomer::found`], for a sole founder that only its own machine can reach.
+    pub async fn found_locally(&self) -> InitialState {
+        let met = tokio::time::timeout(LOCAL_TIMEOUT, self.changed.notified()).await;
+        self.decided.cancel();
+        met.map_or(InitialState::New, |()| InitialState::Existing(None))
+    }
+
     async fn decide(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let start = Instant::now();
         let mut log_at = start + LOG_INTERVAL;
@@ -298,12 +328,14 @@ impl Newcomer {
         let mut reason = String::new();
         let mut doubts = BTreeSet::new();
         let mut absent = BTreeSet::new();
-        let mut met_other_cluster = false;
+        // The founders at whose addresses a cluster with another ID runs, and whether that cluster is unrelated.
+        let (mut mismatched, mut is_unrelated) = (BTreeSet::new(), false);
         loop {
             let missing = &self.others - &*self.waiting.lock();
             let waited = start.elapsed();
             let is_majority = missing.len() * 2 < self.others.len() + 1;
-            let is_enough = is_majority && missing.is_subset(&absent) && doubts.is_empty();
+            let has_doubts = !doubts.is_empty() || !mismatched.is_empty() && !is_unrelated;
+            let is_enough = is_majority && missing.is_subset(&absent) && !has_doubts;
             if let Some(state) = self.conclude(&missing, is_enough, waited).await? {
                 return Ok(state);
             }
@@ -311,7 +343,9 @@ impl Newcomer {
                 Some((id, answer)) = greetings.next() => {
                     self.check_unique(id, &answer)?;
                     let kind = answer.as_ref().map_err(io::Error::kind).err();
-                    met_other_cluster |= kind == Some(io::ErrorKind::PermissionDenied);
+                    if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
+                        (log_at, is_unrelated) = (Instant::now(), false);
+                    }
                     let is_absent = kind != Some(io::ErrorKind::TimedOut)
                         && start.elapsed() >= FOUNDERS_TIMEOUT;
                     match is_absent {
@@ -334,11 +368,19 @@ impl Newcomer {
                 () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
                 () = sleep_until(log_at) => {
                     log_at += LOG_INTERVAL;
-                    // Look for a restored cluster, whose ID differs from the ID that is derived from the flags.
-                    if met_other_cluster && find().await.is_ok() {
-                        return Ok(InitialState::Existing(None));
+                    if mismatched.is_empty() {
+                        self.log_waiting(&missing, &reason);
+                        continue;
                     }
-                    self.log_waiting(&missing, &reason);
+                    // The flags describe another ID if the cluster was restored, or was founded by other members.
+                    match find().await {
+                        Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
+                            return Ok(InitialState::Existing(None));
+                        }
+                        Ok(_) => is_unrelated = true,
+                        Err(why) => reason = why,
+                    }
+                    warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
                 }
             }
         }
@@ -372,13 +414,16 @@ impl Newcomer {
         Ok(None)
     }
 
+    fn urls_of(&self, ids: &BTreeSet<u64>) -> String {
+        Vec::from_iter(ids.iter().map(|id| &*self.urls[id])).join(" and ")
+    }
+
     fn log_waiting(&self, missing: &BTreeSet<u64>, reason: &str) {
-        let missing: Vec<&str> = missing.iter().map(|id| &*self.urls[id]).collect();
         warn!(
             reason,
             "this member has no data; waiting for the members of --initial-cluster at {}, to find out \
              whether the cluster already exists",
-            missing.join(" and ")
+            self.urls_of(missing)
         );
     }
 
@@ -454,9 +499,6 @@ impl Newcomer {
             }
             Ok(Answer::Refusal(refusal)) if refusal.removed => Verdict::Gone,
             Ok(answer) => Verdict::Open(format!("unexpected response: {answer:?}")),
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                Verdict::Doubt(error.to_string())
-            }
             Err(error) => Verdict::Open(error.to_string()),
         }
     }

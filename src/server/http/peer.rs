@@ -139,7 +139,11 @@ fn members(member: &Member) -> Response<Body> {
         })
         .collect();
     let text = format!("[{}]\n", rows.join(","));
-    with_cluster(member.identity(), answer(StatusCode::OK, JSON, text))
+    let mut response = answer(StatusCode::OK, JSON, text);
+    let removed = Vec::from_iter(member.node.cluster().removed().map(|id| format!("{id:x}")));
+    let removed = HeaderValue::try_from(removed.join(",")).expect("hex digits and commas");
+    response.headers_mut().insert(dial::REMOVED, removed);
+    with_cluster(member.identity(), response)
 }
 
 async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
@@ -194,6 +198,11 @@ pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> 
     u64::from_str_radix(value, 16).ok()
 }
 
+/// Returns the peer URLs of the sender, if it is a member of a running cluster.
+pub fn sender_urls(request: &Request<RequestBody>) -> Option<&str> {
+    request.headers().get(dial::PEER_URLS)?.to_str().ok()
+}
+
 /// Accepts a peer connection that is addressed to this member or to any member.
 ///
 /// A removed sender is accepted with any recipient ID, so that it learns of its removal. All members that it knows may
@@ -204,12 +213,16 @@ fn accept_peer(
     request: Request<RequestBody>,
 ) -> Response<Body> {
     let own = node.identity();
-    if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
-        && let Some(from) = read_id(&request, FROM)
-    {
-        node.record_foreign(from);
-    }
+    let has_cluster_id = read_id(&request, CLUSTER_ID) == Some(own.cluster_id);
     let is_recipient = read_id(&request, TO) == Some(own.member_id);
+    if let Some(from) = read_id(&request, FROM) {
+        if !has_cluster_id {
+            node.record_foreign(from);
+        }
+        if let Some(urls) = sender_urls(&request).filter(|_| has_cluster_id || is_recipient) {
+            node.stop_if_founded_again(from, urls);
+        }
+    }
     let is_removed = |from| node.cluster().is_removed(from);
     let here = node.clone();
     let serve = async move |from, wire| match is_recipient {
