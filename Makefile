@@ -1,4 +1,4 @@
-# Targets for developers and CI. `make build` and `make test` need only Rust and a C compiler.
+# Targets for developers and CI. `make run` and `make test` need only Rust and a C compiler.
 
 # `sudo make install` may not find rustc.
 TARGET  := $(or $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p'),$(shell uname -m)-unknown-linux-gnu)
@@ -17,10 +17,14 @@ build:
 	$(CARGO) build --release
 
 test:
-	$(CARGO) test
+	tests/tools.sh
+	$(CARGO) test --no-fail-fast
 
+# Starts one member, with its data in ./default.etcd.
 run: build
-	$(RELEASE) server
+	@printf '\nWhen the server is listening, type in another terminal:\n\n    %s\n    %s\n    %s\n\n' \
+		'export PATH="$(abspath $(dir $(RELEASE))):$$PATH"' 'kv put greeting hello' 'kv get greeting'
+	@$(RELEASE) server
 
 # Benchmarks kv against a real etcd: ETCD=path [BENCHMARK=path] [PAIRS=5] [QUICK=1] [ONLY=S1,S4] [ENGINE=redb]
 # [KEYS=1000000].
@@ -72,10 +76,11 @@ sim:
 		$(CARGO) test --profile sim --test it -- sim::run::clusters --nocapture
 
 # Kills, pauses, partitions, corrupts and replaces real members under load: ROUNDS=200 faults, and REPLACED=50
-# member replacements in a row.
+# member replacements in a row. Then the first member of a cluster loses its disk WIPES=50 times.
 chaos: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_CHAOS_ROUNDS=$${ROUNDS:-200} KV_CHAOS_REPLACED=$${REPLACED:-50} \
 		$(CARGO) test --test it -- sim::chaos:: --nocapture --test-threads=1
+	KV_BIN=$(CURDIR)/$(RELEASE) KV_WIPES=$${WIPES:-50} $(CARGO) test --test it -- first_member_with_an_empty_disk --nocapture
 
 # Runs three members under full load for DURATION=3600 seconds.
 soak: build
@@ -123,17 +128,12 @@ golden: build links
 		--etcd "$(CURDIR)/target/links/etcd" --etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
 		$(SCENARIOS:%=--only '%') $(EXCEPT:%=--skip '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
 
-# This test has a race: it fails if it ends before its own writers get their responses. That happened in 7 of 300 runs
-# with kv. With etcd it happened in 0 of 100 runs, and in 2 of 40 on a busy machine. So it runs alone, with 3 attempts.
-RACY = TestProgressNeverOvertakesEvents
-
 # Runs etcd's own Go client against clusters of one to five members. Skips the tests in tests/left-out.txt.
 conformance: export KV_SERVER = $(CURDIR)/$(RELEASE) server
 conformance: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance: build links
 	cd tests/compat/conformance && go test -count=1 -parallel $(JOBS) ./kv ./watch ./lease ./maintenance ./cluster ./auth ./tls ./gateway ./concurrency \
-		-skip "$$(awk '$$1 == "conformance" { printf "^%s$$|", $$2 }' $(CURDIR)/tests/left-out.txt)^$(RACY)$$"
-	cd tests/compat/conformance && racy() { go test -count=1 ./watch -run '^$(RACY)$$'; } && { racy || racy || racy; }
+		-skip "$$(awk '$$1 == "conformance" { print "^" $$2 "$$" }' $(CURDIR)/tests/left-out.txt | paste -sd '|')"
 
 # Runs real Kubernetes API servers with OBJECTS=3000 objects on three members, while members are killed and replaced.
 # The first run compiles Kubernetes, which takes half an hour of CPU time.
@@ -171,7 +171,7 @@ conformance-proxy: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance-proxy: build links
 	cd tests/compat/conformance && go test -count=1 -parallel $$((2 * $(JOBS))) ./kv ./lease ./auth ./concurrency \
 		$(if $(SHORT),,./watch ./maintenance ./cluster ./gateway ./tls) \
-		-skip "$$(awk '$$1 == "conformance" || $$1 == "proxy" { printf "^%s$$|", $$2 }' $(CURDIR)/tests/left-out.txt)^$(RACY)$$"
+		-skip "$$(awk '$$1 == "conformance" || $$1 == "proxy" { print "^" $$2 "$$" }' $(CURDIR)/tests/left-out.txt | paste -sd '|')"
 
 .PHONY: links
 links: build

@@ -36,7 +36,7 @@ fn matches_pattern(shown: &str, wanted: &str) -> bool {
 /// Builds a script that prints and then runs each command of a page. A line that starts with `> ` continues the
 /// command.
 fn script(before: &str, lines: &[&str]) -> String {
-    let mut script = format!("ip link set lo up\n{before}\n");
+    let mut script = format!("PATH=$PATH:/usr/sbin:/sbin ip link set lo up\n{before}\n");
     let mut lines = lines.iter().peekable();
     while let Some(line) = lines.next() {
         let Some(command) = line.strip_prefix("$ ") else {
@@ -78,20 +78,11 @@ fn run_guide(name: &str) {
     run_page(&page, timeouts);
 }
 
-/// Runs `before` and the commands of a page, and compares the output. Retries once, because `kv doctor` reports a
-/// member that a busy machine has paused for two seconds.
+/// Runs `before` and the commands of a page in their own directory and network namespace, for at most ten minutes, and
+/// compares the output.
 fn run_page(page: &str, before: &str) {
     let typed = typed(page);
     assert!(typed.len() > 5, "{typed:?}");
-    if let Err(first) = attempt(&typed, before) {
-        println!("{first}");
-        attempt(&typed, before).unwrap_or_else(|second| panic!("{second}"));
-    }
-}
-
-/// Runs the commands in their own directory and network namespace, for at most ten minutes. Returns the actual output
-/// as the error if it differs from the page.
-fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
     let dir = TempDir::new("guide");
     let programs = binary().parent().expect("a directory").to_path_buf();
     let path = std::env::var("PATH").unwrap_or_default();
@@ -108,7 +99,7 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
             "--mount-proc",
             "bash",
             "-c",
-            &script(before, typed),
+            &script(before, &typed),
         ])
         .current_dir(dir.path())
         .env("PATH", format!("{}:{path}", programs.display()))
@@ -122,14 +113,12 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
         .iter()
         .zip(&shown)
         .position(|(wanted, shown)| !matches_pattern(shown, wanted));
-    match all && differs.is_none() {
-        true => Ok(()),
-        false => Err(format!(
-            "line {differs:?}\n{}\n{}",
-            shown.join("\n"),
-            String::from_utf8_lossy(&output.stderr)
-        )),
-    }
+    assert!(
+        all && differs.is_none(),
+        "line {differs:?}\n{}\n{}",
+        shown.join("\n"),
+        String::from_utf8_lossy(&output.stderr)
+    );
 }
 
 /// Returns commands that simulate a machine without kv and etcd, with a release in the current directory.
