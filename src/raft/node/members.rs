@@ -557,6 +557,10 @@ impl Node {
         let Some(id) = joining.map(|(id, _)| *id) else {
             return;
         };
+        self.ping_active_members().await;
+        if !self.takes_entries(id) {
+            return;
+        }
         rounds.0.remove(&id);
         voters.insert(id);
         let nodes = effective.nodes().map(|(id, peer)| (*id, peer.clone()));
