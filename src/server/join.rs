@@ -84,6 +84,11 @@ fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
     found.map(|row| row.id)
 }
 
+fn has_run(id: u64, rows: &[Row]) -> bool {
+    rows.iter()
+        .any(|row| row.id == id && !row.client_urls.is_empty())
+}
+
 fn known(own: u64, list: MemberList) -> KnownMember {
     let MemberList {
         cluster_id,
@@ -100,6 +105,7 @@ fn known(own: u64, list: MemberList) -> KnownMember {
             cluster_id,
             member_id: own,
         },
+        has_run: has_run(own, &rows),
         members: rows
             .into_iter()
             .map(|row| (row.id, row.peer_urls))
@@ -131,9 +137,8 @@ pub async fn find_by_name(
     check_versions(dialer, &others).await?;
     let urls = config.advertise_peer.clone();
     let (own, list) = blocking(move || (find_own(&urls, &list.rows, resolve), list)).await;
-    let has_run = |row: &Row| Some(row.id) == own && !row.client_urls.is_empty();
     if let Some(own) = own
-        && list.rows.iter().any(has_run)
+        && has_run(own, &list.rows)
     {
         return Ok(known(own, list));
     }

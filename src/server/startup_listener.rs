@@ -109,7 +109,7 @@ impl net::Service for Peers {
         let newcomer = self.newcomer.clone();
         let own = newcomer.identity();
         let has_id = peer::read_id(&request, dial::CLUSTER_ID) == Some(own.cluster_id);
-        let urls = peer::sender_urls(&request).and_then(|urls| Url::parse_list(urls).ok());
+        let urls = peer::sender(&request).map(|(_, urls)| urls);
         let is_running = urls.is_some();
         self.callers.lock().extend(urls.into_iter().flatten());
         let serve = async move |from, wire| newcomer.serve(from, wire).await;

@@ -126,6 +126,22 @@ async fn first_member_of_a_restored_cluster_rejoins() {
         servers[0].restart();
         assert_eq!(keys(&servers[0]).await.len(), 1);
     }
+    assert_stops_when_the_others_return(&mut servers).await;
+}
+
+/// Starts the first member without its data, writes the key `stray`, and then starts the others.
+async fn assert_stops_when_the_others_return(servers: &mut [Server]) {
+    servers.iter_mut().for_each(Server::kill);
+    wipe(&mut servers[0]);
+    servers[0].restart();
+    put(&servers[0], "stray").await.expect("it knows no others");
+    servers[1..].iter_mut().for_each(Server::spawn);
+    assert_exits_with(&mut servers[0], "while the others were unreachable");
+}
+
+fn assert_exits_with(server: &mut Server, text: &str) {
+    assert!(!server.wait_exit(Duration::from_secs(60)).success());
+    assert!(server.log().contains(text), "{}", server.log());
 }
 
 #[tokio::test]
@@ -137,21 +153,12 @@ async fn first_member_that_founded_a_second_cluster_stops_when_the_others_return
     wipe(&mut servers[0]);
     servers[0].restart();
 
-    servers.iter_mut().for_each(Server::kill);
-    wipe(&mut servers[0]);
-    servers[0].restart();
-    put(&servers[0], "stray").await.expect("it knows no others");
-    servers[1..].iter_mut().for_each(Server::spawn);
-    let exits = |first: &mut Server| {
-        assert!(!first.wait_exit(Duration::from_secs(60)).success());
-        assert!(first.log().contains("while the others were unreachable"));
-    };
-    exits(&mut servers[0]);
+    assert_stops_when_the_others_return(&mut servers).await;
 
     // A supervisor restarts it. It serves nothing, also while the others are down again.
     servers.iter_mut().for_each(Server::kill);
     servers[0].spawn();
-    exits(&mut servers[0]);
+    assert_exits_with(&mut servers[0], "while the others were unreachable");
 
     // The log describes both ways to continue.
     servers[0].add_flag("--force-new-cluster".into());
@@ -176,6 +183,36 @@ async fn first_member_with_another_token_founds_a_new_cluster() {
     servers[0].logged("refusing members of another").await;
     assert_eq!(keys(&servers[0]).await.len(), 0);
     assert_eq!(keys(&servers[1]).await.len(), 1);
+}
+
+/// The same happens after a restore with another token, or after `member update`.
+#[tokio::test]
+async fn first_member_with_the_default_token_does_not_found_beside_a_cluster_that_it_was_in() {
+    let dir = TempDir::new("first-default-token");
+    let mut servers = Server::start_cluster(dir.path(), 1, &["--initial-cluster-token=first"]);
+    grow_to_three(&dir, &mut servers).await;
+    wipe(&mut servers[0]);
+    servers[0].add_flag("--initial-cluster-token=etcd-cluster".into());
+    servers[0].spawn();
+    assert_exits_with(&mut servers[0], MISMATCH);
+}
+
+/// An operator tries to grow a cluster of one without `member add`.
+#[tokio::test]
+async fn single_member_keeps_its_data_if_others_found_a_cluster_with_its_address() {
+    let dir = TempDir::new("grown-wrongly");
+    let mut servers = first_member(&dir).await;
+    servers[0].kill();
+    servers.extend((1..3).map(|number| Server::prepare_member(dir.path(), number, &[])));
+    let all = initial_cluster(&servers);
+    for server in &mut servers {
+        server.add_flag(all.clone());
+    }
+    servers[1..].iter_mut().for_each(Server::spawn);
+    assert_eq!(keys(&servers[1]).await.len(), 0);
+    servers[0].restart();
+    servers[0].logged("refusing members of another").await;
+    assert_eq!(keys(&servers[0]).await.len(), 1);
 }
 
 #[tokio::test]

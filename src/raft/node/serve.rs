@@ -240,23 +240,14 @@ impl Node {
         }
     }
 
-    /// Called when a running member connects whose cluster has this member's cluster ID or member ID. Stops this member
-    /// if it has founded its cluster alone and without data, and has never known `from`. This member has then lost its
-    /// disk, and the others were unreachable when it started.
-    ///
-    /// A cluster from a restore, an import or `--force-new-cluster` continues: the operator has chosen its data.
-    pub fn stop_if_founded_again(&self, from: u64, peer_urls: &str) {
+    /// Returns true if this member has founded its cluster alone and without data, and has never known `from`. A cluster
+    /// from a restore, an import or `--force-new-cluster` does not count: the operator has chosen its data.
+    pub fn has_founded_without(&self, from: u64) -> bool {
         let (own, cluster) = (self.identity(), self.cluster());
-        let began_empty = own.cluster_id == cluster_id(&[own.member_id])
+        own.cluster_id == cluster_id(&[own.member_id])
             && !cluster.is_imported()
-            && !cluster.is_forced();
-        if began_empty && self.is_alone_and_never_knew(from) {
-            self.end(&Fault::Outdated(format!(
-                "unknown member {from:x} at {peer_urls} has connected with the ID of this cluster: this member was \
-                 started without its data, or with an older copy, while the others were unreachable. Its files are \
-                 kept, and have the only copy of the writes that it has accepted since"
-            )));
-        }
+            && !cluster.is_forced()
+            && self.is_alone_and_never_knew(from)
     }
 
     /// Returns true if this member knows no other members, and has never known `from`. A sole voter knows every member

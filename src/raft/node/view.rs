@@ -347,7 +347,7 @@ impl Node {
     }
 
     /// Stops the process because of a fatal fault.
-    pub(in crate::raft) fn end(&self, fault: &Fault) {
+    pub fn end(&self, fault: &Fault) {
         self.0.fatal.stop(fault);
     }
 

@@ -66,7 +66,12 @@ impl<'a> Joining<'a, '_> {
                 info!("the cluster runs already, so this member joins it again");
                 self.join(known).await
             }
-            Ok(_) if founder.is_alone() => {
+            // A token of its own shows that a new cluster is intended. With the default token, this member may be the
+            // one that has run there: a restore can set another token, and `member update` another address.
+            Ok(known)
+                if founder.is_alone()
+                    && (!known.has_run || initial.token != Initial::default().token) =>
+            {
                 warn!("{OTHER_TOKEN}");
                 Ok(InitialState::New)
             }

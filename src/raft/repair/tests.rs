@@ -67,9 +67,11 @@ impl Others {
     }
 
     fn find(&self) -> Result<KnownMember, String> {
+        let has_run = self.registered.lock().has_run;
         Ok(KnownMember {
             own: self.identity(),
             members: [SILENT, FOLLOWER, LEADER].map(|id| (id, vec![])).into(),
+            has_run,
             removed: Vec::new(),
             dispensable: true,
         })

@@ -105,6 +105,7 @@ fn known(node: &Node, own: Identity) -> KnownMember {
     KnownMember {
         own,
         members: members.map(|it| (it.id, it.peer_ur_ls)).collect(),
+        has_run: node.cluster().has_started(own.member_id),
         removed: node.cluster().removed().collect(),
         dispensable: true,
     }

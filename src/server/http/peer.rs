@@ -26,15 +26,18 @@ use super::method_not_allowed;
 use super::not_found;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::error::Fault;
 use crate::error::without_prefix;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::Url;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::MemberPromoteRequest;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::Renewal;
 use crate::proto::kvpb::member_change::Change;
 use crate::raft::Identity;
+use crate::raft::KnownMember;
 use crate::raft::Node;
 use crate::raft::Wire;
 use crate::rpc::Method;
@@ -49,6 +52,7 @@ use crate::server::dial::OTHER_CLUSTER;
 use crate::server::dial::PROTOCOL;
 use crate::server::dial::TO;
 use crate::server::member::Member;
+use crate::server::repair;
 use crate::server::session::Credentials;
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
@@ -99,7 +103,12 @@ async fn route(
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
         "/leases" => lease(member, request, remote).await,
-        dial::PATH => accept_peer(&member.node, &member.peer_connections, request),
+        dial::PATH => {
+            if let Some(sender) = sender(&request) {
+                stop_if_founded_again(member, sender).await;
+            }
+            accept_peer(&member.node, &member.peer_connections, request)
+        }
         _ => {
             promote(
                 member,
@@ -198,9 +207,40 @@ pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> 
     u64::from_str_radix(value, 16).ok()
 }
 
-/// Returns the peer URLs of the sender, if it is a member of a running cluster.
-pub fn sender_urls(request: &Request<RequestBody>) -> Option<&str> {
-    request.headers().get(dial::PEER_URLS)?.to_str().ok()
+/// Returns the identity and the peer URLs of the sender, if it is a member of a running cluster.
+pub fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
+    let urls = request.headers().get(dial::PEER_URLS)?.to_str().ok()?;
+    let identity = Identity {
+        cluster_id: read_id(request, CLUSTER_ID)?,
+        member_id: read_id(request, FROM)?,
+    };
+    Some((identity, Url::parse_list(urls).ok()?))
+}
+
+/// Called when a running member connects. Stops this member if it has founded a second cluster, because it was started
+/// without its data while the others were unreachable.
+async fn stop_if_founded_again(member: &Member, (from, urls): (Identity, Vec<Url>)) {
+    let own = member.identity();
+    let Some(url) = urls
+        .first()
+        .filter(|_| member.node.has_founded_without(from.member_id))
+    else {
+        return;
+    };
+    // A restored cluster has another ID, but it knows the ID that this member's flags describe.
+    let has_run_there = |known: KnownMember| {
+        known.removed.contains(&own.member_id)
+            || known.has_run && known.own.member_id == own.member_id
+    };
+    let found = repair::find(&member.config, &member.tls.dialer, &urls);
+    if from.cluster_id == own.cluster_id || found.await.is_ok_and(has_run_there) {
+        member.node.end(&Fault::Outdated(format!(
+            "unknown member {:x} at {url} has connected with the ID of this cluster: this member was started without \
+             its data, or with an older copy, while the others were unreachable. Its files are kept, and have the only \
+             copy of the writes that it has accepted since",
+            from.member_id
+        )));
+    }
 }
 
 /// Accepts a peer connection that is addressed to this member or to any member.
@@ -213,16 +253,12 @@ fn accept_peer(
     request: Request<RequestBody>,
 ) -> Response<Body> {
     let own = node.identity();
-    let has_cluster_id = read_id(&request, CLUSTER_ID) == Some(own.cluster_id);
-    let is_recipient = read_id(&request, TO) == Some(own.member_id);
-    if let Some(from) = read_id(&request, FROM) {
-        if !has_cluster_id {
-            node.record_foreign(from);
-        }
-        if let Some(urls) = sender_urls(&request).filter(|_| has_cluster_id || is_recipient) {
-            node.stop_if_founded_again(from, urls);
-        }
+    if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
+        && let Some(from) = read_id(&request, FROM)
+    {
+        node.record_foreign(from);
     }
+    let is_recipient = read_id(&request, TO) == Some(own.member_id);
     let is_removed = |from| node.cluster().is_removed(from);
     let here = node.clone();
     let serve = async move |from, wire| match is_recipient {

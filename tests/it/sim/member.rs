@@ -411,6 +411,7 @@ impl Server {
                     member_id: own.id,
                     ..asked.identity()
                 },
+                has_run: !own.client_ur_ls.is_empty(),
                 removed: machine.cluster.removed().collect(),
                 dispensable: voters > (voters + usize::from(!own.is_learner)) / 2,
                 members: machine
