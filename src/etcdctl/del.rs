@@ -78,8 +78,8 @@ impl Del {
         if asks && !request.range_end.is_empty() {
             let preview = Preview::find(&request, context).await?;
             let question = format!("{preview}\nDelete them?");
-            if preview.count > 1 && !input::confirm(&question, &mut context.input())? {
-                return Err(Failure::error("cancelled: no keys were deleted"));
+            if preview.count > 1 {
+                input::confirm(&question, &mut context.input())?;
             }
         }
         let (key, end) = (request.key.clone(), request.range_end.clone());

@@ -3,17 +3,23 @@
 use std::io::BufRead;
 
 use crate::cli;
+use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 pub use crate::cli::password::ask as ask_password;
 use crate::text::go;
 
-/// Asks on standard error, and returns true if the user answers yes.
-pub fn confirm(question: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
+/// Asks on standard error, and fails unless the user answers yes.
+pub fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {
     cli::eprint(&format!("{question} [y/N] "));
     let mut answer = String::new();
     let read = input.read_line(&mut answer);
     read.map_err(Failure::input)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    // The answer is no error, but the exit code must still stop a chain of commands.
+    cli::remark("Nothing was changed.");
+    Err(Failure::reported(Exit::Error))
 }
 
 /// Splits a line at ASCII whitespace. `"…"` is unquoted as in Go, and `'…'` is taken literally.

@@ -117,11 +117,7 @@ fn undo_changes_nothing_without_confirmation() {
             "update a (it had another value then)\n  - 2\n  + 1\n",
         ),
         ("kv undo a --yes -w table", 4, "not supported"),
-        (
-            &at_terminal("kv undo a", "n"),
-            1,
-            "cancelled: nothing was changed",
-        ),
+        (&at_terminal("kv undo a", "n"), 1, "Nothing was changed."),
         ("kv undo a --prefix --yes", 128, "needs --to or --revision"),
         ("kv undo --to=2 --yes", 128, "needs a key"),
         ("kv undo a --to=4 --yes", 1, "the newest is 3"),

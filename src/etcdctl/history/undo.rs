@@ -299,10 +299,7 @@ fn confirm(preview: &str, context: &mut Context) -> Result<(), Failure> {
         ));
     }
     let question = format!("{preview}Apply these changes?");
-    match input::confirm(&question, &mut context.input())? {
-        true => Ok(()),
-        false => Err(Failure::error("cancelled: nothing was changed")),
-    }
+    input::confirm(&question, &mut context.input())
 }
 
 async fn apply(
