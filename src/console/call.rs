@@ -49,6 +49,8 @@ pub struct Params {
     pub mod_revision: Option<i64>,
     pub after: Option<i64>,
     pub deletes: Option<bool>,
+    /// Selects the revisions that changed at least this many keys.
+    pub min_keys: Option<usize>,
     /// The revision or time to which an undo returns the keys.
     pub to: Option<Point>,
     /// For an undo: the single revision to undo.

@@ -108,6 +108,7 @@ fn filter(call: &Call) -> Filter {
         keys: Keys::prefix(call.params.prefix()),
         author: call.params.user.clone().filter(|user| !user.is_empty()),
         action: (call.params.deletes == Some(true)).then_some(Action::Delete),
+        min_changes: call.params.min_keys.unwrap_or(1),
         max_changes: CHANGES_PER_REVISION,
         // Use half of the call's memory, because `log` can hold two pages of revisions at once.
         max_bytes: super::CALL_BYTES / 2,
@@ -124,6 +125,7 @@ fn commit(revision: &Revision) -> Value {
         "revision": revision.revision,
         "origin": values::origin(revision.origin.as_ref()),
         "count": revision.count,
+        "created": revision.created,
         "deleted": revision.deleted,
         "prefix": escape(&prefix[..prefix.len().min(values::LISTED_KEY_BYTES)]),
         "changes": Vec::from_iter(changes),

@@ -56,6 +56,31 @@ fn history_log_and_blame_name_the_author() {
 }
 
 #[test]
+fn log_shows_a_deleted_prefix_in_one_line_without_expired_keys() {
+    let fill = "for key in 1 2 3 4 5 6; do kv put app/$key x; done; kv del app/ --prefix; kv put lock x --ttl=1
+        timeout 60 sh -c 'while kv keys | grep -q lock; do :; done'";
+    Fixture::new(1).check(&[
+        (fill, 0, "6\nOK\n"),
+        ("kv log --limit=1", 0, "(expiry)  delete lock"),
+        (
+            "kv log --type=delete --limit=1",
+            0,
+            "delete app/* (6 keys)\n",
+        ),
+        (
+            "kv log --type=delete -w json | grep -o '\"key\"' | wc -l",
+            0,
+            "6\n",
+        ),
+        (
+            "kv log lock --type=delete",
+            0,
+            "expired with their lease, omit --type",
+        ),
+    ]);
+}
+
+#[test]
 fn times_select_revisions() {
     // Each `kv` takes more than a millisecond, which is the resolution of the times.
     let fill = "kv put a 1; date +%FT%T.%3N%:z >then; kv get a; kv put a 2; kv put b 1";

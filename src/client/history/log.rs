@@ -12,6 +12,7 @@ use super::bounds;
 use super::origins;
 use super::read;
 use crate::client::Client;
+use crate::proto::kvpb::origin::Kind;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
@@ -67,6 +68,8 @@ pub struct Revision {
     pub revision: i64,
     pub origin: Option<Origin>,
     pub count: usize,
+    /// The number of new keys among the changes.
+    pub created: usize,
     /// The number of deletions among the changes.
     pub deleted: usize,
     /// The longest prefix that all changed keys share.
@@ -91,7 +94,10 @@ pub struct Filter {
     pub keys: Keys,
     /// If set, only changes by this author match: a user name, the name in a client certificate, or an IP address.
     pub author: Option<String>,
+    /// [`Action::Delete`] does not match the expiry of a lease: routine expiries would hide the deletions by clients.
     pub action: Option<Action>,
+    /// Only revisions with at least this many matching changes match.
+    pub min_changes: usize,
     /// Maximum number of changes that are listed for one revision. Further changes are only counted.
     pub max_changes: usize,
     /// Size limit for the revisions that one call of [`log`] returns. A single revision may exceed it.
@@ -104,6 +110,7 @@ impl Filter {
             keys,
             author: None,
             action: None,
+            min_changes: 1,
             max_changes: 100,
             max_bytes: MAX_PAGE_BYTES,
         }
@@ -135,6 +142,7 @@ impl Filter {
             let common = pairs.take_while(|(a, b)| a == b).count();
             group.common_prefix.truncate(common);
             group.count += 1;
+            group.created += usize::from(action == Action::Create);
             group.deleted += usize::from(!is_put);
             if group.changes.len() < self.max_changes.max(1) {
                 let (key, size) = (kv.key.to_vec(), kv.value.len());
@@ -142,10 +150,16 @@ impl Filter {
             }
             revisions.push(group);
         }
+        revisions.retain(|revision| revision.count >= self.min_changes);
         revisions
     }
 
-    /// Adds the author and time to each revision. If the filter names an author, removes the revisions of all others.
+    /// Returns true if a revision's origin decides whether it matches.
+    fn needs_origins(&self) -> bool {
+        self.author.is_some() || self.action == Some(Action::Delete)
+    }
+
+    /// Adds the author and time to each revision, and removes the revisions whose origin does not match.
     async fn attribute(&self, client: &Client, revisions: &mut Vec<Revision>) -> Result<()> {
         let firsts = revisions.iter();
         let firsts = Vec::from_iter(firsts.map(|it| (&it.changes[0].key[..], it.revision)));
@@ -156,6 +170,10 @@ impl Filter {
         if let Some(name) = &self.author {
             let is_author = |it: &Origin| [&it.user, &it.certificate, &it.address].contains(&name);
             revisions.retain(|revision| revision.origin.as_ref().is_some_and(is_author));
+        }
+        if self.action == Some(Action::Delete) {
+            let is_expiry = |it: &Origin| it.kind() == Kind::LeaseExpiry;
+            revisions.retain(|revision| !revision.origin.as_ref().is_some_and(is_expiry));
         }
         Ok(())
     }
@@ -213,7 +231,7 @@ pub async fn log(
         let mut window = VecDeque::new();
         while let Some(events) = events.next().await? {
             let mut revisions = filter.group(events);
-            if filter.author.is_some() {
+            if filter.needs_origins() {
                 filter.attribute(client, &mut revisions).await?;
             }
             bytes += revisions.iter().map(Revision::bytes).sum::<usize>();
@@ -229,7 +247,7 @@ pub async fn log(
         is_full |= found.len() >= limit;
         (until, size) = (start, size.saturating_mul(WINDOW_GROWTH));
     }
-    if filter.author.is_none() {
+    if !filter.needs_origins() {
         filter.attribute(client, &mut found).await?;
     }
     let last = found.last().filter(|_| is_full);

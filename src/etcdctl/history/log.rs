@@ -30,12 +30,12 @@ use crate::text::human_size;
 /// Number of revisions that are fetched at a time before they are printed.
 const PAGE: usize = 1000;
 
-/// At a terminal, a revision with more changes than this is summarized in one line.
+/// In text output, a revision with more changes than this is summarized in one line.
 const MAX_LISTED_CHANGES: usize = 5;
 
 /// Show the latest changes, with time and author
 ///
-/// The newest change comes first. At a terminal, a change of many keys is one line; a pipe gets a line for each key.
+/// The newest change comes first. A change of more than five keys is one line; `-w json` lists each key.
 /// A time can be '10 minutes ago', 2h, 14:05, '2026-03-01 14:05', or in the format of RFC 3339.
 #[derive(Debug, Args)]
 #[command(override_usage = "log [options] [prefix]")]
@@ -47,7 +47,7 @@ pub struct Log {
     #[arg(long, value_name = "string")]
     author: Option<String>,
 
-    /// Only changes of this type: create, update or delete
+    /// Only changes of this type: create, update or delete. Keys that expired with their lease are omitted
     #[arg(long = "type", value_name = "string")]
     action: Option<String>,
 
@@ -87,11 +87,10 @@ impl Log {
                 history::Error::NoTimes
             )));
         }
-        let is_brief = output.is_text && output.terminal.is_some();
         let filter = Filter {
             author: self.author,
             action,
-            max_changes: if is_brief {
+            max_changes: if output.is_text {
                 MAX_LISTED_CHANGES
             } else {
                 usize::MAX
@@ -122,6 +121,10 @@ impl Log {
         }
         let notes = [
             (left == most, "No changes were found.".into()),
+            (
+                left == most && action == Some(Action::Delete) && output.has_origins,
+                "To also show the keys that expired with their lease, omit --type.".into(),
+            ),
             (
                 until > after,
                 format!("To show older changes, add --until={until}."),
