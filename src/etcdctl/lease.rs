@@ -203,14 +203,18 @@ pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<
         ..Default::default()
     };
     let lease = client.kv().range(request).await;
-    let lease = lease.map(|it| it.kvs.first().map(|kv| kv.lease).filter(|id| *id != 0));
+    let lease = lease.map(|it| it.kvs.first().map(|kv| kv.lease));
     match (id, lease) {
-        (None, lease) => lease?.map(Some).ok_or_else(|| {
-            Failure::args(format!(
-                "bad lease ID: {word:?} is not hexadecimal, and no key with this name has a lease"
-            ))
-        }),
-        (Some(id), Ok(Some(lease))) => {
+        (None, lease) => match lease? {
+            None => Err(Failure::args(format!(
+                "{word:?} is neither a key nor a lease ID"
+            ))),
+            Some(0) => Err(Failure::args(format!(
+                "the key {word:?} has no lease, so it does not expire"
+            ))),
+            lease => Ok(lease),
+        },
+        (Some(id), Ok(Some(lease))) if lease != 0 => {
             let request = LeaseTimeToLiveRequest { id, keys: false };
             let exists = client.lease().time_to_live(request).await?.granted_ttl > 0;
             Ok((!exists).then_some(lease))

@@ -103,8 +103,9 @@ fn a_key_with_a_ttl_expires_and_names_its_lease() {
         (
             "kv put plain x && kv ttl plain",
             128,
-            "a key that has a lease",
+            "the key \"plain\" has no lease, so it does not expire",
         ),
+        ("kv ttl missing", 128, "is neither a key nor a lease ID"),
         (
             "kv ttl plain --endpoints=127.0.0.1:1 --command-timeout=1s",
             1,
