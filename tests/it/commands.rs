@@ -204,7 +204,7 @@ fn du_counts_the_versions_that_a_compaction_deletes() {
             0,
             "\na/ 200 B 2 200 B 2 4\nb/ 0 B 0 103 B 1 0\n",
         ),
-        ("kv du b/", 0, "would free about 303 B:  kv compaction 7\n"),
+        ("kv du b/", 0, "about 303 B. Their changes could then not be undone.\nTo delete them:  kv compaction 7\n"),
         (
             "kv du b/ -w json",
             0,

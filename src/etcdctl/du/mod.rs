@@ -280,7 +280,8 @@ impl Report {
             false => "the versions from before --keep-history",
         };
         format!(
-            "{text}Deleting {which} would free {freed}:  kv compaction {}\n\
+            "{text}Deleting {which} would free {freed}. Their changes could then not be undone.\n\
+             To delete them:  kv compaction {}\n\
              Then return the free space to the file system:  kv defrag --cluster\n",
             self.revision
         )
