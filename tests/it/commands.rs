@@ -144,6 +144,9 @@ fn words_from_other_tools_run_the_right_command() {
         ("kv health", 0, "is healthy"),
         ("kv backup b.db && kv restore b.db && ls", 0, "default.etcd"),
         ("echo restore b.db | kv shell", 1, "kv utl snapshot restore"),
+        ("echo cd app | kv shell", 1, "below a prefix:  ls PREFIX"),
+        ("echo help | kv shell | head -1", 0, "Everyday commands:"),
+        ("echo --help | kv shell", 0, "move-leader"),
         ("etcdctl set a b", 1, "unknown command \"set\""),
         ("etcdctl keys", 1, "unknown command \"keys\""),
     ]);

@@ -30,6 +30,21 @@ use complete::Completer;
 
 const PROMPT: &str = "kv> ";
 
+const HELP: &str = "\
+Everyday commands:
+  put KEY VALUE       Write a key; with --ttl=60, it expires
+  get KEY             Read a key; with --prefix, all keys that start with KEY
+  del KEY             Delete a key; with --prefix, all keys that start with KEY
+  ls [PREFIX]         List keys
+  watch KEY           Print changes until Ctrl-C
+  history KEY, log    Show who changed what, and when
+  undo KEY            Undo the last change of a key
+  status, doctor      Show the members, or find problems
+  top, du             Show the load, or what uses the space
+  exit                Leave the shell
+
+`help COMMAND` explains a command, and `--help` lists all commands.";
+
 /// Maximum number of lines in the history file.
 const HISTORY_LINES: usize = 1000;
 
@@ -68,7 +83,7 @@ impl Shell {
             let _ = editor.load_history(file);
         }
         cli::say(
-            "Type commands such as get, put or watch; `help` lists them all.\n\
+            "Type commands such as get, put or watch; `help` lists more.\n\
              TAB completes commands and keys. `exit` or Ctrl-D quits.",
         );
         loop {
@@ -149,8 +164,19 @@ impl Commands {
     fn run(&self, line: &str) -> Result<bool, Failure> {
         let words = input::words(line.as_bytes())?;
         let words: Vec<OsString> = words.into_iter().map(OsString::from_vec).collect();
-        if words.is_empty() {
-            return Ok(true);
+        match &words[..] {
+            [] => return Ok(true),
+            [word] if word == "help" => {
+                cli::say(HELP);
+                return Ok(true);
+            }
+            [word, ..] if word == "cd" => {
+                cli::remark(
+                    "There is no current folder. To list the keys below a prefix:  ls PREFIX",
+                );
+                return Ok(false);
+            }
+            _ => {}
         }
         let mut command = Command::new(&self.program);
         if let Some(password) = &self.password {
