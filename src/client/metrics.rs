@@ -66,6 +66,17 @@ impl Metrics {
     pub fn quantile(&self, name: &str, share: f64, before: &Metrics) -> Option<f64> {
         // The 99th percentile needs 20 observations, and the median needs 3.
         let enough = (0.2 / (1.0 - share)).round().max(3.0);
+        self.quantile_of_at_least(enough, name, share, before)
+    }
+
+    /// Like [`Metrics::quantile`], but needs only `enough` observations. For display, one is enough.
+    pub fn quantile_of_at_least(
+        &self,
+        enough: f64,
+        name: &str,
+        share: f64,
+        before: &Metrics,
+    ) -> Option<f64> {
         let old = before.buckets(name);
         let new = self.buckets(name).into_iter();
         let buckets: Vec<(f64, f64)> = new

@@ -30,7 +30,7 @@ struct Series {
     points: VecDeque<Point>,
 }
 
-/// One sample in a member's charts. Rates are per second. A latency is unknown if there were too few requests, or if
+/// One sample in a member's charts. Rates are per second. A latency is unknown if there were no requests, or if
 /// the server does not measure it.
 #[derive(Serialize)]
 struct Point {
@@ -92,7 +92,7 @@ impl Point {
             // A counter can decrease, because a restart of the member resets it.
             (rate >= 0.0).then_some(rate)
         };
-        let ms = |name, share| Some(now.quantile(name, share, before)? * 1000.0);
+        let ms = |name, share| Some(now.quantile_of_at_least(1.0, name, share, before)? * 1000.0);
         let writes = rate("etcd_mvcc_put_total").zip(rate("etcd_mvcc_delete_total"));
         Point {
             time,

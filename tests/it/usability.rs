@@ -311,6 +311,23 @@ fn shell_and_top_work_without_a_terminal() {
 }
 
 #[test]
+fn top_shows_the_latency_of_a_few_requests() {
+    let dir = TempDir::new("top");
+    let server = Server::start(dir.path(), &[]);
+    // The pauses limit the load to five writes per second.
+    let load = "for write in $(seq 10); do kv put a b >/dev/null; sleep 0.2; done";
+    let line = format!("{}{load} & kv top | grep leader; wait", at(&server));
+    // The latency is the column before the size of the database.
+    let has_latency = |row: &String| {
+        let cells = Vec::from_iter(row.split_whitespace());
+        cells
+            .windows(3)
+            .any(|it| it[0] == "ms" && it[2].ends_with('B'))
+    };
+    ask_until(|| text(&run(&line, false)), has_latency);
+}
+
+#[test]
 fn top_switches_views_on_key_presses() {
     let dir = TempDir::new("top");
     std::os::unix::fs::symlink(binary(), dir.path().join("kv")).expect("a link");

@@ -55,7 +55,9 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
         _ => "follower",
     };
     let slowest = |name| {
-        let seconds = node.metrics.quantile(name, 0.99, &node.before);
+        let seconds = node
+            .metrics
+            .quantile_of_at_least(1.0, name, 0.99, &node.before);
         seconds.map_or(String::new(), |seconds| {
             format!("{:.0} ms", seconds * 1000.0)
         })
