@@ -32,6 +32,12 @@ impl Metrics {
         labelled.collect()
     }
 
+    /// Returns kv's own version, such as `kv 0.1.0`. The status of a member has only the version of etcd's API.
+    pub fn kv_version(&self) -> Option<String> {
+        let (version, _) = self.by_label("kv_version", "version").pop()?;
+        Some(format!("kv {version}"))
+    }
+
     /// Returns true if the name of any metric starts with `prefix`.
     pub fn has_prefix(&self, prefix: &str) -> bool {
         self.0.iter().any(|sample| sample.name.starts_with(prefix))
@@ -62,7 +68,7 @@ impl Metrics {
     }
 
     /// Returns the upper bound of the bucket that holds the `share` quantile of the observations since `before`.
-    /// Returns `None` if there are too few observations.
+    /// Returns `None` if there are too few observations for a diagnosis.
     pub fn quantile(&self, name: &str, share: f64, before: &Metrics) -> Option<f64> {
         // The 99th percentile needs 20 observations, and the median needs 3.
         let enough = (0.2 / (1.0 - share)).round().max(3.0);

@@ -156,6 +156,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
         "client_urls": member.map_or(&[][..], |member| &member.client_ur_ls),
         "server": node.filter(|it| it.metrics.has_prefix("")).map(|it| if it.is_kv() { "kv" } else { "etcd" }),
         "version": status.map(|it| &it.version),
+        "kv_version": node.and_then(|it| it.metrics.kv_version()),
         "term": status.map(|it| it.raft_term),
         "lag": status.map(|it| newest.saturating_sub(it.raft_applied_index)),
         "db_size": status.map(|it| it.db_size),

@@ -1,5 +1,6 @@
 //! `endpoint`: health, status and data hash of individual servers.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;
@@ -16,6 +17,7 @@ use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::client;
 use crate::client::Client;
+use crate::client::Metrics;
 use crate::error::ApiError;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::long_call::Series;
@@ -34,6 +36,9 @@ use crate::text::format_duration;
 use crate::text::go;
 use crate::text::human_size;
 use crate::text::table::Grid;
+
+/// Timeout for reading kv's version from the metrics. After it, the table shows the version of etcd's API.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Endpoint related commands
 #[derive(Debug, Args)]
@@ -175,7 +180,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     for endpoint in endpoints {
         let client = context.client_of(&endpoint).await?;
         match client.maintenance().status(StatusRequest {}).await {
-            Ok(response) => status.answers.push((endpoint, response)),
+            Ok(response) => status.answers.push((endpoint.clone(), response)),
             Err(error) => {
                 cli::remark(format_args!(
                     "Failed to get the status of endpoint {endpoint} ({error})"
@@ -183,6 +188,12 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
                 status.silent.push(endpoint);
                 continue;
             }
+        }
+        if wants_names {
+            let server = context.config_of(&endpoint)?.endpoint(&endpoint);
+            let page = server.http_get("/metrics", METRICS_TIMEOUT).await.ok();
+            let version = page.and_then(|page| Metrics::parse(&page.text()).kv_version());
+            status.kv_versions.extend(version.map(|it| (endpoint, it)));
         }
         if wants_names && status.members.is_empty() {
             // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no
@@ -322,6 +333,8 @@ struct Status {
     silent: Vec<String>,
     /// The member list, which supplies the names in the table at a terminal.
     members: Vec<Member>,
+    /// kv's own version by endpoint, for the table at a terminal.
+    kv_versions: BTreeMap<String, String>,
 }
 
 impl Status {
@@ -447,10 +460,13 @@ impl Render for Status {
                 endpoint.clone(),
                 role.into(),
                 Vec::from_iter(errors).join(", "),
+                newest.saturating_sub(status.raft_applied_index).to_string(),
+                self.kv_versions
+                    .get(endpoint)
+                    .unwrap_or(&status.version)
+                    .clone(),
                 size(status.db_size),
                 size(status.db_size_in_use),
-                newest.saturating_sub(status.raft_applied_index).to_string(),
-                status.version.clone(),
                 format!("{id:x}"),
                 status.raft_term.to_string(),
             ]
@@ -467,10 +483,10 @@ impl Render for Status {
                 "ENDPOINT",
                 "ROLE",
                 "ERRORS",
-                "DB SIZE",
-                "IN USE",
                 "BEHIND",
                 "VERSION",
+                "DB SIZE",
+                "IN USE",
                 "ID",
                 "RAFT TERM",
             ],

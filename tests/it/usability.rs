@@ -173,7 +173,7 @@ fn output_formats_are_readable_at_a_terminal() {
         (
             "kv endpoint status -w table".into(),
             true,
-            "ROLE    ERRORS  DB SIZE".into(),
+            "ROLE    ERRORS  BEHIND ".into(),
         ),
         ("kv get 'a*'".into(), true, "kv get 'a' --prefix".into()),
         ("kv member list".into(), true, "NAME     STATUS".into()),
@@ -394,6 +394,8 @@ fn status_lists_the_members_without_a_quorum() {
     let line = format!("{}kv status", at(&servers[0]));
     let status = || text(&run(&line, true));
     ask_until(status, |shown| shown.matches("http://").count() == 2);
+    let version = concat!("kv ", env!("CARGO_PKG_VERSION"));
+    ask_until(status, |shown| shown.matches(version).count() == 2);
     servers[1].kill();
     ask_until(status, |shown| shown.contains("no reply"));
 }

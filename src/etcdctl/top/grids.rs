@@ -88,7 +88,7 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
         now("etcd_debugging_mvcc_watcher_total").map_or(String::new(), |all| all.to_string()),
         rate("etcd_debugging_mvcc_events_total"),
         rate("etcd_debugging_lease_granted_total"),
-        status.version.clone(),
+        node.metrics.kv_version().unwrap_or(status.version.clone()),
         status.raft_term.to_string(),
     ]
 }
