@@ -52,10 +52,13 @@ async function listen(server, port = 0) {
   return server.address().port;
 }
 
+/** Counts up, so that two members never get the same port before the first one listens on it. */
+let nextPort = 10000 + Math.floor(Math.random() * 20000);
+
 /** Returns a free port below Linux's range for outgoing connections, so that it stays free while a member is down. */
 async function freePort() {
   const server = createServer();
-  const port = await listen(server, 10000 + Math.floor(Math.random() * 20000)).catch(() => null);
+  const port = await listen(server, nextPort++).catch(() => null);
   server.close();
   return port ?? freePort();
 }

@@ -32,14 +32,16 @@ export function memberTests(target) {
 
   test("the operator moves the leader, clears an alarm and compacts", async (tab, cluster) => {
     const { id, followers: [next] } = await cluster.roles();
+    // The dialog accepts no revision beyond the one that the page has seen, so these writes come before the page opens.
+    const old = await cluster.put("/compact/a", "1");
+    const newest = await cluster.put("/compact/a", "2");
     await tab.open("members");
     await tab.button(`Make leader: ${next.name}`).click();
     await tab.button("Move the leader").click();
     await tab.sees(`${next.name} is the leader`);
-    assert.equal((await cluster.roles()).leader, next);
+    // The member that answers may learn of the new leader later.
+    await eventually(async () => assert.equal((await cluster.roles()).leader, next));
 
-    const old = await cluster.put("/compact/a", "1");
-    const newest = await cluster.put("/compact/a", "2");
     await cluster.call("maintenance/alarm", { action: "ACTIVATE", memberID: id, alarm: "NOSPACE" });
     await tab.sees(/NOSPACE of infra\d How to fix it/);
     if (target.name === "kv") await tab.inspect("alarm");

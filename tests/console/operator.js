@@ -161,6 +161,8 @@ async function keyboard(tab, cluster) {
   await tab.sees("Saved as revision");
   assert.equal(await cluster.text("/keyboard/folder/b"), "typed");
 
+  // The history is rendered anew when the saved version arrives, which would take the focus.
+  await tab.sees("Version 2");
   await tab.press("h");
   await tab.sees("Updated 5 B Current");
   await tabTo(await tab.button(/^Undo revision/).getAttribute("aria-label"));
