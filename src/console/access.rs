@@ -13,6 +13,7 @@ use super::Result;
 use super::call::Call;
 use super::call::required;
 use super::values::escape;
+use super::values::id;
 use crate::client;
 use crate::client::Auth;
 use crate::client::history;
@@ -103,16 +104,14 @@ pub async fn session(call: &Call) -> Result<Value> {
     // etcd 3.4 cannot report whether authentication is enabled, and etcd 3.5 reports it only to root.
     let has_auth = enabled.map_or(!is_root || user.is_some(), |it| it.enabled);
     let (status, times, bounds) = (status.ok(), times.ok(), bounds.ok());
-    let revision = status
-        .as_ref()
-        .and_then(|it| it.header)
-        .map(|it| it.revision);
+    let header = status.as_ref().and_then(|it| it.header);
+    let header = header.or(times.as_ref().and_then(|it| it.header));
+    let revision = header.map(|it| it.revision);
     Ok(json!({
         "mode": if call.is_member { "member" } else { "local" },
         "write": call.is_writable,
         "endpoints": call.config.endpoints,
-        "server": if is_kv { "kv" } else { "etcd" },
-        "version": status.map(|it| it.version),
+        "cluster": header.and_then(|it| id(it.cluster_id)),
         "origins": is_kv,
         "auth": has_auth,
         "user": user.filter(|_| has_auth),

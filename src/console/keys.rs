@@ -59,9 +59,10 @@ struct Child {
 }
 
 impl Child {
-    /// Returns the child of `prefix` that contains `key`.
+    /// Returns the child of `prefix` that contains `key`. As in `kv du`, a separator at the start of a key ends no
+    /// folder: otherwise the folder `/` would hide all keys.
     fn of(key: &[u8], prefix: &[u8], separator: &[u8]) -> Child {
-        let mut starts = prefix.len()..key.len();
+        let mut starts = prefix.len().max(1)..key.len();
         let at = starts.find(|at| !separator.is_empty() && key[*at..].starts_with(separator));
         Child {
             key: key[..at.map_or(key.len(), |at| at + separator.len())].to_vec(),

@@ -13,6 +13,16 @@ export function tokenTests(target) {
       await tab.link(view).click();
       await tab.sees(text);
     }
+    // The page's own requests have a latency, so an idle member is simulated.
+    const json = { interval_ms: 10000, members: [{ name: "infra1", points: [{ time: Date.now(), requests: 0 }] }] };
+    await tab.page.route("**/api/charts", (route) => route.fulfill({ json }));
+    try {
+      await tab.link("Members").click();
+      await tab.sees(/Latency 99th.* No requests to measure/);
+      await tab.screenshot("idle");
+    } finally {
+      await tab.page.unrouteAll({ behavior: "ignoreErrors" });
+    }
   });
 
   test(`${target.name}: the page needs the token, writes only with --write, and reports that the console has ended`, async () => {
@@ -30,7 +40,7 @@ export function tokenTests(target) {
       assert.equal(await tab.button(/^(New key|Edit|Delete key)$/).count(), 0);
       await tab.button(`Undo revision ${revision}`).click();
       await tab.sees("kv console --write");
-      assert.equal(await tab.button("Change 1 key").count(), 0);
+      assert.equal(await tab.button("Restore 1 key").count(), 0);
       await tab.button("Close").click();
       await tab.link("Members").click();
       await tab.sees("Leader");

@@ -22,7 +22,41 @@ export function keyTests(target) {
   for (const suite of [browsing, editing, history]) suite((name, steps) => pageTest(target, name, steps), target);
 }
 
-function browsing(test) {
+function browsing(test, { origins }) {
+  test("the first screen shows the folders below a leading slash, and names the cluster", async (tab, cluster) => {
+    for (const key of ["/first/a", "/second/a", "no-slash"]) await cluster.put(key, "1");
+    const { header } = await cluster.call("maintenance/status");
+    await tab.page.goto("about:blank");
+    await tab.page.goto(tab.base);
+    await tab.sees(/\/first\/ 1 .*\/second\/ 1 .*no-slash/, tab.page.getByRole("region", { name: "Key tree" }));
+    const sidebar = tab.page.getByRole("complementary");
+    await tab.sees(new RegExp(`${new URL(cluster.members[0].url).host}( \\+2)? Cluster ${BigInt(header.cluster_id).toString(16)}`), sidebar);
+    await tab.screenshot("first");
+    await tab.link("Usage").click();
+    await tab.link("/second/").waitFor();
+    await tab.link("Members").click();
+    await tab.sees(origins ? /kv \d\S+ API 3/ : "etcd 3", tab.row("infra1"));
+  });
+
+  test("a Kubernetes Secret is masked until a click, and a Kubernetes object cannot be edited", async (tab, cluster) => {
+    const [prefix, key] = ["/registry/secrets/", "/registry/secrets/default/db"];
+    await cluster.put(key, configMap("hunter2"));
+    const views = [
+      ["value", () => tab.open("keys", { prefix, key })],
+      ["history", () => tab.link("History").click()],
+      ["changes", () => tab.open("changes", { prefix }).then(() => tab.button(/^Created/).click())],
+    ];
+    for (const [name, open] of views) {
+      await open();
+      await tab.button("Show the value").waitFor();
+      assert.doesNotMatch(await tab.page.content(), /hunter2/);
+      assert.equal(await tab.button(/^(Edit|Delete key)$/).count(), 0);
+      await tab.screenshot(`secret-${name}`);
+      await tab.button("Show the value").click();
+      await tab.sees("hunter2");
+    }
+  });
+
   test("the tree counts, pages, searches and takes any separator", async (tab, cluster) => {
     await cluster.fill(450, (index) => [`/tree/many/${padded(index)}`, index === 333 ? "needle" : "hay"]);
     await cluster.fill(3, (index) => [`/tree/few/a:${index}`, ""]);
@@ -93,10 +127,10 @@ function browsing(test) {
     await cluster.fill(100, (index) => [`/usage/small/${padded(index)}`, "x"]);
     await cluster.fill(2, (index) => [`/usage/tall/${index}`, "x".repeat(51200)]);
     await tab.open("usage", { prefix: "/usage/" });
-    await tab.sees(/tall\/ 98 % 100 KiB 2 2 small\/ 2 % 1.8 KiB 100 100/);
+    await tab.sees(/tall\/ 98 % 102 kB 2 2 small\/ 2 % 1.8 kB 100 100/);
     await tab.link("tall/").click();
     await tab.link("1").click();
-    await tab.sees("Size 50 KiB");
+    await tab.sees("Size 51 kB");
   });
 
   test("a lease shows its keys and its remaining time, until it ends", async (tab, cluster) => {
@@ -104,7 +138,7 @@ function browsing(test) {
     const id = BigInt(ID).toString(16);
     await cluster.put("/leased/worker", "alive", { lease: ID });
     await tab.open("leases");
-    await tab.sees(/(1 h|59 min.*) 1 h \/leased\/worker/, tab.row(id));
+    await tab.sees(/^\/leased\/worker \w+ (1 h|59 min.*) 1 h$/, tab.row(id));
     await tab.link("/leased/worker").click();
     await tab.page.getByRole("link", { name: id }).click();
     await tab.sees("Granted for 1 h Keys /leased/worker");
@@ -191,7 +225,7 @@ function editing(test) {
     await tab.button("Delete").click();
     await tab.sees("This key does not exist");
 
-    await tab.link("delete/").click();
+    await tab.link("/delete/").click();
     await tab.button("Delete folder").click();
     await tab.button("Delete 2 keys").waitFor();
     await cluster.put("/delete/unseen", "value");
@@ -202,7 +236,7 @@ function editing(test) {
     await tab.button("Delete 3 keys").click();
     await tab.button("Undo").click();
     assert.equal(await cluster.count("/delete/"), 0);
-    await tab.button("Change 3 keys").click();
+    await tab.button("Restore 3 keys").click();
     await tab.link("unseen").waitFor();
     assert.equal(await cluster.count("/delete/"), 3);
   });
@@ -218,7 +252,7 @@ function history(test, { origins, authenticates }) {
     const author = origins ? `${authenticates ? "root " : ""}127.0.0.1 (just now|.* ago) ` : "";
     await tab.sees(new RegExp(`Deleted ${author}rev .* two Updated 3 B ${author}rev .* Created 3 B`));
     await tab.button(`Restore revision ${first}`).click();
-    await tab.button("Change 1 key").click();
+    await tab.button("Restore 1 key").click();
     await tab.sees("Current");
     assert.equal(await cluster.text("/history/a"), "one");
   });
@@ -240,6 +274,36 @@ function history(test, { origins, authenticates }) {
     await eventually(async () => assert.equal(await tab.page.locator(".feed > *").count(), 1));
   });
 
+  if (origins) test("routine changes share a row, and do not hide a deleted prefix", async (tab, cluster) => {
+    await cluster.fill(3, (index) => [`/routine/config/${index}`, "1"]);
+    await cluster.deletePrefix("/routine/config/");
+    await cluster.put("/routine/event", "1");
+    await cluster.deletePrefix("/routine/event");
+    await cluster.put("/routine/flag", "0");
+    // The keys are created in one revision, so that no creation separates the expiries. Leases that end before it are retried.
+    await eventually(async () => {
+      const leases = await Promise.all([0, 1, 2].map(() => cluster.call("lease/grant", { TTL: 2 })));
+      const success = leases.map(({ ID }, index) => ({ request_put: { key: btoa(`/routine/session/${index}`), lease: ID } }));
+      await cluster.call("kv/txn", { success });
+    });
+    // More updates than one response of the server has.
+    for (let update = 1; update <= 60; update++) await cluster.put("/routine/flag", String(update));
+    await eventually(async () => assert.equal(await cluster.count("/routine/session/"), 0));
+
+    await tab.open("changes", { prefix: "/routine/" });
+    await tab.sees("Updated /routine/flag 60 times");
+    await tab.button(/^3 leases expired/).click();
+    const expiries = tab.page.locator(".feed .feed");
+    await tab.sees(/(Expired \/routine\/session\/\d.*){3}/, expiries);
+    assert.equal(await expiries.getByRole("button", { name: "Undo" }).count(), 0);
+    await tab.inspect("routine");
+    const rows = () => tab.page.locator(".feed .what").allInnerTexts();
+    await tab.button("Deletions").click();
+    await eventually(async () => assert.deepEqual(await rows(), ["Deleted /routine/event", "Deleted 3 keys in /routine/config/"]));
+    await tab.button("Bulk deletions").click();
+    await eventually(async () => assert.deepEqual(await rows(), ["Deleted 3 keys in /routine/config/"]));
+  });
+
   test("undoing one revision skips keys that changed again, and asks about ended leases", async (tab, cluster) => {
     const { ID } = await cluster.call("lease/grant", { TTL: 3600 });
     await cluster.fill(2, (index) => [`/revert/${index}`, "old"]);
@@ -249,11 +313,11 @@ function history(test, { origins, authenticates }) {
     await cluster.call("lease/revoke", { ID });
     await tab.open("changes", { prefix: "/revert/" });
     await tab.button(`Undo revision ${header.revision}`).click();
-    await tab.sees("1 key to create 2 keys to skip");
+    await tab.sees(/1 key to create 2 keys to skip skip .* skip .* create \/revert\/0/);
     await tab.screenshot("skipped");
     await tab.button("Include them").click();
-    await tab.button("Change 2 keys").click();
-    await tab.sees("Changed 2 keys");
+    await tab.button("Restore 2 keys").click();
+    await tab.sees("Restored 2 keys");
     const values = await Promise.all(["0", "1", "leased"].map((name) => cluster.text(`/revert/${name}`)));
     assert.deepEqual(values, ["old", "newer", "old"]);
   });
@@ -265,14 +329,14 @@ function history(test, { origins, authenticates }) {
     await tab.page.locator(".feed > *").filter({ hasText: "Deleted 300" }).getByRole("button", { name: "Undo" }).click();
     // Hold the response back, so that the progress stays visible.
     const held = new Promise((resolve) => tab.page.route("**/undo/apply", resolve, { times: 1 }));
-    await tab.button("Change 300 keys").click();
+    await tab.button("Restore 300 keys").click();
     await tab.sees("0 of 300 keys written");
     const route = await held;
     const response = await route.fetch();
     await tab.sees("300 of 300 keys written");
     await tab.inspect("undo-progress");
     await route.fulfill({ response });
-    await tab.sees("Changed 300 keys");
+    await tab.sees("Restored 300 keys");
   });
 
   if (origins) test("rolling back to a time keeps earlier changes, and announces a removed lease", async (tab, cluster) => {
@@ -284,11 +348,11 @@ function history(test, { origins, authenticates }) {
     await tab.open("changes", { prefix: "/time/" });
     await tab.button("Roll back…").click();
     await tab.enter("Time or revision", new Date(time).toISOString());
-    await tab.sees(`Return to revision ${revision.toLocaleString("en")}`);
+    await tab.sees(`Return to revision ${revision}`);
     await tab.sees("This removes the lease of 1 key");
     await tab.inspect("undo-lease");
-    await tab.button("Change 1 key").click();
-    await tab.sees("Changed 1 key");
+    await tab.button("Restore 1 key").click();
+    await tab.sees("Restored 1 key");
     assert.equal(await cluster.text("/time/a"), "early");
     await cluster.call("lease/revoke", { ID });
   });

@@ -28,6 +28,7 @@ async function createShop(cluster) {
     const { ID } = await cluster.call("lease/grant", { TTL });
     await cluster.put(`/shop/services/${name}`, "10.0.2.7:8080", { user: "deploy", lease: ID });
   }
+  for (let order = 1; order <= 12; order++) await cluster.put("/shop/orders/last", String(order), { user: "bob" });
   await cluster.put(CONFIG, checkout(3500, ["card", "invoice"]), { user: "alice" });
 }
 
@@ -46,22 +47,23 @@ export function operatorTests(target) {
 /** Uses only what the page shows: no URL is typed. */
 async function incident(tab, cluster) {
   await tab.link("Changes").click();
-  await tab.button("Deletions").click();
+  await tab.button("Bulk deletions").click();
   const deletion = tab.page.locator(".feed > *").filter({ hasText: "240 keys in /shop/routes/" });
   await tab.sees(/Deleted 240 keys in \/shop\/routes\/ bob 127.0.0.1/, deletion);
   await deletion.getByRole("button", { name: "Undo" }).click();
-  await tab.sees("240 keys to create");
-  await tab.button("Change 240 keys").click();
-  await tab.sees("Changed 240 keys");
+  await tab.sees(/Changed by bob 127.0.0.1 on .* 240 keys to create/);
+  await tab.button("Restore 240 keys").click();
+  await tab.sees("Restored 240 keys");
   assert.equal(await cluster.count("/shop/routes/"), 240);
   assert.equal(await cluster.text("/shop/routes/0239"), '{"backend":"10.0.3.239:8080"}');
 
   await tab.button("All").click();
+  await tab.sees(/Created 1\d\d keys in \/shop\/routes\/.* Deleted 240/);
   await tab.enter("Author", "alice");
   await eventually(async () => assert.equal(await tab.page.locator(".feed > *").count(), 2));
 
   await tab.link("Usage").click();
-  await tab.sees(/Writes sessions\/ 8\d % 5\d\d KiB 600/);
+  await tab.sees(/Writes sessions\/ 8\d % 5\d\d kB 600/);
 
   const slow = (await cluster.roles()).followers.at(-1);
   slow.relay.cut(true);
@@ -69,7 +71,7 @@ async function incident(tab, cluster) {
     for (let write = 0; write < 120; write++) await cluster.put("/shop/counter", String(write));
     await tab.link("Members").click();
     await tab.sees(/\d+ behind/, tab.row(slow.name));
-    assert.equal(await tab.row("behind").count(), 1);
+    assert.equal(await tab.row(/\d behind/).count(), 1);
     await tab.inspect("lag");
   } finally {
     slow.relay.cut(false);
@@ -168,9 +170,9 @@ async function keyboard(tab, cluster) {
   await tabTo(await tab.button(/^Undo revision/).getAttribute("aria-label"));
   await tab.press("Enter");
   await tab.sees("1 key to overwrite");
-  await tabTo("Change 1 key");
+  await tabTo("Restore 1 key");
   await tab.press("Enter");
-  await tab.sees("Changed 1 key");
+  await tab.sees("Restored 1 key");
   assert.equal(await cluster.text("/keyboard/folder/b"), "second");
 
   await tab.press("?");

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { readFileSync, readdirSync } from "node:fs";
 import { test } from "node:test";
-import { bytes, duration, indentJson, segments } from "../../src/console/page/format.js";
+import { bytes, duration, groupRoutine, indentJson, segments } from "../../src/console/page/format.js";
 import { diffLines } from "../../src/console/page/lines.js";
 
 const page = new URL("../../src/console/page/", import.meta.url);
@@ -20,7 +20,7 @@ test("the vendored Preact has its recorded checksum", () => {
 });
 
 test("a separator never splits an escape", () => {
-  assert.deepEqual(segments("/a/b", "/"), ["/", "a/", "b"]);
+  assert.deepEqual(segments("/a/b", "/"), ["/a/", "b"]);
   assert.deepEqual(segments("a::b:c::", "::"), ["a::", "b:c::", ""]);
   assert.deepEqual(segments("a\\x00bxc", "x"), ["a\\x00bx", "c"]);
   assert.deepEqual(segments("a\\\\x00b\\x00c", "\\x00"), ["a\\\\x00b\\x00", "c"]);
@@ -33,8 +33,21 @@ test("indenting JSON changes only white space", () => {
 });
 
 test("sizes and durations use the largest unit that fits", () => {
-  assert.deepEqual([0, 1023, 1024, 15 * 2 ** 20].map(bytes), ["0 B", "1023 B", "1.0 KiB", "15 MiB"]);
+  assert.deepEqual([0, 999, 1000, 15e6].map(bytes), ["0 B", "999 B", "1.0 kB", "15 MB"]);
   assert.deepEqual([-1, 59, 60, 3725, 86460].map(duration), ["0 s", "59 s", "1 min", "1 h 2 min", "1 d"]);
+});
+
+test("routine changes share a row, but not across other changes or authors", () => {
+  const commit = (name, type, origin) => ({ name, count: 1, changes: [{ type, key: name.toLowerCase() }], origin });
+  const commits = {
+    a: () => commit("a", "update", { user: "robot" }),
+    A: () => commit("A", "update", { user: "alice" }),
+    b: () => commit("b", "update", { user: "robot" }),
+    x: () => commit("x", "delete", { kind: "lease_expiry" }),
+    d: () => commit("d", "delete", { user: "bob" }),
+  };
+  const rows = groupRoutine([..."axbaAxabxdaad"].map((name) => commits[name]()));
+  assert.equal(rows.map((row) => row.map(({ name }) => name).join("")).join(" "), "aaa xxx b A b d a a d");
 });
 
 test("a difference contains both texts, and keeps common lines", () => {

@@ -8,8 +8,6 @@ const TEMPORARY = ["offline", "unavailable", "busy"];
 const RETRY_MS = 2000;
 /** The pause before each request for changes. It limits a busy prefix to two updates per second. */
 const FOLLOW_PAUSE_MS = 500;
-/** Enough to start in /registry/ instead of in a list with only "/". Each folder costs one request. */
-const MAX_SKIPPED_FOLDERS = 2;
 
 const failure = (code, message) => Object.assign(new Error(message), { code });
 export const isTemporary = (error) => TEMPORARY.includes(error?.code);
@@ -109,9 +107,10 @@ export function useCall(name, request, pollMs) {
 
 /**
  * Loads pages until the lists in their `field` have `batch` items in total. `more()` loads the next batch, and
- * `stop()` interrupts it. Returns the items, and the `first` and `last` response. `merge` can combine the items.
+ * `stop()` interrupts it. Returns the items, and the `first` and `last` response. `merge` can combine the items,
+ * and `size` can count them differently.
  */
-export function usePages(name, request, { field = "items", batch, merge = (items) => items }) {
+export function usePages(name, request, { field = "items", batch, merge = (items) => items, size = (items) => items.length }) {
   const identity = JSON.stringify([name, request]);
   const [result, update] = useResult(identity, { items: [], loading: true });
   const running = useRef();
@@ -119,14 +118,14 @@ export function usePages(name, request, { field = "items", batch, merge = (items
   async function load(pages) {
     running.current?.abort();
     const { signal } = (running.current = new AbortController());
-    const wanted = pages.items.length + batch;
+    const wanted = size(pages.items) + batch;
     update({ loading: true });
     while (!signal.aborted) {
       try {
         const last = await call(name, { ...request, cursor: pages.last?.cursor }, signal);
         if (signal.aborted) return;
         pages = { items: merge([...pages.items, ...last[field]]), first: pages.first ?? last, last };
-        update({ ...pages, error: null, loading: last.cursor != null && pages.items.length < wanted });
+        update({ ...pages, error: null, loading: last.cursor != null && size(pages.items) < wanted });
         if (!result.loading) return;
       } catch (error) {
         if (signal.aborted) return;
@@ -194,13 +193,8 @@ export function usePrefix(chosen, separator) {
   const start = chosen ?? (root || prefixes.includes("") ? undefined : prefixes[0]);
   const { data, error } = useLoad(async (signal) => {
     if (start != null) return start;
-    let prefix = "";
-    for (let depth = 0; depth < MAX_SKIPPED_FOLDERS; depth++) {
-      const { items, cursor } = await call("tree", { prefix, separator, limit: 2 }, signal);
-      if (items.length !== 1 || !items[0].folder || cursor != null) break;
-      prefix = items[0].key;
-    }
-    return prefix;
+    const { items, cursor } = await call("tree", { prefix: "", separator, limit: 2 }, signal);
+    return items.length === 1 && items[0].folder && cursor == null ? items[0].key : "";
   }, JSON.stringify([start, separator]));
   return start ?? data ?? (error && "");
 }

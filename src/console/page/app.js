@@ -8,7 +8,7 @@ import { Changes } from "./changes.js";
 import { onKeyDown, openHelp, openJump } from "./keyboard.js";
 import { Keys } from "./keys.js";
 import { Leases } from "./leases.js";
-import { Members, health } from "./members.js";
+import { Members, health, versionOf } from "./members.js";
 import { bookmarks, consoleToken, dialog, link, rejected, route, session, theme, toast } from "./state.js";
 import { Badge, Button, Empty, Failure, Header, Icon, Pending, keyLink } from "./ui.js";
 import { Usage } from "./usage.js";
@@ -91,13 +91,24 @@ function Bookmarks() {
     </nav>`;
 }
 
+/** Returns the address of the cluster. A member's own endpoints can be local ones, which every cluster has. */
+function address() {
+  const { mode, endpoints: [first, ...others] } = session.get();
+  if (mode === "member" || !first) return location.host;
+  return first.replace(/^\w+:\/\//, "") + (others.length ? ` +${others.length}` : "");
+}
+
 function Sidebar({ current, cluster }) {
-  const { root, write, server, version, user, endpoints } = session.get();
+  const { root, write, user, endpoints, cluster: id } = session.get();
+  const versions = [...new Set(cluster.data?.members.filter(({ version }) => version).map(versionOf))].join(", ");
   const views = Object.entries(VIEWS).filter(([, { rootOnly }]) => root || !rootOnly);
   const { tone, text } = health(cluster);
   return html`
     <aside class="sidebar" aria-label="Console">
       <div class="sidebar-head"><${Brand} />${!write && html`<${Badge}>Read-only<//>`}</div>
+      <p class="cluster" title=${endpoints.join(", ")}>
+        <b class="name">${address()}</b>${id && html`<small class="name">Cluster ${id}</small>`}
+      </p>
       <button class="jump-button" aria-keyshortcuts="o" onClick=${openJump}>
         <${Icon} name="search" /><span class="label">Go to key</span><kbd aria-hidden="true">o</kbd>
       </button>
@@ -108,8 +119,8 @@ function Sidebar({ current, cluster }) {
           </a>`)}
       </nav>
       <${Bookmarks} />
-      <a class="health" href=${link("members")} title=${endpoints.join(", ")}>
-        <span class="dot ${tone}" /><span aria-live="polite">${text}</span>${tone === "good" && html`<small>${server === "kv" ? "kv, API" : server} ${version}</small>`}
+      <a class="health" href=${link("members")}>
+        <span class="dot ${tone}" /><span aria-live="polite">${text}</span>${tone === "good" && html`<small>${versions}</small>`}
       </a>
       <div class="sidebar-foot">
         <span class="name">${user}</span>
@@ -156,7 +167,7 @@ function Shell() {
   const { view, params } = route.use();
   const current = Object.hasOwn(VIEWS, view) ? view : "keys";
   const cluster = useCall("members", {}, current === "members" ? MEMBERS_POLL_MS.shown : MEMBERS_POLL_MS.hidden);
-  document.title = [params.key ?? params.prefix, VIEWS[current].title, "kv console"].filter(Boolean).join(" · ");
+  document.title = [params.key ?? params.prefix, VIEWS[current].title, address(), "kv console"].filter(Boolean).join(" · ");
   return html`
     <div class="shell">
       <button class="skip-link button" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>

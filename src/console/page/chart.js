@@ -44,6 +44,7 @@ export function Chart({ title, unit, field, charts: { members, interval_ms: inte
         <path class="grid" d="M0 0h100M0 50h100M0 100h100${pointer == null ? "" : `M${100 * pointer} 0v100`}" />
         ${lines.map(({ points }, index) => html`<path class="line line-${index % COLOURS}" d=${path(points, interval, position)} />`)}
       </svg>
+      ${lines.every(({ points }) => !points.length) && html`<p class="idle muted">No requests to measure</p>`}
       <div class="x-axis" aria-hidden="true">${[1, 0.5, 0].map((back) => html`<span>${clock(end - back * span).slice(0, 5)}</span>`)}</div>
       <ul class="legend">
         ${lines.map((line, index) => html`

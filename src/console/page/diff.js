@@ -5,7 +5,7 @@ import { call, useLoad } from "./api.js";
 import { bytesOf, count, hexDump, readable } from "./format.js";
 import { diffLines, foldRows, pairRows } from "./lines.js";
 import { session } from "./state.js";
-import { Pending } from "./ui.js";
+import { Masked, Pending } from "./ui.js";
 import { visible } from "./value.js";
 
 /** These limits keep the layout fast for values of a megabyte. */
@@ -70,5 +70,5 @@ export function RevisionDiff({ name, from, to }) {
   return html`
     <${Pending} error=${error} ready=${data} />
     ${data?.compacted && html`<p class="note">The previous value is compacted, so there is nothing to compare with.</p>`}
-    ${data && html`<${Diff} before=${data.before} after=${data.after} />`}`;
+    ${data && html`<${Masked} name=${name}><${Diff} before=${data.before} after=${data.after} /><//>`}`;
 }

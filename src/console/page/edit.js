@@ -3,7 +3,7 @@
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { call, useAction, useCall } from "./api.js";
 import { Diff } from "./diff.js";
-import { bytes, count, indentJson, isJson, number } from "./format.js";
+import { bytes, count, indentJson, isJson } from "./format.js";
 import { unsaved } from "./state.js";
 import { Author, Button, Dialog, Failure, Notice, Pending, Scope, finish, keyLink } from "./ui.js";
 import { openUndo } from "./undo.js";
@@ -63,7 +63,7 @@ function Review({ name, opened, draft, onSaved, onClose }) {
     try {
       const { revision } = await put(name, draft, base.entry?.mod_revision ?? 0);
       onSaved();
-      finish(`Saved as revision ${number(revision)}`, () => openUndo({ key: name, revert: revision }));
+      finish(`Saved as revision ${revision}`, () => openUndo({ key: name, revert: revision }));
     } catch (error) {
       if (error.code !== "conflict") throw error;
       setBase(await call("get", { key: name }));

@@ -9,11 +9,12 @@ export const rounded = (value) => number(value >= 100 ? Math.round(value) : Numb
 export const percent = (share) => `${share < 0.01 ? "< 1" : Math.round(100 * share)} %`;
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
+/** Uses decimal units, as the commands do. */
 export function bytes(value) {
   if (value == null) return UNKNOWN;
-  const power = Math.min(4, Math.floor(Math.log2(value || 1) / 10));
-  const scaled = value / 1024 ** power;
-  return `${scaled.toFixed(power && scaled < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const power = Math.min(4, Math.floor(Math.log10(value || 1) / 3));
+  const scaled = value / 1000 ** power;
+  return `${scaled.toFixed(power && scaled < 10 ? 1 : 0)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
 }
 
 /** Returns the two largest units of a duration, such as "3 h 20 min". */
@@ -45,13 +46,13 @@ export function escapeKey(key) {
   return key.replace(invisible, (character) => encodeURIComponent(character).toLowerCase().replaceAll("%", "\\x"));
 }
 
-/** Splits a key after each separator. The escapes `\\` and `\xNN` stand for one byte, and are never split. */
+/** Splits a key after each separator, except at its start. The escapes `\\` and `\xNN` stand for one byte, and are never split. */
 export function segments(key, separator) {
   const parts = [];
   let start = 0;
   for (const { index } of separator ? key.matchAll(/\\x[\da-f]{2}|\\\\|./gisu) : []) {
     if (index > MAX_KEY_CHARACTERS) break;
-    if (index < start || !key.startsWith(separator, index)) continue;
+    if (index < Math.max(start, 1) || !key.startsWith(separator, index)) continue;
     parts.push(key.slice(start, index + separator.length));
     start = index + separator.length;
   }
@@ -60,6 +61,32 @@ export function segments(key, separator) {
 
 /** Returns the folder that contains a key. */
 export const folderOf = (key, separator) => segments(key, separator).slice(0, -1).join("");
+
+/** Fewer changes of one kind are not routine, and keep their own rows. */
+const MIN_GROUP = 3;
+
+export const isExpiry = ({ origin }) => origin?.kind === "lease_expiry";
+
+/**
+ * Returns the rows for a list of commits, each as a list. Expired leases share a row, and so do the updates of one key by
+ * one author. A group never extends across another kind of change.
+ */
+export function groupRoutine(commits) {
+  const open = new Map();
+  const groups = commits.map((commit) => {
+    const { count, changes: [{ type, key }], origin } = commit;
+    const isUpdate = count === 1 && type === "update";
+    if (!isUpdate && !isExpiry(commit)) {
+      open.clear();
+      return [commit];
+    }
+    const id = JSON.stringify(isUpdate && [key, origin?.user, origin?.certificate, origin?.address]);
+    if (!open.has(id)) open.set(id, []);
+    open.get(id).push(commit);
+    return open.get(id);
+  });
+  return commits.flatMap((commit, index) => (groups[index].length < MIN_GROUP ? [[commit]] : groups[index][0] === commit ? [groups[index]] : []));
+}
 
 /** Returns the stored bytes of a value. */
 export function bytesOf(value) {

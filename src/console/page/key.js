@@ -7,7 +7,7 @@ import { RevisionDiff } from "./diff.js";
 import { DeleteKey, Editor } from "./edit.js";
 import { bytes, duration, number, segments } from "./format.js";
 import { dialog, link, route, separator, session } from "./state.js";
-import { Author, Badge, Button, Disclosure, Empty, Facts, Icon, Kind, More, Pending, Share, Stamp, Time } from "./ui.js";
+import { Author, Badge, Button, Disclosure, Empty, Facts, Icon, Kind, Masked, More, Pending, Share, Stamp, Time } from "./ui.js";
 import { openUndo } from "./undo.js";
 import { Value } from "./value.js";
 
@@ -55,8 +55,8 @@ function KeyFacts({ current: { entry, origin, ttl } }) {
     <${Facts} items=${{
       Size: bytes(entry.size),
       Version: number(entry.version),
-      Created: `rev ${number(entry.create_revision)}`,
-      Changed: html`rev ${number(entry.mod_revision)}${origin?.time && html`<span class="muted"> · <${Time} time=${origin.time} /></span>`}`,
+      Created: `rev ${entry.create_revision}`,
+      Changed: html`rev ${entry.mod_revision}${origin?.time && html`<span class="muted"> · <${Time} time=${origin.time} /></span>`}`,
       Author: origin && html`<${Author} origin=${origin} />`,
       Lease: lease,
     }} />`;
@@ -82,7 +82,8 @@ export function KeyPane({ name }) {
   const tabLink = (id, text) => html`
     <a href=${link("keys", { ...params, tab: id === "value" ? null : id })} aria-keyshortcuts=${id[0]}
       aria-current=${tab === id ? "page" : null}>${text}</a>`;
-  const canWrite = session.get().write && data?.entry && !editing;
+  const isObject = data?.value?.format === "kubernetes";
+  const canWrite = session.get().write && data?.entry && !editing && !isObject;
   return html`
     <div class="pane-head">
       <a class="button quiet square back" href=${link("keys", { ...params, key: null, tab: null })} aria-label="Back to the list">
@@ -102,7 +103,9 @@ export function KeyPane({ name }) {
     ${data && !editing && html`
       <nav class="tabs" aria-label="Key">${tabLink("value", "Value")}${tabLink("history", "History")}</nav>
       ${tab === "history" && html`<${History} key=${data.entry?.mod_revision ?? 0} name=${name} />`}
-      ${tab === "value" && data.entry && html`<${Value} name=${segments(name, separator()).at(-1) || "value"} value=${data.value} />`}
+      ${tab === "value" && data.entry && html`
+        <${Masked} name=${name}><${Value} name=${segments(name, separator()).at(-1) || "value"} value=${data.value} /><//>
+        ${isObject && html`<p class="muted">Change this object with <code>kubectl</code>: the API server must validate every change.</p>`}`}
       ${tab === "value" && !data.entry && html`
         <${Empty} icon="file" title="This key does not exist">
           If it was deleted, <a href=${link("keys", { ...params, tab: "history" })}>its history</a> has the last value.

@@ -35,7 +35,7 @@ function Lease({ id }) {
     </nav>
     ${ended
       ? html`<${Empty} icon="leases" title="This lease has ended">
-          It expired or was revoked. Its keys are among the <a href=${link("changes", { only: "deletions" })}>deletions</a>.<//>`
+          It expired or was revoked. Its keys are among the <a href=${link("changes")}>changes</a>.<//>`
       : html`<${Pending} error=${error} ready=${data} />`}
     ${data && !ended && html`
       <${Facts} kind="tiles" items=${{ Remaining: html`<${Remaining} lease=${data} />`, "Granted for": duration(data.granted) }} />
@@ -54,13 +54,13 @@ function List() {
         A lease deletes its keys when it expires. Create one with <code>kv put KEY VALUE --ttl=60</code>.
       <//>`}
     ${data?.total > 0 && html`
-      <${Table} label="Leases" kind="leases" headings=${["Lease", "Remaining", "Granted for", "Keys"]}>
+      <${Table} label="Leases" kind="leases" headings=${["Keys", "Lease", "Remaining", "Granted for"]}>
         ${data.items.map((lease) => html`
           <tr key=${lease.id}>
+            <td class="wrap"><${LeaseKeys} lease=${lease} limit=${2} /></td>
             <th scope="row"><a class="mono" data-row href=${link("leases", { id: lease.id })}>${lease.id}</a></th>
             <td><${Remaining} lease=${lease} /></td>
             <td class="muted">${duration(lease.granted)}</td>
-            <td class="wrap"><${LeaseKeys} lease=${lease} limit=${2} /></td>
           </tr>`)}
       <//>
       <div class="toolbar">

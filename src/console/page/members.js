@@ -30,6 +30,8 @@ export function health({ data, error }) {
   return problems.length ? { tone, text: count(problems.length, "problem") } : { tone: "good", text: "Healthy" };
 }
 
+export const versionOf = ({ kv_version, server, version }) => kv_version ?? `${server === "etcd" ? "etcd" : "API"} ${version}`;
+
 function MoveLeader({ member }) {
   const move = useAction(async () => {
     await call("move-leader", { id: member.id });
@@ -55,7 +57,7 @@ function Compact({ newest }) {
         <input type="number" required min=${oldest} max=${newest} value=${revision} onInput=${(event) => setRevision(event.target.value)} />
       </label>
       <p class="muted">
-        The history has the revisions ${number(oldest)} to ${number(newest)}.
+        The history has the revisions ${oldest} to ${newest}.
         ${kept > 0 && ` The members keep the last ${duration(kept / 1000)} in any case.`}
       </p>
     <//>`;
@@ -84,13 +86,13 @@ function Member({ member, manage, tls }) {
   const share = member.db_size / member.quota;
   const move = () => dialog.set(html`<${MoveLeader} member=${member} />`);
   const figures = html`
-    <td class="figure" data-label="Lag"><${Lag} lag=${member.lag} /></td>
+    <td class="figure" data-label="Behind"><${Lag} lag=${member.lag} /></td>
     <td class="figure" data-label="Database">
       ${bytes(member.db_size)}${member.quota && html`<small>${percent(share)} of ${bytes(member.quota)}</small>`}
     </td>
     <td class="figure" data-label="Free disk">${bytes(member.disk_free)}</td>
     <td class="figure" data-label="Memory">${bytes(member.memory)}</td>
-    <td data-label="Version">${member.server === "kv" ? "kv, API" : member.server} ${member.version}</td>
+    <td data-label="Version">${versionOf(member)}${member.kv_version && html`<small>API ${member.version}</small>`}</td>
     ${tls && html`<td data-label="Certificate"><${Certificate} days=${member.certificate_days} /></td>`}`;
   return html`
     <tr>
@@ -155,7 +157,7 @@ export function Members({ cluster }) {
   const { data, error } = cluster;
   const manage = session.get().write && session.get().root;
   const tls = data?.members.some(({ certificate_days }) => certificate_days != null);
-  const headings = ["Member", "Role", ">Lag", ">Database", ">Free disk", ">Memory", "Version", tls && "Certificate", manage && ">Action"];
+  const headings = ["Member", "Role", ">Behind", ">Database", ">Free disk", ">Memory", "Version", tls && "Certificate", manage && ">Action"];
   const disarm = manage && html`<${Button} onClick=${() => dialog.set(html`<${Disarm} />`)}>Clear alarms…<//>`;
   return html`
     <${Header} title="Members">

@@ -2,7 +2,7 @@
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { isTemporary, reload } from "./api.js";
-import { ago, capitalize, clip, dateTime, folderOf, number, segments } from "./format.js";
+import { ago, capitalize, clip, dateTime, folderOf, segments } from "./format.js";
 import { bookmarks, dialog, link, separator, toast } from "./state.js";
 
 const CIRCLE = "M8 1.75a6.25 6.25 0 1 0 0 12.5 6.25 6.25 0 0 0 0-12.5";
@@ -120,11 +120,18 @@ export function Disclosure({ summary, action, open: initial = false, children })
     </div>`;
 }
 
-/** The symbol for a `type` of change: "create", "update", "delete" or "skip". */
+/** The symbol for a `type` of change: "create", "update", "delete", "skip", or "leases" for an expiry. */
 export const Kind = ({ type }) => html`<span class="kind ${type}"><${Icon} name=${type} /></span>`;
 
 export function Empty({ icon, title, children }) {
   return html`<div class="empty"><${Icon} name=${icon} /><strong>${title}</strong><div>${children}</div></div>`;
+}
+
+/** Hides the value of the key `name` until a click, if it is a Kubernetes Secret: consoles are often on a shared screen. */
+export function Masked({ name, children }) {
+  const [shown, setShown] = useState(!name.includes("/secrets/"));
+  if (shown) return children;
+  return html`<div class="more"><${Icon} name="lock" />This value is secret.<${Button} onClick=${() => setShown(true)}>Show the value<//></div>`;
 }
 
 export function Notice({ tone = "", title, action, children }) {
@@ -232,15 +239,14 @@ export function Author({ origin }) {
   if (!origin) return null;
   const cause = { lease_expiry: "Lease expired", migration: "Migration" }[origin.kind];
   const name = origin.user ?? origin.certificate ?? cause;
-  const detail = origin.kind === "lease_expiry" ? origin.lease : origin.address;
-  return html`<span class="author">${name && html`<b>${name}</b> `}${detail}</span>`;
+  return html`<span class="author">${name && html`<b>${name}</b> `}${origin.address}</span>`;
 }
 
 /** The columns at the end of a change's row: author, time and revision. */
 export function Stamp({ origin, revision }) {
   return html`
     <span class="stamp">
-      <${Author} origin=${origin} /><${Time} time=${origin?.time} /><span class="revision">rev ${number(revision)}</span>
+      <${Author} origin=${origin} /><${Time} time=${origin?.time} /><span class="revision">rev ${revision}</span>
     </span>`;
 }
 

@@ -5,10 +5,13 @@ import { call, useAction, useCall } from "./api.js";
 import { RevisionDiff } from "./diff.js";
 import { clip, count, dateTime, number } from "./format.js";
 import { dialog, session } from "./state.js";
-import { Badge, Button, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
+import { Author, Badge, Button, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
 
-/** Opens the plan for a `target`. It has a `key` or a `prefix`, and the revision to `revert` or to return `to`. */
-export const openUndo = (target) => dialog.set(html`<${Undo} target=${target} />`);
+/**
+ * Opens the plan for a `target`. It has a `key` or a `prefix`, and the revision to `revert` or to return `to`.
+ * The optional `origin` belongs to the reverted revision.
+ */
+export const openUndo = (target, origin) => dialog.set(html`<${Undo} target=${target} origin=${origin} />`);
 
 function Steps({ steps, total, plan }) {
   return total > 0 && html`
@@ -34,11 +37,11 @@ function Totals({ plan }) {
     </div>`;
 }
 
-function Undo({ target: initial }) {
+function Undo({ target: initial, origin }) {
   // Each attempt loads a new plan, which the user has to confirm.
   const [{ attempt, target }, setState] = useState({ attempt: 0, target: initial });
   const retry = (options) => setState({ attempt: attempt + 1, target: { ...target, ...options } });
-  return html`<${Attempt} key=${attempt} target=${target} retry=${retry} />`;
+  return html`<${Attempt} key=${attempt} target=${target} origin=${origin} retry=${retry} />`;
 }
 
 const PROGRESS_POLL_MS = 500;
@@ -48,25 +51,26 @@ function Progress({ id, total }) {
   return html`<span role="status">${number(data?.applied ?? 0)} of ${count(total, "key")} written</span>`;
 }
 
-function Attempt({ target, retry }) {
+function Attempt({ target, origin, retry }) {
   const { write } = session.get();
   const { data: plan, error } = useCall("undo/plan", target);
   const [id] = useState(() => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16));
   const apply = useAction(async () => {
     const { to, revision, fingerprint } = plan;
     const { applied } = await call("undo/apply", { ...target, id, to, revision, fingerprint });
-    finish(`Changed ${count(applied, "key")}`);
+    finish(`${plan.deletes ? "Changed" : "Restored"} ${count(applied, "key")}`);
   });
   const scope = target.key == null ? html`<${Scope} prefix=${target.prefix} />` : html`<code>${target.key}</code>`;
-  const title = target.revert ? `Undo revision ${number(target.revert)}` : plan ? `Return to revision ${number(plan.to)}` : "Undo";
+  const title = target.revert ? `Undo revision ${target.revert}` : plan ? `Return to revision ${plan.to}` : "Undo";
   const progress = apply.busy && plan.transactions > 1 && html`<${Progress} id=${id} total=${plan.count} />`;
-  const submit = write && plan?.count > 0 && (progress || `Change ${count(plan.count, "key")}`);
+  const submit = write && plan?.count > 0 && (progress || `${plan.deletes ? "Change" : "Restore"} ${count(plan.count, "key")}`);
   return html`
     <${Dialog} title=${title} kind="wide" submit=${submit} danger=${plan?.deletes > 0} action=${apply}
       disabled=${Boolean(apply.error)} recover=${html`<${Button} onClick=${() => retry()}>Plan again<//>`}>
       <${Pending} error=${error} ready=${plan} />
       ${plan && html`
         <p>${target.revert ? html`This undoes only that revision, for ${scope}.` : html`This undoes every later change to ${scope}.`}</p>
+        ${origin?.time && html`<p class="muted">Changed by <${Author} origin=${origin} /> on ${dateTime(origin.time)}.</p>`}
         ${plan.count === 0 && html`<${Notice} title="There is nothing to change" />`}
         ${plan.count > 0 && !write && html`<${ReadOnly} />`}
         ${plan.lease_ended > 0 && html`
@@ -76,8 +80,8 @@ function Attempt({ target, retry }) {
         ${plan.leases_removed > 0 && html`
           <${Notice} tone="warn"><p>This removes the lease of ${count(plan.leases_removed, "key")}, which will then never expire.</p><//>`}
         ${plan.count + plan.skipped_count > 0 && html`<${Totals} plan=${plan} />`}
-        <${Steps} steps=${plan.steps} total=${plan.count} plan=${plan} />
-        <${Steps} steps=${plan.skipped} total=${plan.skipped_count} plan=${plan} />`}
+        <${Steps} steps=${plan.skipped} total=${plan.skipped_count} plan=${plan} />
+        <${Steps} steps=${plan.steps} total=${plan.count} plan=${plan} />`}
     <//>`;
 }
 
@@ -97,6 +101,6 @@ export function RollBack({ prefix }) {
       <label class="field">${origins ? "Time or revision" : "Revision"}
         <input value=${to} placeholder=${origins ? "10 minutes ago" : ""} onInput=${(event) => setTo(event.target.value)} />
       </label>
-      <p class="muted">The history starts at revision ${number(oldest_revision)}${oldest_time && `, ${dateTime(oldest_time)}`}.</p>
+      <p class="muted">The history starts at revision ${oldest_revision}${oldest_time && `, ${dateTime(oldest_time)}`}.</p>
     <//>`;
 }

@@ -63,7 +63,10 @@ function Sizes({ prefix, member }) {
       <${Table} label="Sizes" kind="sizes" headings=${["Name", "Share", ">Size", ">Keys", ">Writes"]}>
         ${total(pages.items, MAX_ROWS).map((item) => html`<${Row} item=${item} share=${item.bytes / size} />`)}
       <//>
-      <p class="muted">Sizes count keys and their current values. Each write also keeps an old version until the next compaction.</p>`}
+      <p class="muted">
+        Sizes count keys and their current values. Each write also keeps an old version until the next compaction: <code>kv du</code> lists
+        their sizes.
+      </p>`}
     ${pages.complete && !pages.items.length && html`<${Empty} icon="usage" title="No keys">This folder takes no space.<//>`}`;
 }
 
