@@ -7,7 +7,7 @@
 //! | 13 | `main` | picks a program by its name or first argument |
 //! | 12 | [`adopt`] | migration from etcd and back, with parts of the other programs |
 //! | 11 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
-//! | 10 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
+//! | 10 | [`etcdutl`] | the program for files |
 //! | | [`console`] | the web console, for `etcdctl` and `server` |
 //! | 9 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | | [`doctor`] | the state of a cluster as a client sees it, and rules that find its problems |

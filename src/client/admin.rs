@@ -56,13 +56,18 @@ calls! {
 }
 
 impl Maintenance {
-    /// Streams the member's whole state, ending with its SHA-256.
-    pub async fn snapshot(&self) -> Result<Responses<SnapshotResponse>> {
+    /// Streams the member's whole state, ending with its SHA-256. `format` is `kv` or `etcd`; etcd ignores it.
+    pub async fn snapshot(
+        &self,
+        format: Option<&'static str>,
+    ) -> Result<Responses<SnapshotResponse>> {
         const METHOD: Method<SnapshotRequest, SnapshotResponse> = Method::of(rpc::Method::Snapshot);
         let client = &self.0;
+        let mut options = client.call_options();
+        options.snapshot_format = format;
         client
             .channel
-            .server_stream(&METHOD, SnapshotRequest {}, client.call_options())
+            .server_stream(&METHOD, SnapshotRequest {}, options)
             .await
     }
 }

@@ -331,6 +331,7 @@ impl Client {
             require_leader: self.require_leader,
             token: self.token.clone(),
             meter: self.meter.clone(),
+            snapshot_format: None,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Writes kv's state as a snapshot file or as data directories for etcd 3.5, 3.6 and 3.7.
+//! Writes kv's state as a snapshot or as data directories for etcd 3.5, 3.6 and 3.7.
 //!
 //! One form works for all three versions: it has no storage version, and its cluster version is 3.5 or missing. etcd
 //! raises both when it starts. Values are streamed, so memory use depends only on the index of the keys.
@@ -6,15 +6,13 @@
 use std::fs;
 use std::fs::File;
 use std::io;
-use std::io::BufWriter;
-use std::io::Read;
-use std::io::Seek;
 use std::io::Write;
+use std::mem;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-use aws_lc_rs::digest;
 use prost::Message;
 use serde_json::Value;
 use serde_json::json;
@@ -31,19 +29,23 @@ use super::messages::ConfState;
 use super::messages::SnapshotMetadata;
 use super::wal;
 use crate::cluster::Cluster;
+use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::Machine;
-use crate::mvcc::record::Pages;
+use crate::machine::snapshot::Format;
+use crate::machine::snapshot::Walk;
+use crate::mvcc::record::Record;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::Member;
 use crate::proto::kvpb::LeaseRecord;
 use crate::proto::kvpb::UserRecord;
-use crate::storage;
+use crate::storage::Pair;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::disk;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
+use crate::v2;
 
 /// The cluster version that is written into an export. It is the oldest supported version of etcd, because etcd rejects
 /// a version that is newer than its own.
@@ -52,8 +54,13 @@ const CLUSTER_VERSION: &str = "3.5.0";
 /// The directory inside the target in which an export is built.
 const UNFINISHED: &str = "export.part";
 
-/// Size in bytes of the buffers for writing and hashing the exported database.
-const BUFFER_BYTES: usize = 1 << 20;
+/// The tables that become buckets, in the order of a snapshot.
+const TABLES: [(Table, &[u8]); 4] = [
+    (Table::Users, bucket::USERS),
+    (Table::Roles, bucket::ROLES),
+    (Table::Leases, bucket::LEASE),
+    (Table::Revisions, bucket::KEY),
+];
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -62,33 +69,16 @@ pub struct Export<'a> {
     pub machine: &'a Machine,
     /// The stored tables of the state machine.
     pub view: &'a dyn View,
-    /// The progress callback. It gets the size in bytes of each revision record that was read. The sizes add up to
+    /// The progress callback. It gets the size in bytes of the records that were read. The sizes add up to
     /// about the store's live bytes.
     pub progress: &'a dyn Fn(u64),
 }
 
 impl Export<'_> {
-    /// Writes a snapshot to the empty `file`, which is open for reading and writing. `path` is for error messages.
-    pub fn snapshot(&self, mut file: &File, path: &Path) -> Result<(), Fault> {
-        self.database(file, path, None)?;
-        let mut append_digest = || {
-            let (mut hash, mut piece) =
-                (digest::Context::new(&digest::SHA256), vec![0; BUFFER_BYTES]);
-            file.rewind()?;
-            loop {
-                match file.read(&mut piece)? {
-                    0 => return file.write_all(hash.finish().as_ref()),
-                    read => hash.update(&piece[..read]),
-                }
-            }
-        };
-        append_digest().map_err(|error| Fault::io("write", path, error))
-    }
-
     /// Writes a data directory for each member, and returns their paths. A single member's directory is `target`, and
     /// several members get subdirectories of it. `target` must be empty or missing. Each directory is either complete
     /// or absent.
-    pub fn directories(&self, cluster_id: u64, target: &Path) -> Result<Vec<PathBuf>, Fault> {
+    pub fn directories(&self, cluster_id: u64, target: &Path) -> Result<Vec<PathBuf>, Error> {
         RealDisk.create_dir(target)?;
         let _lock = RealDisk.lock(target)?;
         check_target(target)?;
@@ -103,7 +93,8 @@ impl Export<'_> {
             Ok(())
         });
         let removed = disk::remove_if_there(&RealDisk, &unfinished);
-        written.and(removed)?;
+        written?;
+        removed?;
         RealDisk.sync_dir(target)?;
         Ok(names
             .iter()
@@ -112,19 +103,19 @@ impl Export<'_> {
     }
 
     /// Durably writes the directory of each member. They differ only in the member ID in the log.
-    fn write_members(&self, cluster_id: u64, dirs: &[PathBuf]) -> Result<(), Fault> {
-        let (cluster, start) = (&*self.machine.cluster, self.raft_snapshot());
+    fn write_members(&self, cluster_id: u64, dirs: &[PathBuf]) -> Result<(), Error> {
+        let (cluster, start) = (&*self.machine.cluster, raft_snapshot(self.machine));
         let snap_file = snap_file(cluster, &start);
         for (member, dir) in cluster.members().zip(dirs) {
             let (snap, log, database) = (dir.join(SNAP_DIR), dir.join(WAL_DIR), dir.join(DATABASE));
             RealDisk.create_dir(&snap)?;
             RealDisk.create_dir(&log)?;
             create(&database, |file| match *dir == dirs[0] {
-                true => self.database(file, &database, Some(CLUSTER_VERSION)),
+                true => self.database(file, &database),
                 false => File::open(dirs[0].join(DATABASE))
                     .and_then(|mut first| io::copy(&mut first, file))
                     .map(drop)
-                    .map_err(|error| Fault::io("write", &database, error)),
+                    .map_err(|error| Fault::io("write", &database, error).into()),
             })?;
             let owner = messages::Metadata {
                 member_id: member.id,
@@ -138,137 +129,193 @@ impl Export<'_> {
                 ),
                 (log.join(wal::file_name(0, 0, "wal")), &log_file),
             ] {
-                let failed = |error| Fault::io("write", &path, error);
+                let failed = |error| Fault::io("write", &path, error).into();
                 create(&path, |file| file.write_all(bytes).map_err(failed))?;
             }
         }
         Ok(())
     }
 
-    /// The position of the last applied entry, and the Raft configuration. etcd needs a term and an index above 0.
-    fn raft_snapshot(&self) -> SnapshotMetadata {
-        let applied = self.machine.applied().unwrap_or_default();
-        let ids = |learner| {
-            let members = self.machine.cluster.members();
-            members
-                .filter(|it| it.is_learner == learner)
-                .map(|it| it.id)
-                .collect()
-        };
-        SnapshotMetadata {
-            conf_state: ConfState {
-                voters: ids(false),
-                learners: ids(true),
-            },
-            index: applied.index.max(1),
-            term: applied.term.max(1),
+    fn database(&self, mut file: &File, path: &Path) -> Result<(), Error> {
+        let failed = |error| Fault::io("write", path, error);
+        let store = &self.machine.store;
+        let survives = |record: &Record| store.survives_compaction(record, store.compacted());
+        let mut database = Database::new(self.machine, Some(CLUSTER_VERSION), survives);
+        let (mut walk, pin) = (Walk::new(self.machine), store.pin(0));
+        while !walk.done {
+            let (table, pairs) = walk.step(self.view, &pin)?;
+            (self.progress)(
+                pairs
+                    .iter()
+                    .map(|it| (it.0.len() + it.1.len()) as u64)
+                    .sum(),
+            );
+            let bytes = database.encode(table, pairs, walk.done)?;
+            file.write_all(&bytes).map_err(failed)?;
+        }
+        Ok(file.write_all_at(&database.meta_pages, 0).map_err(failed)?)
+    }
+}
+
+/// Encodes the records of a snapshot as etcd's bbolt database.
+///
+/// The first pass starts with zeros, and finds the meta pages. A second pass therefore needs no file.
+pub struct Database<F> {
+    writer: Writer,
+    /// The buckets that are not in [`TABLES`].
+    other_buckets: Vec<(&'static [u8], Pairs)>,
+    /// How many of [`TABLES`] are complete in this pass.
+    ended: usize,
+    /// Empty during the first pass.
+    meta_pages: Vec<u8>,
+    /// False for a compacted record that kv has not deleted yet. etcd would derive wrong key versions from it.
+    survives: F,
+}
+
+impl<F: Fn(&Record) -> bool + Send> Database<F> {
+    pub fn new(machine: &Machine, cluster_version: Option<&str>, survives: F) -> Database<F> {
+        Database {
+            writer: Writer::new(Vec::new()),
+            other_buckets: other_buckets(machine, cluster_version),
+            ended: 0,
+            meta_pages: Vec::new(),
+            survives,
         }
     }
 
-    fn database(
-        &self,
-        file: &File,
-        path: &Path,
-        cluster_version: Option<&str>,
-    ) -> Result<(), Fault> {
-        let failed = |error| Fault::io("write", path, error);
-        let mut writer =
-            Writer::new(BufWriter::with_capacity(BUFFER_BYTES, file)).map_err(failed)?;
-        for (name, mut pairs) in self.small_buckets(cluster_version)? {
-            pairs.sort();
-            for (key, value) in pairs {
-                writer.put(&key, &value).map_err(failed)?;
+    fn put(&mut self, table: Table, (key, value): Pair) -> Result<(), Fault> {
+        let damaged = |error: prost::DecodeError| Fault::damaged("snapshot", error.to_string());
+        match table {
+            Table::Users => {
+                let user = UserRecord::decode(value).map_err(damaged)?.user;
+                self.writer
+                    .put(&key, &user.unwrap_or_default().encode_to_vec())
             }
-            writer.end_bucket(name).map_err(failed)?;
-        }
-        let store = &self.machine.store;
-        let mut pages = Pages::new(0, store.revision());
-        while let Some(page) = pages.read(self.view)? {
-            // Skip compacted records that kv has not deleted yet. etcd would derive wrong key versions from them.
-            for record in page.iter().filter(|it| store.survives_compaction(it)) {
+            Table::Leases => {
+                // Clear the checkpointed remaining TTL. An etcd that runs without lease checkpoints would never clear
+                // it, and every renewal would then extend the lease only by that remainder.
+                let lease = LeaseRecord {
+                    remaining_ttl: 0,
+                    generation: 0,
+                    ..LeaseRecord::decode(value).map_err(damaged)?
+                };
+                self.writer.put(&key, &lease.encode_to_vec())
+            }
+            Table::Revisions => {
+                let record = Record::parse(&key, value)?;
                 let key = RevisionKey {
                     main: record.at.main,
                     sub: record.at.sub.into(),
                     tombstone: record.is_tombstone(),
                 };
-                writer.put(&key.encode(), &record.encoded).map_err(failed)?;
+                match (self.survives)(&record) {
+                    true => self.writer.put(&key.encode(), &record.encoded),
+                    false => Ok(()),
+                }
             }
-            (self.progress)(page.iter().map(|it| it.size() as u64).sum());
+            _ => self.writer.put(&key, &value),
         }
-        writer.end_bucket(bucket::KEY).map_err(failed)?;
-        writer.finish().map_err(failed)
     }
+}
 
-    /// Returns all buckets of the exported bbolt database, except the `key` bucket.
-    fn small_buckets(
-        &self,
-        cluster_version: Option<&str>,
-    ) -> Result<Vec<(&'static [u8], Pairs)>, Fault> {
-        let Machine {
-            cluster,
-            auth,
-            lessor,
-            ..
-        } = self.machine;
-        let mut users = Pairs::new();
-        for (name, value) in storage::whole_table(self.view, Table::Users)? {
-            let record = UserRecord::decode(value)
-                .map_err(|error| Fault::damaged("users and roles", error.to_string()))?;
-            users.push(pair(&name, record.user.unwrap_or_default().encode_to_vec()));
+impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
+    fn encode(&mut self, table: Table, pairs: Vec<Pair>, is_last: bool) -> Result<Vec<u8>, Fault> {
+        if let Some(position) = TABLES.iter().position(|it| it.0 == table) {
+            for (_, name) in &TABLES[mem::replace(&mut self.ended, position)..position] {
+                self.writer.end_bucket(name);
+            }
+            pairs.into_iter().try_for_each(|it| self.put(table, it))?;
         }
-        let roles = storage::whole_table(self.view, Table::Roles)?.into_iter();
-        let roles = roles.map(|(name, role)| pair(&name, role));
-        let auth = vec![
-            pair(key::AUTH_ENABLED, [u8::from(auth.is_enabled())]),
-            pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
-        ];
-        let leases = lessor.leases().records().into_iter();
-        // Clear each lease's checkpointed remaining TTL. An etcd that runs without lease checkpoints would never clear
-        // it, and every renewal would then extend the lease only by that remainder.
-        let leases = leases.map(|it| LeaseRecord {
-            remaining_ttl: 0,
-            generation: 0,
-            ..it
-        });
-        let leases = leases.map(|it| pair(&it.id.to_be_bytes(), it.encode_to_vec()));
-        let alarms = cluster.alarms(AlarmType::None as i32).into_iter();
-        let alarms = alarms.map(|it| pair(&it.encode_to_vec(), []));
-        let hex = |id: u64| format!("{id:x}").into_bytes();
-        let members = cluster
-            .members()
-            .map(|it| pair(&hex(it.id), member_json(it).to_string()));
-        let removed = cluster.removed().map(|id| pair(&hex(id), "removed"));
-        let version = cluster_version.map(|it| pair(key::CLUSTER_VERSION, it));
-        Ok(vec![
-            (bucket::ALARM, alarms.collect()),
-            (bucket::AUTH, auth),
-            (bucket::CLUSTER, version.into_iter().collect()),
-            (bucket::LEASE, leases.collect()),
-            (bucket::MEMBERS, members.collect()),
-            (bucket::MEMBERS_REMOVED, removed.collect()),
-            (bucket::META, self.meta()),
-            (bucket::ROLES, roles.collect()),
-            (bucket::USERS, users),
-        ])
+        if !is_last {
+            return Ok(self.writer.take());
+        }
+        self.writer.end_bucket(bucket::KEY);
+        for (name, pairs) in &mut self.other_buckets {
+            pairs.sort();
+            for (key, value) in pairs {
+                self.writer.put(key, value)?;
+            }
+            self.writer.end_bucket(name);
+        }
+        let meta_pages = self.writer.finish();
+        if !self.meta_pages.is_empty() && self.meta_pages != meta_pages {
+            return Err(Fault::damaged(
+                "snapshot",
+                "it differs from its calculated layout",
+            ));
+        }
+        (self.ended, self.meta_pages) = (0, meta_pages.clone());
+        Ok(mem::replace(&mut self.writer, Writer::new(meta_pages)).take())
     }
+}
 
-    fn meta(&self) -> Pairs {
-        let start = self.raft_snapshot();
-        let mut pairs = vec![
-            pair(key::CONSISTENT_INDEX, start.index.to_be_bytes()),
-            pair(key::TERM, start.term.to_be_bytes()),
-        ];
-        let compacted = RevisionKey {
-            main: self.machine.store.compacted(),
-            sub: 0,
-            tombstone: false,
-        };
-        if compacted.main >= 0 {
-            let keys = [key::SCHEDULED_COMPACTION, key::FINISHED_COMPACTION];
-            pairs.extend(keys.map(|key| pair(key, compacted.encode())));
-        }
-        pairs
+fn other_buckets(machine: &Machine, cluster_version: Option<&str>) -> Vec<(&'static [u8], Pairs)> {
+    let Machine { cluster, auth, .. } = machine;
+    let auth = vec![
+        pair(key::AUTH_ENABLED, [u8::from(auth.is_enabled())]),
+        pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
+    ];
+    let alarms = cluster.alarms(AlarmType::None as i32).into_iter();
+    let alarms = alarms.map(|it| pair(&it.encode_to_vec(), []));
+    let hex = |id: u64| format!("{id:x}").into_bytes();
+    let members = cluster
+        .members()
+        .map(|it| pair(&hex(it.id), member_json(it).to_string()));
+    let removed = cluster.removed().map(|id| pair(&hex(id), "removed"));
+    let version = cluster_version.map(|it| pair(key::CLUSTER_VERSION, it));
+    vec![
+        (bucket::ALARM, alarms.collect()),
+        (bucket::AUTH, auth),
+        (bucket::CLUSTER, version.into_iter().collect()),
+        (bucket::MEMBERS, members.collect()),
+        (bucket::MEMBERS_REMOVED, removed.collect()),
+        (bucket::META, meta(machine)),
+    ]
+}
+
+fn meta(machine: &Machine) -> Pairs {
+    let start = raft_snapshot(machine);
+    let mut pairs = vec![
+        pair(key::CONSISTENT_INDEX, start.index.to_be_bytes()),
+        pair(key::TERM, start.term.to_be_bytes()),
+    ];
+    let compacted = RevisionKey {
+        main: machine.store.compacted(),
+        sub: 0,
+        tombstone: false,
+    };
+    if compacted.main >= 0 {
+        let keys = [key::SCHEDULED_COMPACTION, key::FINISHED_COMPACTION];
+        pairs.extend(keys.map(|key| pair(key, compacted.encode())));
     }
+    pairs
+}
+
+/// The position of the last applied entry, and the Raft configuration. etcd needs a term and an index above 0.
+fn raft_snapshot(machine: &Machine) -> SnapshotMetadata {
+    let applied = machine.applied().unwrap_or_default();
+    let ids = |learner| {
+        let members = machine.cluster.members();
+        members
+            .filter(|it| it.is_learner == learner)
+            .map(|it| it.id)
+            .collect()
+    };
+    SnapshotMetadata {
+        conf_state: ConfState {
+            voters: ids(false),
+            learners: ids(true),
+        },
+        index: applied.index.max(1),
+        term: applied.term.max(1),
+    }
+}
+
+/// Returns true if there are keys or users of the v2 API, which etcd's files cannot contain.
+pub fn has_v2_data(machine: &Machine) -> bool {
+    [v2::KEYS, v2::AUTH]
+        .iter()
+        .any(|path| machine.v2.names(path).next().is_some())
 }
 
 /// Fails if `target` contains anything except the files of an interrupted export, or a mount point's `lost+found`.
@@ -306,14 +353,14 @@ fn directory_names(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Creates a new file that only its owner can read, fills it, and makes it durable.
-fn create(path: &Path, fill: impl FnOnce(&mut File) -> Result<(), Fault>) -> Result<(), Fault> {
+fn create(path: &Path, fill: impl FnOnce(&mut File) -> Result<(), Error>) -> Result<(), Error> {
     let mut options = fs::OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600).open(path);
     let mut file = file.map_err(|error| Fault::io("create", path, error))?;
     fill(&mut file)?;
     file.sync_all()
         .map_err(|error| Fault::io("sync", path, error))?;
-    RealDisk.sync_dir(path.parent().unwrap_or(path))
+    Ok(RealDisk.sync_dir(path.parent().unwrap_or(path))?)
 }
 
 fn pair(key: &[u8], value: impl AsRef<[u8]>) -> (Vec<u8>, Vec<u8>) {

@@ -9,7 +9,6 @@ use std::fs::TryLockError;
 use std::io;
 use std::io::Seek;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -31,12 +30,10 @@ use crate::cli::voice::Voice;
 use crate::client::Responses;
 use crate::etcdctl::backup_source;
 use crate::etcdctl::context::Context;
-use crate::etcdutl::export;
 use crate::machine::snapshot::DIGEST_BYTES;
 use crate::machine::snapshot::has_digest;
 use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::proto::json::Json;
-use crate::storage::engine;
 use crate::text::format_duration;
 use crate::text::human_size;
 
@@ -76,16 +73,17 @@ impl Snapshot {
                 "snapshot save expects one argument <filename>",
             ));
         };
-        let for_etcd = match &format[..] {
-            "native" => false,
-            "etcd" => true,
+        let format = match (&format[..], context.voice) {
+            ("native", Voice::Etcd) => None,
+            ("native", Voice::Own) => Some("kv"),
+            ("etcd", _) => Some("etcd"),
             _ => {
                 return Err(Failure::args(format!(
                     "unknown snapshot format {format:?}: use native or etcd"
                 )));
             }
         };
-        let version = save(Path::new(path), for_etcd, context).await?;
+        let version = save(Path::new(path), format, context).await?;
         context.line(format_args!("Snapshot saved at {}", path.to_string_lossy()))?;
         if !version.is_empty() {
             context.line(format_args!("Server version {version}"))?;
@@ -95,7 +93,11 @@ impl Snapshot {
 }
 
 /// Downloads a snapshot to `path`. Returns the server's storage version.
-async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<String, Failure> {
+async fn save(
+    path: &Path,
+    format: Option<&'static str>,
+    context: &mut Context,
+) -> Result<String, Failure> {
     let mut endpoints = context.endpoints_config().await?.endpoints;
     match (context.voice, &endpoints[..]) {
         (Voice::Etcd, _) | (_, []) => {}
@@ -132,7 +134,7 @@ async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<Stri
     let start = Instant::now();
     let maintenance = client.maintenance();
     let fetch = async {
-        let responses = maintenance.snapshot().await;
+        let responses = maintenance.snapshot(format).await;
         let responses = responses.map_err(|error| interrupted(status_text(&error)))?;
         let logger = [("logger", "client".to_string())];
         log_info("opened snapshot stream; downloading", &logger);
@@ -148,9 +150,6 @@ async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<Stri
         None => fetch.await?,
     };
     part.verify()?;
-    if for_etcd {
-        part = part.into_etcd_format(voice)?;
-    }
     let size = part.finish(path)?;
     let took = format_duration(start.elapsed());
     log_info(
@@ -243,19 +242,6 @@ impl Part {
         Ok(())
     }
 
-    /// Converts a snapshot of kv into a second temporary file. Returns a snapshot of etcd unchanged.
-    fn into_etcd_format(self, voice: Voice) -> Result<Part, Failure> {
-        let mut head = [0; 64];
-        self.file.read_exact_at(&mut head, 0).map_err(refused)?;
-        if engine::is_bbolt(&head) {
-            return Ok(self);
-        }
-        let converted = Part::create(&self.path.with_extension("etcd"))?;
-        export::convert_snapshot(voice, &self.path, &converted.file, &converted.path)
-            .map_err(interrupted)?;
-        Ok(converted)
-    }
-
     /// Syncs the file and renames it to `target`. Returns its size.
     fn finish(&mut self, target: &Path) -> Result<u64, Failure> {
         let size = self.file.stream_position().map_err(refused)?;
@@ -289,7 +275,6 @@ impl Drop for Part {
 /// Opens and locks a file, so that no other save writes to it. Discards data left by an earlier attempt.
 fn open_exclusive(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new()
-        .read(true)
         .write(true)
         .create(true)
         .truncate(false)

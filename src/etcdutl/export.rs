@@ -1,6 +1,5 @@
-//! `export`: writes data directories for the real etcd. Also converts the file of `snapshot save --format=etcd`.
+//! `export`: writes data directories for the real etcd.
 
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
@@ -9,26 +8,19 @@ use clap::Args;
 
 use super::Globals;
 use super::database;
-use super::saved::Saved;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
 use crate::cli::voice;
-use crate::cli::voice::Voice;
-use crate::error::Fault;
 use crate::etcd_files;
 use crate::etcd_files::dirs;
 use crate::etcd_files::export;
 use crate::machine::Machine;
 use crate::machine::command::DEFAULT_QUOTA_BYTES;
-use crate::machine::snapshot::ReadError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::Stopped;
-use crate::storage::View;
-use crate::storage::prefetch;
 use crate::text::human_size;
 use crate::text::quote_for_shell;
-use crate::v2;
 
 /// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
 ///
@@ -111,16 +103,21 @@ impl Export {
                  the highest term and then the highest index, and pass them as --log-end=TERM:INDEX",
             ));
         }
-        if has_v2_data(&machine) && !self.skip_v2 {
+        if export::has_v2_data(&machine) && !self.skip_v2 {
             return Err(Failure::error(
                 "cannot export the keys and users of the v2 API: etcd 3.6 and later reject them; pass --skip-v2 to \
                  export all other data",
             ));
         }
         let cluster_id = member.identity.cluster_id;
-        let dirs = with_progress(globals.voice, &machine, &view, |it| {
-            it.directories(cluster_id, target)
-        });
+        let bar = progress::bytes(globals.voice, "writing", machine.store.live_bytes());
+        let export = export::Export {
+            machine: &machine,
+            view: &view,
+            progress: &|bytes| bar.inc(bytes),
+        };
+        let dirs = export.directories(cluster_id, target);
+        bar.finish_and_clear();
         cli::show(&summary(&machine, &dirs.map_err(Failure::error)?));
         Ok(())
     }
@@ -176,53 +173,4 @@ fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
         text += &format!("  --data-dir={dir}{name}{quota}\n");
     }
     text
-}
-
-/// Converts kv's snapshot at `from` to etcd's format. `file` is the empty file at `to`.
-pub fn convert_snapshot(
-    voice: Voice,
-    from: &Path,
-    file: &File,
-    to: &Path,
-) -> Result<(), ReadError> {
-    let saved = Saved::open(from)?;
-    let bar = progress::time(voice, "verifying".into());
-    let loaded = saved.view().and_then(|(view, status)| {
-        let machine = Machine::restore_from(None, prefetch::loader(&view), &Default::default())?;
-        status.check_keys(&machine.store)?;
-        Ok((machine, view))
-    });
-    bar.finish_and_clear();
-    let (machine, view) = loaded?;
-    if has_v2_data(&machine) {
-        cli::remark(
-            "Warning: the keys and users of the v2 API are not saved: etcd's snapshots cannot contain them.",
-        );
-    }
-    Ok(with_progress(voice, &machine, &view, |it| {
-        it.snapshot(file, to)
-    })?)
-}
-
-fn with_progress<T>(
-    voice: Voice,
-    machine: &Machine,
-    view: &dyn View,
-    write: impl FnOnce(&export::Export<'_>) -> Result<T, Fault>,
-) -> Result<T, Fault> {
-    let bar = progress::bytes(voice, "writing", machine.store.live_bytes());
-    let progress = &|bytes| bar.inc(bytes);
-    let written = write(&export::Export {
-        machine,
-        view,
-        progress,
-    });
-    bar.finish_and_clear();
-    written
-}
-
-fn has_v2_data(machine: &Machine) -> bool {
-    [v2::KEYS, v2::AUTH]
-        .iter()
-        .any(|path| machine.v2.names(path).next().is_some())
 }

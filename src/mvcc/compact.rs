@@ -219,10 +219,10 @@ impl Store {
         self.compactor.compacted
     }
 
-    /// Returns true if etcd would still store `record` after the last compaction. Any other record is compacted, and
-    /// only not deleted yet.
-    pub fn survives_compaction(&self, record: &Record) -> bool {
-        let (at, compacted) = (record.at, self.compacted());
+    /// Returns true if etcd would still store `record` after a compaction at `compacted`. Any other record is compacted,
+    /// and only not deleted yet. No later compaction may have been reclaimed.
+    pub fn survives_compaction(&self, record: &Record, compacted: i64) -> bool {
+        let at = record.at;
         if at.main > compacted {
             return true;
         }

@@ -32,6 +32,9 @@ pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub const TOKEN: HeaderName = HeaderName::from_static("token");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
+/// Chooses the format of a snapshot: `kv` or `etcd`.
+pub const SNAPSHOT_FORMAT: &str = "kv-snapshot-format";
+
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Returns the start of a header's value, for an error message.

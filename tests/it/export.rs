@@ -1,7 +1,6 @@
 //! Tests of the export to etcd's formats. kv reads the files back here; `make migration` gives them to the real etcd.
 
 use std::fs;
-use std::fs::File;
 use std::process::Command as Process;
 
 use kv::etcd_files::export::Export;
@@ -16,7 +15,10 @@ use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::kvpb::LeaseCheckpointRequest;
 use kv::proto::kvpb::LeaseRecord;
+use kv::proto::kvpb::Membership;
+use kv::proto::kvpb::membership;
 use kv::storage::Engine;
+use kv::storage::engine::is_bbolt;
 use kv::storage::engine::memory::Memory;
 use prost::Message;
 
@@ -119,22 +121,35 @@ fn a_rejected_export_writes_nothing() {
     );
 }
 
-#[test]
-fn a_snapshot_in_the_format_of_etcd_has_all_data() {
+#[tokio::test]
+async fn a_snapshot_has_the_format_of_etcd_and_ignores_a_later_compaction() {
     let dir = TempDir::new("export-snapshot");
     let mut server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
+    // The large values come first, and exceed all buffers. So the server reads the other keys after the compaction.
+    let large =
+        "for i in $(seq 30); do head -c 1000000 /dev/zero | kv put large; done; kv del large";
+    let small =
+        "kv put a 1; kv put a 2; kv del a; kv put b 1; kv lease grant 900; kv user add alice:x";
     shell(
         &server,
-        "kv put a 1; kv put a 2; kv del a; kv put b 1; kv lease grant 900; kv user add alice:x",
+        &format!("kv put old 1; kv put old 2; kv compaction 3; {large}; {small}"),
     );
     let before = shell(&server, DATA);
-    let saved = shell(
-        &server,
-        "kv snapshot save --format=etcd saved.db >/dev/null 2>&1; ls saved*",
+    let client = crate::proxy::connect(&server.client_url()).await;
+    let mut parts = client.maintenance().snapshot(None).await.expect("a stream");
+    let compacted = shell(&server, "kv put b 2; kv compaction 39");
+    assert!(compacted.contains("compacted revision"), "{compacted}");
+    let mut file = Vec::new();
+    while let Some(part) = parts.next().await.expect("a whole snapshot") {
+        file.extend(part.blob);
+    }
+    assert!(is_bbolt(&file));
+    fs::write(dir.path().join("saved.db"), file).expect("written");
+    let status = shell(&server, "kv utl snapshot status saved.db -w json");
+    assert!(
+        status.contains(r#""revision":38,"totalKey":2,"#),
+        "{status}"
     );
-    assert_eq!(saved, "saved.db\n");
-    let file = fs::read(dir.path().join("saved.db")).expect("a snapshot");
-    assert!(kv::storage::engine::is_bbolt(&file));
     server.stop();
     shell(
         &server,
@@ -144,11 +159,46 @@ fn a_snapshot_in_the_format_of_etcd_has_all_data() {
     assert_eq!(shell(&server, DATA), before);
 }
 
-/// Applies `commands` without reclaiming anything, and returns the snapshot file for etcd.
+#[test]
+fn the_client_chooses_the_format_of_a_snapshot_before_the_server() {
+    let saves = [
+        "./etcdctl snapshot save s.db",
+        "kv snapshot save s.db",
+        "kv snapshot save s.db --format=etcd",
+    ];
+    for (flags, wanted) in [
+        (&[][..], [true, false, true]),
+        (&["--snapshot-format=kv"], [false, false, true]),
+    ] {
+        let dir = TempDir::new("export-format");
+        let server = Server::start(dir.path(), flags);
+        shell(&server, "ln -s $(command -v kv) etcdctl");
+        let found = saves.map(|save| {
+            let shown = shell(&server, &format!("rm -f s.db; {save}"));
+            is_bbolt(&fs::read(dir.path().join("s.db")).expect(&shown))
+        });
+        assert_eq!(found, wanted, "{flags:?}");
+    }
+}
+
+/// Applies `commands` without reclaiming anything, and returns the database for etcd.
 fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
     let view = Memory::new();
     let mut machine = Machine::restore(&view, &Default::default()).expect("empty tables");
-    for (index, command) in (1..).zip(commands) {
+    let membership = Membership {
+        configs: vec![membership::Config { voters: vec![1] }],
+        nodes: vec![membership::Node {
+            id: 1,
+            ..Default::default()
+        }],
+    };
+    let first = Context {
+        index: 1,
+        ..Context::default()
+    };
+    let writes = machine.skip(first, Some(&membership), 0);
+    view.commit(&writes).expect("memory");
+    for (index, command) in (2..).zip(commands) {
         let context = Context {
             index,
             ..Context::default()
@@ -158,15 +208,13 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
         view.commit(&effect.writes).expect("memory");
     }
     let dir = TempDir::new("export-state");
-    let path = dir.path().join("saved.db");
     let export = Export {
         machine: &machine,
         view: &view,
         progress: &|_| {},
     };
-    let file = File::create_new(&path).expect("a file");
-    export.snapshot(&file, &path).expect("written");
-    fs::read(&path).expect("a file")
+    export.directories(1, dir.path()).expect("written");
+    fs::read(dir.path().join("member/snap/db")).expect("a file")
 }
 
 #[test]

@@ -189,7 +189,10 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
     assert!(listed.into_iter().eq(ids.clone()));
 
     let mut maintenance = MaintenanceClient::new(server.channel());
-    let responses = maintenance.snapshot(SnapshotRequest {}).await;
+    let mut request = tonic::Request::new(SnapshotRequest {});
+    let format = "kv".parse().expect("a header value");
+    request.metadata_mut().insert("kv-snapshot-format", format);
+    let responses = maintenance.snapshot(request).await;
     let mut responses = responses.expect("a snapshot").into_inner();
     // Revoke a lease after the snapshot has begun. The snapshot must still contain it.
     let revoke = LeaseRevokeRequest { id: *ids.end() };

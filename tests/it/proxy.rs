@@ -210,12 +210,14 @@ async fn forwards_unary_and_streaming_calls() {
     assert_eq!(streamed.kvs, read.kvs);
     let status = client.maintenance().status(StatusRequest {}).await;
     assert_eq!(status.expect("a status").version, "3.7.1");
-    let mut snapshot = client.maintenance().snapshot().await.expect("a snapshot");
-    let mut bytes = 0;
-    while let Some(piece) = snapshot.next().await.expect("a whole snapshot") {
-        bytes += piece.blob.len();
+    for (format, is_bbolt) in [(None, true), (Some("kv"), false)] {
+        let snapshot = client.maintenance().snapshot(format).await;
+        let (mut snapshot, mut file) = (snapshot.expect("a snapshot"), Vec::new());
+        while let Some(piece) = snapshot.next().await.expect("a whole snapshot") {
+            file.extend(piece.blob);
+        }
+        assert_eq!(kv::storage::engine::is_bbolt(&file), is_bbolt);
     }
-    assert!(bytes > 0);
     let refused = client.kv().put(PutRequest::default()).await;
     let refused = refused.expect_err("no key").to_string();
     assert_eq!(refused, "etcdserver: key is not provided");

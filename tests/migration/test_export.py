@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 
 from support import KV, REAL, SOURCES, TARGETS, Test, free_port, post, run, until
 
@@ -93,12 +94,12 @@ class Export(Test):
         # This runs bbolt's own check of all pages.
         run(REAL / version / "etcdutl", "snapshot", "status", cluster.members[0].data / "member/snap/db")
 
-    def restore(self, cluster, version, snapshot):
+    def restore(self, cluster, version, snapshot, program=None):
         member = cluster.members[0]
-        member.data = cluster.top / f"restored-{version}"
+        member.data = cluster.top / f"restored-{version}-{snapshot.name}-{program}"
         flags = [f"--name={member.name}", f"--initial-advertise-peer-urls={member.peer_url}", cluster.initial()]
         run(REAL / version / "etcdutl", "snapshot", "restore", snapshot, f"--data-dir={member.data}", *flags)
-        cluster.start(version)
+        cluster.start(program or version)
 
     def test_each_etcd_restores_the_same_snapshot(self):
         cluster = self.cluster()
@@ -114,6 +115,30 @@ class Export(Test):
                 self.restore(cluster, version, snapshot)
                 self.assertEqual(data(cluster), before)
                 self.check_usable(cluster, version)
+
+    def test_real_etcd_tools_save_check_and_restore_a_snapshot_of_kv(self):
+        cluster, address = self.cluster(), f"127.0.0.1:{free_port()}"
+        cluster.start("kv")
+        fill(cluster)
+        before = data(cluster)
+        proxy = subprocess.Popen([KV, "proxy", cluster.endpoints(), f"--listen-addr={address}"], stderr=subprocess.DEVNULL)
+        self.addCleanup(proxy.wait)
+        self.addCleanup(proxy.kill)
+        until(lambda: run(KV, "get", "again", f"--endpoints={address}", *cluster.client))
+        routes = {"member": cluster.members[0].url, "proxy": address}
+        files = {(version, route): cluster.top / f"{version}-{route}.db" for version in TARGETS for route in routes}
+        for (version, route), file in files.items():
+            flags = [f"--endpoints={routes[route]}", "--dial-timeout=60s", *cluster.client]
+            run(REAL / version / "etcdctl", "snapshot", "save", file, *flags)
+        for (version, route), file in files.items():
+            with self.subTest(version=version, route=route):
+                status = json.loads(run(REAL / version / "etcdutl", "snapshot", "status", file, "-w=json"))
+                self.assertEqual(status["revision"], before["revision"])
+                # kv starts on the directory that the real etcdutl wrote.
+                for program in [version, "kv"]:
+                    cluster.stop(signal.SIGKILL)
+                    self.restore(cluster, version, file, program)
+                    self.assertEqual(data(cluster), before, program)
 
     def test_a_snapshot_of_etcd_is_saved_unchanged(self):
         cluster, snapshot = self.cluster(), "saved.db"

@@ -113,7 +113,7 @@ impl Snapshot {
             .open(&self.path);
         let mut file = file.map_err(unwritable)?;
         let maintenance = source.client.with_timeout(None).maintenance();
-        let mut stream = source.check(maintenance.snapshot().await)?;
+        let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
         let bar = progress::bytes(Voice::Own, "downloading", 0);
         while let Some(part) = source.check(stream.next().await)? {
             file.write_all(&part.blob).map_err(unwritable)?;

@@ -88,6 +88,7 @@ pub(in crate::client) struct CallOptions {
     /// An auth token to send instead of the token from the client's own login.
     pub(in crate::client) token: Option<MetadataValue<Ascii>>,
     pub(in crate::client) meter: Option<Meter>,
+    pub(in crate::client) snapshot_format: Option<&'static str>,
 }
 
 impl Channel {
@@ -273,6 +274,12 @@ impl Channel {
         );
         if options.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if let Some(format) = options.snapshot_format {
+            metadata.insert(
+                crate::rpc::head::SNAPSHOT_FORMAT,
+                MetadataValue::from_static(format),
+            );
         }
         let token = options.token.clone().or_else(|| self.token.read().clone());
         if let Some(token) = token {

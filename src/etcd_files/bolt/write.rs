@@ -1,12 +1,8 @@
 //! Writes a bbolt file in one pass, from sorted pairs.
 //!
-//! Each bucket is built from its leaves upwards, so only one node per level is in memory. The meta pages are written
-//! last: an unfinished file is not a valid database.
+//! Each bucket is built from its leaves upwards, so only one node per level is in memory. The two meta pages are at
+//! the start of the file, but are known only at its end.
 
-use std::io;
-use std::io::Seek;
-use std::io::SeekFrom;
-use std::io::Write;
 use std::mem;
 
 use bytes::BufMut;
@@ -21,6 +17,7 @@ use super::NO_FREELIST;
 use super::PAGE_HEADER_BYTES;
 use super::VERSION;
 use super::checksum;
+use crate::error::Fault;
 
 /// The page size of the bbolt files that kv writes. bbolt reads it from the file, so it also works on machines with
 /// larger pages.
@@ -37,8 +34,9 @@ const MAX_KEY_BYTES: usize = 32_768;
 const PADDING_DIVISOR: usize = 8;
 
 /// The writer of one file. Call [`Writer::put`] for the pairs of a bucket, and then [`Writer::end_bucket`].
-pub struct Writer<W> {
-    out: W,
+pub struct Writer {
+    /// The bytes that [`Writer::take`] has not returned yet.
+    out: Vec<u8>,
     /// The number of pages so far, which is also the ID of the next page.
     pages: u64,
     /// The unwritten nodes of the current bucket: the leaf, then the branch of each level.
@@ -69,21 +67,27 @@ impl Node {
     }
 }
 
-impl<W: Write + Seek> Writer<W> {
-    pub fn new(mut out: W) -> io::Result<Writer<W>> {
-        out.write_all(&[0; 2 * PAGE_BYTES])?;
-        Ok(Writer {
-            out,
+impl Writer {
+    /// Starts a file with `meta_pages`, which an earlier writer returned for the same pairs. Zeros replace missing ones.
+    pub fn new(mut meta_pages: Vec<u8>) -> Writer {
+        meta_pages.resize(2 * PAGE_BYTES, 0);
+        Writer {
+            out: meta_pages,
             pages: 2,
             levels: vec![Node::default()],
             buckets: Vec::new(),
-        })
+        }
+    }
+
+    /// Returns the bytes of the file that were written since the last call.
+    pub fn take(&mut self) -> Vec<u8> {
+        mem::take(&mut self.out)
     }
 
     /// Adds a pair to the current bucket. Its key must be greater than the previous one.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         if key.is_empty() || key.len() > MAX_KEY_BYTES {
-            return Err(io::Error::other(format!(
+            return Err(Fault::Unsupported(format!(
                 "etcd cannot store a name of {} bytes; the limit is {MAX_KEY_BYTES}",
                 key.len()
             )));
@@ -94,7 +98,7 @@ impl<W: Write + Seek> Writer<W> {
             "unsorted keys"
         );
         if self.levels[0].is_full(key.len() + value.len()) {
-            self.close(0)?;
+            self.close(0);
         }
         self.levels[0].push(key.to_vec(), value.to_vec());
         Ok(())
@@ -102,27 +106,26 @@ impl<W: Write + Seek> Writer<W> {
 
     /// Finishes the bucket `name`, which gets all pairs that were put since the previous bucket. Buckets may come in
     /// any order.
-    pub fn end_bucket(&mut self, name: &[u8]) -> io::Result<()> {
+    pub fn end_bucket(&mut self, name: &[u8]) {
         let mut level = 0;
         while level + 1 < self.levels.len() {
-            self.close(level)?;
+            self.close(level);
             level += 1;
         }
         let top = mem::replace(&mut self.levels, vec![Node::default()]).remove(level);
-        let root = self.write_node(&top, (level == 0).then_some(0))?;
+        let root = self.write_node(&top, (level == 0).then_some(0));
         self.buckets.push((name.to_vec(), root));
-        Ok(())
     }
 
-    /// Writes the list of buckets and the meta pages, and flushes the output.
-    pub fn finish(mut self) -> io::Result<()> {
+    /// Writes the list of buckets, and returns the meta pages.
+    pub fn finish(&mut self) -> Vec<u8> {
         self.buckets.sort();
         let mut list = Node::default();
         for (name, root) in mem::take(&mut self.buckets) {
             list.push(name, [root.to_le_bytes(), [0; 8]].concat());
         }
-        let root = self.write_node(&list, Some(BUCKET_ELEMENT))?;
-        self.out.seek(SeekFrom::Start(0))?;
+        let root = self.write_node(&list, Some(BUCKET_ELEMENT));
+        let mut meta_pages = Vec::new();
         for id in [0, 1] {
             let mut page = header(id, META_PAGE, 0);
             for number in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
@@ -134,16 +137,16 @@ impl<W: Write + Seek> Writer<W> {
             }
             page.put_u64_le(checksum(&page[PAGE_HEADER_BYTES..]));
             page.resize(PAGE_BYTES, 0);
-            self.out.write_all(&page)?;
+            meta_pages.extend(page);
         }
-        self.out.flush()
+        meta_pages
     }
 
     /// Writes the pending node at tree level `level` to the file, and adds it to its parent. The node must not be
     /// empty.
-    fn close(&mut self, level: usize) -> io::Result<()> {
+    fn close(&mut self, level: usize) {
         let mut node = mem::take(&mut self.levels[level]);
-        let page = self.write_node(&node, (level == 0).then_some(0))?;
+        let page = self.write_node(&node, (level == 0).then_some(0));
         let (key, _) = node.elements.swap_remove(0);
         let above = level + 1;
         if above == self.levels.len() {
@@ -156,15 +159,14 @@ impl<W: Write + Seek> Writer<W> {
             && parent.elements.len() > 2
             && let Some((last_key, last_page)) = parent.elements.pop()
         {
-            self.close(above)?;
+            self.close(above);
             self.levels[above].push(last_key, last_page);
         }
         self.levels[above].push(key, page.to_le_bytes().to_vec());
-        Ok(())
     }
 
     /// Appends a node to the file: a leaf if `leaf_flags` is given, otherwise a branch. Returns its page ID.
-    fn write_node(&mut self, node: &Node, leaf_flags: Option<u32>) -> io::Result<u64> {
+    fn write_node(&mut self, node: &Node, leaf_flags: Option<u32>) -> u64 {
         let (id, count) = (self.pages, node.elements.len());
         let mut page = header(id, leaf_flags.map_or(BRANCH_PAGE, |_| LEAF_PAGE), count);
         let mut data = Vec::with_capacity(node.bytes);
@@ -186,9 +188,9 @@ impl<W: Write + Seek> Writer<W> {
         let pages = page.len().div_ceil(PAGE_BYTES);
         page[12..PAGE_HEADER_BYTES].copy_from_slice(&(pages as u32 - 1).to_le_bytes());
         page.resize(pages * PAGE_BYTES, 0);
-        self.out.write_all(&page)?;
+        self.out.extend(page);
         self.pages += pages as u64;
-        Ok(id)
+        id
     }
 }
 
@@ -204,22 +206,22 @@ fn header(id: u64, flags: u16, count: usize) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
-
     use bytes::Buf;
 
     use super::*;
 
     /// Writes one bucket, and returns the flags and the element count of each node, and the size of the file.
     fn nodes(pairs: u32, key_bytes: usize, value_bytes: usize) -> (Vec<(u16, u16)>, usize) {
-        let mut file = Vec::new();
-        let mut writer = Writer::new(Cursor::new(&mut file)).expect("memory");
+        let mut writer = Writer::new(Vec::new());
         for number in 0..pairs {
             let key = [vec![0; key_bytes - 4], number.to_be_bytes().to_vec()].concat();
-            writer.put(&key, &vec![1; value_bytes]).expect("memory");
+            writer
+                .put(&key, &vec![1; value_bytes])
+                .expect("a valid key");
         }
-        writer.end_bucket(b"key").expect("memory");
-        writer.finish().expect("memory");
+        writer.end_bucket(b"key");
+        writer.finish();
+        let file = writer.take();
         let (mut nodes, mut id) = (Vec::new(), 2);
         while id * PAGE_BYTES < file.len() {
             let mut page = &file[id * PAGE_BYTES..];

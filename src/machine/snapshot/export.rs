@@ -105,7 +105,7 @@ type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
 
 /// Iterates in steps over all records of a snapshot: the small tables, the leases, the v2 tree, then the revisions.
 #[derive(Clone)]
-struct Walk {
+pub struct Walk {
     sorted: LazySorted,
     /// How many pairs of the small tables were read, and how many leases.
     read_small: usize,
@@ -113,7 +113,8 @@ struct Walk {
     tree: v2::Records,
     from: Vec<u8>,
     to: Vec<u8>,
-    done: bool,
+    /// True once the last records were read.
+    pub done: bool,
 }
 
 /// Takes the next key-value pairs, up to the limits for one step of the export.
@@ -129,23 +130,33 @@ fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
 }
 
 impl Walk {
-    fn new(revision: i64, sorted: LazySorted, tree: v2::Records) -> Walk {
+    pub fn new(machine: &Machine) -> Walk {
+        let (mut small, progress) = (machine.small.clone(), machine.progress());
+        let leases = machine.lessor.leases();
+        let sort = move || {
+            small.apply(&progress);
+            Sorted {
+                small: small.into_pairs(),
+                leases: leases.records(),
+            }
+        };
         let end = Revision {
-            main: revision + 1,
+            main: machine.store.revision() + 1,
             sub: 0,
         };
         Walk {
-            sorted,
+            sorted: Arc::new(LazyLock::new(Box::new(sort))),
             read_small: 0,
             read_leases: 0,
-            tree,
+            tree: machine.v2.records(),
             from: Vec::new(),
             to: record::key(end).to_vec(),
             done: false,
         }
     }
 
-    fn step(&mut self, view: &dyn View, pin: &Pin) -> Result<(Table, Vec<Pair>), Error> {
+    /// Reads the next records, which belong to one table.
+    pub fn step(&mut self, view: &dyn View, pin: &Pin) -> Result<(Table, Vec<Pair>), Error> {
         let small = &self.sorted.small[self.read_small..];
         if let Some(&(table, _)) = small.first() {
             let same = small.iter().take_while(|(it, _)| *it == table);
@@ -175,12 +186,20 @@ impl Walk {
     }
 }
 
+/// Encodes a snapshot in another format than kv's. It gets all records twice: to measure them, and to send them.
+pub trait Format: Send {
+    /// Returns the bytes for the next step of a [`Walk`]. `is_last` ends a pass.
+    fn encode(&mut self, table: Table, pairs: Vec<Pair>, is_last: bool) -> Result<Vec<u8>, Fault>;
+}
+
 /// A snapshot that is being written.
 ///
 /// Only `begin` needs the store's lock. If the length is needed in advance, call `measure` until it returns true. Then
 /// call `next` until it returns `None`.
 pub struct Export {
     header: SnapshotHeader,
+    /// `None` is kv's own format.
+    format: Option<Box<dyn Format>>,
     walk: Walk,
     /// The approximate memory of the export in bytes. See [`Export::held`].
     held: usize,
@@ -207,18 +226,9 @@ impl Export {
             total_keys: machine.store.live_keys() as i64,
             version: machine.storage_version(),
         };
-        let (mut small, progress) = (machine.small.clone(), machine.progress());
-        let leases = machine.lessor.leases();
-        let copied = small.len() * size_of::<Pair>() + leases.len() * size_of::<LeaseRecord>();
-        let sort = move || {
-            small.apply(&progress);
-            Sorted {
-                small: small.into_pairs(),
-                leases: leases.records(),
-            }
-        };
-        let sorted: LazySorted = Arc::new(LazyLock::new(Box::new(sort)));
-        let walk = Walk::new(header.revision, sorted, machine.v2.records());
+        let copied = machine.small.len() * size_of::<Pair>()
+            + machine.lessor.len() * size_of::<LeaseRecord>();
+        let walk = Walk::new(machine);
         let layout = Layout::new(1 + 4 + header.encoded_len());
         Export {
             // Pin all revisions: no record may be deleted between measuring and sending.
@@ -227,6 +237,7 @@ impl Export {
             total: None,
             held: copied + 4 * STEP_BYTES,
             header,
+            format: None,
             walk,
             layout,
             open: BytesMut::new(),
@@ -235,6 +246,15 @@ impl Export {
             checksum: 0,
             sent: 0,
         }
+    }
+
+    /// Changes the format of a new export, which must then be measured.
+    pub fn with_format(mut self, format: impl Format + 'static) -> Export {
+        self.format = Some(Box::new(format));
+        if let Some((_, layout)) = &mut self.measure {
+            layout.closed = 0;
+        }
+        self
     }
 
     pub fn header(&self) -> &SnapshotHeader {
@@ -252,12 +272,16 @@ impl Export {
             return Ok(true);
         };
         let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
-        let (_, pairs) = walk.step(view, pin)?;
-        for pair in pairs {
-            layout.add(&pair);
+        let (table, pairs) = walk.step(view, pin)?;
+        match &mut self.format {
+            Some(format) => layout.closed += format.encode(table, pairs, walk.done)?.len() as u64,
+            None => pairs.iter().for_each(|pair| layout.add(pair)),
         }
         if walk.done {
-            self.total = Some(layout.total());
+            self.total = Some(match self.format {
+                Some(_) => layout.closed,
+                None => layout.total(),
+            });
             self.measure = None;
         }
         Ok(self.total.is_some())
@@ -290,20 +314,21 @@ impl Export {
         if self.walk.done {
             return Ok(None);
         }
-        if self.frames == 0 {
+        if self.frames == 0 && self.format.is_none() {
             self.write_header(&mut out);
         }
         while out.is_empty() {
             let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
             let (table, pairs) = self.walk.step(view, pin)?;
-            // Reserve the space now, because a growing buffer would copy the frames again.
-            let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
-            out.reserve(self.open.len() + bytes.sum::<usize>());
-            for pair in pairs {
-                self.write_record(&mut out, table, &pair);
+            if let Some(format) = &mut self.format {
+                let encoded = format.encode(table, pairs, self.walk.done);
+                // A format may read the index, which must be that of the pinned store.
+                pin.check()?;
+                out = Bytes::from(encoded?).into();
+            } else {
+                self.write_records(&mut out, table, &pairs);
             }
             if self.walk.done {
-                self.write_end(&mut out);
                 // The receiver may take long to install the snapshot. Compaction need not wait for that.
                 self.pin = None;
             }
@@ -324,6 +349,18 @@ impl Export {
         payload.put_u32_le(FORMAT);
         payload.put_slice(&self.header.encode_to_vec());
         self.write_frame(out, &payload);
+    }
+
+    fn write_records(&mut self, out: &mut BytesMut, table: Table, pairs: &[Pair]) {
+        // Reserve the space now, because a growing buffer would copy the frames again.
+        let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
+        out.reserve(self.open.len() + bytes.sum::<usize>());
+        for pair in pairs {
+            self.write_record(out, table, pair);
+        }
+        if self.walk.done {
+            self.write_end(out);
+        }
     }
 
     fn write_record(&mut self, out: &mut BytesMut, table: Table, pair: &Pair) {

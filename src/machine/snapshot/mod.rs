@@ -1,6 +1,6 @@
 //! The snapshot format: all tables as one stream of bytes.
 //!
-//! `Maintenance.Snapshot` sends this stream, and `snapshot save` stores it. It has a magic number, a header, the
+//! Members send this stream to each other, and `kv snapshot save` stores it. It has a magic number, a header, the
 //! records of all tables in frames, and a trailer with their count and checksum. Zeros pad it to the announced length,
 //! which is a whole number of blocks. Tools can therefore tell from the length of a file whether a SHA-256 follows.
 //!
@@ -29,6 +29,8 @@ use crate::storage::Table;
 use crate::storage::View;
 
 pub use export::Export;
+pub use export::Format;
+pub use export::Walk;
 pub use import::Import;
 pub(super) use small::SmallTables;
 

@@ -154,6 +154,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
             _ => DEFAULT_BCRYPT_COST,
         },
         storage_engine: typed.text("storage-engine").parse()?,
+        snapshots_for_etcd: typed.text("snapshot-format") == "etcd",
         memory_limit: Some(typed.uint("memory-limit")).filter(|bytes| *bytes > 0),
         cache_bytes: size("value-cache-bytes"),
         threads: match size("threads") {

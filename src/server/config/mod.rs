@@ -154,6 +154,8 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: engine::Kind,
+    /// False with `--snapshot-format=kv`.
+    pub snapshots_for_etcd: bool,
     /// `--memory-limit` in bytes. `None` means three quarters of the available memory.
     pub memory_limit: Option<u64>,
     /// `--value-cache-bytes`. In the final configuration, it is at most a quarter of the memory limit.

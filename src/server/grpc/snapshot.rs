@@ -9,6 +9,7 @@ use bytes::Bytes;
 use bytes::BytesMut;
 use futures_util::Stream;
 use futures_util::stream;
+use http::HeaderMap;
 use parking_lot::Mutex;
 use tracing::info;
 use tracing::warn;
@@ -16,11 +17,15 @@ use tracing::warn;
 use super::Result;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::etcd_files::export::Database;
+use crate::etcd_files::export::has_v2_data;
 use crate::machine::snapshot::Export;
 use crate::metrics;
+use crate::mvcc::record::Record;
 use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::SnapshotResponse;
+use crate::rpc::head;
 use crate::rpc::message;
 use crate::runtime::blocking::blocking;
 use crate::runtime::task::Task;
@@ -53,15 +58,34 @@ pub async fn reserve(session: &mut Session) -> Result<()> {
         .await?)
 }
 
+/// Returns true unless the client asks for kv's format. For a client that does not choose, `--snapshot-format` decides.
+pub fn is_for_etcd(session: &Session, headers: &HeaderMap) -> bool {
+    let format = headers.get(head::SNAPSHOT_FORMAT);
+    format.map_or(session.member.config.snapshots_for_etcd, |it| it != "kv")
+}
+
 pub async fn snapshot(
     mut session: Session,
     _: SnapshotRequest,
+    is_for_etcd: bool,
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
     let node = &session.member.node;
     let (export, version) = node.query_local(|it| {
         // Check the root role again on the exported data: entries may have been applied since the first check.
         it.auth.check_root(&session.who)?;
-        Ok::<_, ApiError>((Export::begin(it), it.storage_version()))
+        let mut export = Export::begin(it);
+        if is_for_etcd {
+            if has_v2_data(it) {
+                warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save`");
+            }
+            let (node, compacted) = (node.clone(), it.store.compacted());
+            let survives = move |record: &Record| {
+                record.at.main > compacted
+                    || node.query_local(|it| it.store.survives_compaction(record, compacted))
+            };
+            export = export.with_format(Database::new(it, None, survives));
+        }
+        Ok::<_, ApiError>((export, it.storage_version()))
     })?;
     session.memory.set(export.held());
     let export = Arc::new(Mutex::new(export));
