@@ -173,13 +173,9 @@ impl Renewer {
                 Err(_) => return,
                 Ok(Ok(())) => return,
                 Ok(Err(error)) if self.client.channel.stale_token(&error) => {
-                    if self
-                        .client
-                        .channel
-                        .login(self.client.stream_options())
-                        .await
-                        .is_err()
-                    {
+                    let mut options = self.client.stream_options();
+                    options.deadline = Some(self.expires);
+                    if self.client.channel.login(options).await.is_err() {
                         return;
                     }
                 }

@@ -6,6 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use clap::Args;
+use rustix::process;
+use rustix::process::Pid;
+use tokio::process::Child;
 use tokio::signal::unix::Signal;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
@@ -13,6 +16,7 @@ use tokio::signal::unix::signal;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
+use crate::cli::voice::Voice;
 use crate::client::Error;
 use crate::client::QueueEntry;
 use crate::client::Session;
@@ -20,6 +24,9 @@ use crate::etcdctl::child::exit_text;
 use crate::etcdctl::child::not_started;
 use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::RangeResponse;
+
+/// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.
+const GRACE: Duration = Duration::from_secs(2);
 
 /// Acquires a named lock
 #[derive(Debug, Args)]
@@ -62,7 +69,19 @@ impl Lock {
             }
         } else {
             let taken = own.header.map_or(turn.revision(), |header| header.revision);
-            run(command, &turn, taken).await
+            match start(command, &turn, taken) {
+                Ok(mut child) => tokio::select! {
+                    outcome = wait(&mut child) => outcome,
+                    () = session.lost(), if context.voice == Voice::Own => {
+                        end(child).await;
+                        return Err(Failure::error(
+                            "the lock is lost, so the command was ended: the lease was revoked, or could not be \
+                             renewed in time; check the cluster with `kv doctor`, or raise --ttl",
+                        ));
+                    }
+                },
+                Err(failure) => Err(failure),
+            }
         };
         let left = turn.leave().await;
         session.close().await;
@@ -71,8 +90,8 @@ impl Lock {
     }
 }
 
-/// Runs the user's command while the lock is held. `taken` is the revision at which the lock was acquired.
-async fn run(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<(), Failure> {
+/// Starts the user's command. `taken` is the revision at which the lock was acquired.
+fn start(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<Child, Failure> {
     let key = OsString::from_vec(turn.key().to_vec());
     let mut child = tokio::process::Command::new(&command[0]);
     // Pass the lock's key and revision to the command, unless these environment variables are already set.
@@ -84,17 +103,49 @@ async fn run(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<(), 
             child.env(name, value);
         }
     }
-    let status = child
+    child
         .args(&command[1..])
         .stdin(std::process::Stdio::null())
-        .status()
-        .await
-        .map_err(|error| Failure::error(not_started(&command[0], &error)))?;
+        .spawn()
+        .map_err(|error| Failure::error(not_started(&command[0], &error)))
+}
+
+async fn wait(child: &mut Child) -> Result<(), Failure> {
+    let status = child.wait().await.map_err(Failure::error)?;
     match status.code() {
         Some(0) => Ok(()),
         Some(code) => Err(Failure::new(Exit::Child(code as u8), exit_text(status))),
         // Go reports -1 for a child killed by a signal, which the shell sees as 255.
         None => Err(Failure::new(Exit::Child(255), exit_text(status))),
+    }
+}
+
+/// Ends a command and its descendants, such as the current step of a script.
+async fn end(mut child: Child) {
+    let mut family = Vec::from_iter(child.id().and_then(|id| Pid::from_raw(id as i32)));
+    for signal in [process::Signal::TERM, process::Signal::KILL] {
+        add_descendants(&mut family);
+        for id in &family {
+            // The process may have ended already.
+            let _ = process::kill_process(*id, signal);
+        }
+        let _ = tokio::time::timeout(GRACE, child.wait()).await;
+    }
+}
+
+/// A process group would not need this, but would cut the command off from Ctrl-C and from the terminal's input.
+fn add_descendants(family: &mut Vec<Pid>) {
+    let parse = |id: &str| Pid::from_raw(id.trim().parse().ok()?);
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut others = Vec::from_iter(entries.filter_map(|entry| {
+        let id = parse(entry.file_name().to_str()?)?;
+        let status = std::fs::read_to_string(entry.path().join("status")).ok()?;
+        let parent = status.lines().find_map(|it| it.strip_prefix("PPid:"))?;
+        Some((id, parse(parent)?))
+    }));
+    others.retain(|(id, _)| !family.contains(id));
+    while let Some(at) = others.iter().position(|it| family.contains(&it.1)) {
+        family.push(others.swap_remove(at).0);
     }
 }
 

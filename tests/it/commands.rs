@@ -77,6 +77,22 @@ fn extra_arguments_are_rejected_with_a_suggestion() {
 }
 
 #[test]
+fn lock_ends_its_command_when_the_lease_is_lost() {
+    let fixture = Fixture::new(1);
+    let revoke = "kv lease revoke ${ETCD_LOCK_KEY#*/}";
+    // The client notices the loss at its next renewal, after a third of the TTL.
+    let line = format!("etcdctl lock a --ttl=6 -- sh -c '{revoke}; sleep 3; echo survived'");
+    fixture.check(&[(&line, 0, "survived")]);
+    for lose in [revoke, &format!("kill -STOP {}", fixture.servers[0].pid())] {
+        // The output is complete only when the command and its child have ended. Both ignore SIGTERM.
+        let command = format!(r#"trap "" TERM; ({lose}; sleep 100; echo survived) & wait"#);
+        let (code, shown) = fixture.sh(&format!("kv lock a --ttl=6 -- sh -c '{command}'"));
+        assert!(code == 1 && shown.contains("the lock is lost"), "{shown}");
+        assert!(!shown.contains("survived"), "{shown}");
+    }
+}
+
+#[test]
 fn a_flag_overrides_its_variable() {
     let fixture = Fixture::new(1);
     let flag = format!("--endpoints={}", fixture.servers[0].client_url());

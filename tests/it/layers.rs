@@ -281,6 +281,7 @@ fn unnamed_spawns_are_detected() {
 fn tasks_have_names_and_detached_tasks_are_documented() {
     // The calls that start no task of kv, as a file and the call's first argument.
     let exempt = [
+        ("src/etcdctl/lock.rs", ""),               // a child process
         ("src/local/process.rs", ""),              // a child process
         ("src/local/up.rs", "&self.program"),      // a child process
         ("src/raft/runtime.rs", "future"),         // a task of openraft
