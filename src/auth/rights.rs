@@ -90,11 +90,11 @@ impl Auth {
         }
     }
 
-    /// A user can read its own entry, and `root` can read all entries. An empty name needs no permission, because the
-    /// lookup always fails.
+    /// A user can read its own entry, and `root` can read all entries. As in etcd, the empty name counts as the entry
+    /// of an anonymous client. Its lookup always fails.
     pub fn check_user_get(&self, who: &Who, name: &str) -> Result<(), ApiError> {
         match name {
-            "" => Ok(()),
+            "" if who.name().is_empty() => Ok(()),
             _ if who.name() == name => self.check_user(who),
             _ => self.check_root(who),
         }

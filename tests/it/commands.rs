@@ -93,6 +93,22 @@ fn lock_ends_its_command_when_the_lease_is_lost() {
 }
 
 #[test]
+fn only_root_may_ask_for_the_user_with_the_empty_name() {
+    let users =
+        "kv user add root:x; kv user grant-role root root; kv user add alice:x; kv auth enable";
+    Fixture::with_flags(1, &["--bcrypt-cost=4"]).check(&[
+        (users, 0, "Authentication Enabled"),
+        ("etcdctl user get '' --user=alice:x", 1, "permission denied"),
+        (
+            "etcdctl user get '' --user=root:x",
+            1,
+            "user name not found",
+        ),
+        ("etcdctl user get ''", 1, "user name not found"),
+    ]);
+}
+
+#[test]
 fn a_flag_overrides_its_variable() {
     let fixture = Fixture::new(1);
     let flag = format!("--endpoints={}", fixture.servers[0].client_url());
