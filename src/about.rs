@@ -87,7 +87,7 @@ pub fn main(word: &str, words: &[OsString]) -> ExitCode {
             print(help::present(&format!("{about}\n\n{usage}\n{examples}")).as_bytes())
         }
         ("--version" | "-V" | "version", _) => {
-            print(concat!("kv ", env!("CARGO_PKG_VERSION"), " (etcd 3.7.1)\n").as_bytes())
+            print(concat!("kv ", env!("CARGO_PKG_VERSION"), " (etcd 3.7.5)\n").as_bytes())
         }
         ("man", [] | [_]) => match manual::page(&program_name(words)) {
             Some(page) => print(page.as_bytes()),

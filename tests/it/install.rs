@@ -61,7 +61,7 @@ fn archive_that_cannot_be_verified_installs_nothing() {
 fn mirror_can_be_a_url() {
     let output = run("sh install.sh --prefix=out file://$PWD/ && out/bin/kv --version");
     assert!(output.starts_with("Verified the checksum"), "{output}");
-    assert!(output.ends_with("(etcd 3.7.1)\n"), "{output}");
+    assert!(output.ends_with("(etcd 3.7.5)\n"), "{output}");
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn binary_that_does_not_run_leaves_the_installed_one() {
         ls -A out/bin; out/bin/kv --version");
     assert!(output.starts_with("Error: the binary does not"), "{output}");
     assert!(!output.contains(".kv.new"), "{output}");
-    assert!(output.ends_with("(etcd 3.7.1)\n"), "{output}");
+    assert!(output.ends_with("(etcd 3.7.5)\n"), "{output}");
 }
 
 #[test]

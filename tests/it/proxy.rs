@@ -209,7 +209,7 @@ async fn forwards_unary_and_streaming_calls() {
     let streamed = client.kv().range_stream(range).await.expect("a stream");
     assert_eq!(streamed.kvs, read.kvs);
     let status = client.maintenance().status(StatusRequest {}).await;
-    assert_eq!(status.expect("a status").version, "3.7.1");
+    assert_eq!(status.expect("a status").version, "3.7.5");
     for (format, is_bbolt) in [(None, true), (Some("kv"), false)] {
         let snapshot = client.maintenance().snapshot(format).await;
         let (mut snapshot, mut file) = (snapshot.expect("a snapshot"), Vec::new());

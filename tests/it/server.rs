@@ -245,7 +245,7 @@ fn invalid_flags_give_etcds_exit_codes_and_messages() {
 #[test]
 fn version_and_help_are_printed() {
     let version = run(&["--version"], &[]);
-    assert!(version.stdout.starts_with(b"etcd Version: 3.7.1\n"));
+    assert!(version.stdout.starts_with(b"etcd Version: 3.7.5\n"));
     assert!(version.status.success());
     let help = run(&["--help"], &[]);
     let stdout = String::from_utf8_lossy(&help.stdout).into_owned();
@@ -342,7 +342,7 @@ fn keys_leases_and_history_survive_a_restart() {
         assert_eq!(watch.next().await.events.len(), 2);
         let mut maintenance = MaintenanceClient::new(channel);
         let status = maintenance.status(StatusRequest {}).await;
-        assert_eq!(status.expect("a status").into_inner().version, "3.7.1");
+        assert_eq!(status.expect("a status").into_inner().version, "3.7.5");
     });
 }
 
