@@ -133,18 +133,18 @@ pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
 /// stored bytes, unless its `text` field is identical to them.
 pub fn value(stored: &[u8], memory: &mut Charge) -> Value {
     let unpacked_bytes = MAX_UNPACKED_BYTES.min(GZIP_EXPANSION.saturating_mul(stored.len()));
-    let unpacks = decode::is_gzip(stored) && memory.resize(TEXT_EXPANSION * unpacked_bytes).is_ok();
+    let unpacks =
+        decode::is_packed(stored) && memory.resize(TEXT_EXPANSION * unpacked_bytes).is_ok();
     let unpacked = unpacks
         .then(|| decode::unpack(stored, MAX_UNPACKED_BYTES))
         .flatten();
-    let is_object = decode::is_object(stored)
-        && stored.len() <= MAX_OBJECT_BYTES
-        && memory.resize(OBJECT_EXPANSION * stored.len()).is_ok();
-    let object = is_object.then(|| decode::decode(stored));
-    let (format, text) = match (
-        object.flatten(),
-        as_text(unpacked.as_deref().unwrap_or(stored)),
-    ) {
+    let plain = unpacked.as_deref().unwrap_or(stored);
+    let is_object = !decode::is_packed(plain)
+        && decode::is_object(plain)
+        && plain.len() <= MAX_OBJECT_BYTES
+        && memory.resize(OBJECT_EXPANSION * plain.len()).is_ok();
+    let object = is_object.then(|| decode::decode(plain));
+    let (format, text) = match (object.flatten(), as_text(plain)) {
         (Some(object), _) => ("kubernetes", serde_json::to_string(&object).ok()),
         (None, Some(text)) if is_json(text) => ("json", Some(text.into())),
         (None, Some(text)) => ("text", Some(text.into())),
@@ -154,7 +154,7 @@ pub fn value(stored: &[u8], memory: &mut Charge) -> Value {
     json!({
         "size": stored.len(),
         "format": format,
-        "gzip": unpacked.is_some(),
+        "gzip": unpacked.is_some() && decode::is_gzip(stored),
         "text": text,
         "base64": (!is_exact).then(|| BASE64_STANDARD.encode(stored)),
     })

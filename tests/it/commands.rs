@@ -93,6 +93,22 @@ fn lock_ends_its_command_when_the_lease_is_lost() {
 }
 
 #[test]
+fn compressed_values_of_kubernetes_are_decoded() {
+    let get =
+        |base64: &str| format!("echo {base64} | base64 -d | kv put a; kv get a --decode=auto");
+    Fixture::new(1).check(&[
+        (
+            &get("AGs4cwGfoJKNGMu2KGbg4uRiKjMUYg7ITxFi52LlYi5PTQIA"),
+            0,
+            "kind: Pod\nmetadata:\n  name: web\n",
+        ),
+        // A value that Deflate cannot shrink is only framed. The second one has a wrong checksum.
+        (&get("AGs4cwC9nv8FeyJhIjoxfQ=="), 0, "\"a\": 1"),
+        (&get("AGs4cwC9nv8FeyJhIjoyfQ=="), 0, "{\"a\":2}"),
+    ]);
+}
+
+#[test]
 fn only_root_may_ask_for_the_user_with_the_empty_name() {
     let users =
         "kv user add root:x; kv user grant-role root root; kv user add alice:x; kv auth enable";

@@ -1,9 +1,10 @@
-//! Decodes values for display: JSON, gzip-compressed text and Kubernetes objects.
+//! Decodes values for display: JSON, gzip-compressed text and Kubernetes objects, also compressed ones.
 
 mod kubernetes;
 
 use std::io::Read;
 
+use flate2::read::DeflateDecoder;
 use flate2::read::MultiGzDecoder;
 
 use crate::proto::json::Json;
@@ -11,9 +12,12 @@ use crate::proto::json::Json;
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 
+/// Prefix of a value that Kubernetes 1.38 has compressed.
+const FRAME_MAGIC: &[u8] = b"\0k8s";
+
 /// Returns the decoded value, or `None` if its format is not recognised.
 pub fn decode(value: &[u8]) -> Option<Json> {
-    if is_gzip(value) {
+    if is_packed(value) {
         let unpacked = unpack(value, MAX_DECOMPRESSED_BYTES)?;
         // Decompress only once, because a gzip file can contain itself.
         return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Json::text));
@@ -21,11 +25,39 @@ pub fn decode(value: &[u8]) -> Option<Json> {
     decode_plain(value)
 }
 
-/// Decompresses a gzip value. Returns `None` if it is invalid, or expands to more than `max_bytes`.
+/// Decompresses a value. Returns `None` if it is invalid, or expands to more than `max_bytes`.
 pub fn unpack(value: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let mut unpacked = Vec::new();
-    let mut decoder = MultiGzDecoder::new(value).take(max_bytes as u64 + 1);
+    let decoder = match is_gzip(value) {
+        true => Box::new(MultiGzDecoder::new(value)),
+        false => open_frame(value)?,
+    };
+    let mut decoder = decoder.take(max_bytes as u64 + 1);
     (decoder.read_to_end(&mut unpacked).ok()? <= max_bytes).then_some(unpacked)
+}
+
+/// Opens a compressed value of Kubernetes: the prefix, an algorithm, a CRC-32C of all other bytes, and the body.
+fn open_frame(value: &[u8]) -> Option<Box<dyn Read + '_>> {
+    let (&algorithm, rest) = value.strip_prefix(FRAME_MAGIC)?.split_first()?;
+    let (checksum, mut body) = rest.split_first_chunk()?;
+    let head = crc32c::crc32c(&value[..=FRAME_MAGIC.len()]);
+    if crc32c::crc32c_append(head, body).to_le_bytes() != *checksum {
+        return None;
+    }
+    match algorithm {
+        0 => Some(Box::new(body)),
+        // The inflated length precedes the Deflate stream.
+        1 => {
+            prost::encoding::decode_varint(&mut body).ok()?;
+            Some(Box::new(DeflateDecoder::new(body)))
+        }
+        _ => None,
+    }
+}
+
+/// Returns true if the value has a format for [`unpack`].
+pub fn is_packed(value: &[u8]) -> bool {
+    is_gzip(value) || value.starts_with(FRAME_MAGIC)
 }
 
 pub fn is_gzip(value: &[u8]) -> bool {
@@ -43,9 +75,11 @@ fn decode_plain(value: &[u8]) -> Option<Json> {
     }
 }
 
-/// Returns true if the value is a protobuf-encoded Kubernetes object.
+/// Returns true if the value is a protobuf-encoded Kubernetes object, also if Kubernetes has compressed it.
 pub fn is_object(value: &[u8]) -> bool {
-    value.starts_with(kubernetes::MAGIC)
+    let mut head = [0; kubernetes::MAGIC.len()];
+    let mut plain = open_frame(value).unwrap_or(Box::new(value));
+    plain.read_exact(&mut head).is_ok() && head == kubernetes::MAGIC
 }
 
 /// Describes the format of a value that cannot be printed.

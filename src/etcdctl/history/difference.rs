@@ -107,7 +107,7 @@ fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Term
 
 /// Decodes a value such as JSON into one field per line, unless the result exceeds `MAX_DECODED_BYTES`.
 fn decoded(value: &[u8]) -> Option<String> {
-    if decode::is_gzip(value) {
+    if decode::is_packed(value) {
         decode::unpack(value, MAX_DECODED_BYTES)?;
     }
     let mut buffer = vec![0; MAX_DECODED_BYTES];
