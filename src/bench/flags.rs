@@ -8,6 +8,7 @@ use clap::Args;
 use clap::ValueEnum;
 use parking_lot::Mutex;
 
+use super::keys::seeded_bytes;
 use super::pacer::Plan;
 use crate::cli::failure::Failure;
 use crate::cli::password;
@@ -158,6 +159,12 @@ impl Global {
             is_open: rate > 0 && self.voice == Voice::Own,
             duration: self.duration,
         }
+    }
+
+    /// Returns a source of random values. Under the name `benchmark`, it repeats one value, as etcd's tool does.
+    pub fn values(&self, len: i64) -> impl Fn() -> Vec<u8> + use<> {
+        let repeated = (self.voice == Voice::Etcd).then(|| fastrand::u64(..));
+        move || seeded_bytes(len, repeated.unwrap_or_else(|| fastrand::u64(..)))
     }
 
     /// Returns true if `--sample` prints each second's line while the load runs.

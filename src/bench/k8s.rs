@@ -369,8 +369,8 @@ impl ControlPlane {
 /// The objects of one Kubernetes resource, stored under a common prefix.
 struct Resource {
     path: &'static str,
-    /// The bytes that follow the timestamp in each object.
-    filler: Vec<u8>,
+    /// The number of random bytes that follow the timestamp in each object.
+    bytes: i64,
     /// The granted leases. New objects are attached to the last one.
     leases: RefCell<Vec<i64>>,
     /// The mod revision of each object; 0 if it does not exist. Empty for Kubernetes events.
@@ -383,7 +383,7 @@ impl Resource {
     fn new(path: &'static str, bytes: i64, count: i64) -> Resource {
         Resource {
             path,
-            filler: random_bytes(bytes),
+            bytes,
             leases: RefCell::default(),
             objects: vec![Cell::new(0); count as usize],
             last: Cell::new(0),
@@ -416,7 +416,7 @@ impl Resource {
     fn put(&self, object: u64, age: u64) -> PutRequest {
         PutRequest {
             key: self.key(object),
-            value: [MAGIC, &age.to_be_bytes(), &self.filler].concat(),
+            value: [MAGIC, &age.to_be_bytes(), &random_bytes(self.bytes)].concat(),
             lease: self.leases.borrow().last().copied().unwrap_or(0),
             ..Default::default()
         }

@@ -127,10 +127,14 @@ pub fn key(n: u64, size: i64) -> Vec<u8> {
 }
 
 pub fn random_bytes(len: i64) -> Vec<u8> {
-    let len = usize::try_from(len).unwrap_or_default();
-    std::iter::repeat_with(|| fastrand::u8(..))
-        .take(len)
-        .collect()
+    seeded_bytes(len, fastrand::u64(..))
+}
+
+/// Returns incompressible bytes that depend only on `seed`.
+pub fn seeded_bytes(len: i64, seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes
 }
 
 #[cfg(test)]

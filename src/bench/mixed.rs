@@ -15,7 +15,7 @@ use super::checker::Verdict;
 use super::checker::Version;
 use super::flags::Global;
 use super::keys::KeySpace;
-use super::keys::random_bytes;
+use super::keys::seeded_bytes;
 use super::load::Run;
 use super::load::Shares;
 use super::recorder::Recorder;
@@ -104,8 +104,8 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
 struct Workload {
     prefix: String,
     keys: KeySpace,
-    /// The padding that follows the header in each value, to reach the value size.
-    filler: Vec<u8>,
+    /// The number of bytes after the header of each value. They follow from the number of the write.
+    filler: i64,
     start: Instant,
     /// The number of the next write.
     writes: Cell<u64>,
@@ -122,7 +122,7 @@ impl Mixed {
         let checker = Checker::new(keys.size(), revision);
         Workload {
             keys,
-            filler: random_bytes(self.val_size - STAMP_BYTES as i64),
+            filler: (self.val_size - STAMP_BYTES as i64).max(0),
             start: Instant::now(),
             writes: Cell::new(0),
             newest: RefCell::new(vec![(0, 0); keys.size() as usize]),
@@ -233,7 +233,12 @@ impl Workload {
 
     fn value(&self, write: u64, due: Instant) -> Vec<u8> {
         let due = (due - self.start).as_nanos() as u64;
-        [&write.to_be_bytes()[..], &due.to_be_bytes(), &self.filler].concat()
+        [
+            &write.to_be_bytes()[..],
+            &due.to_be_bytes(),
+            &seeded_bytes(self.filler, write),
+        ]
+        .concat()
     }
 
     fn next_write(&self) -> u64 {
@@ -251,7 +256,7 @@ impl Workload {
             created: kv.create_revision,
             count: kv.version,
         };
-        (filler == self.filler).then_some((key, version))
+        (filler == seeded_bytes(self.filler, version.write)).then_some((key, version))
     }
 
     fn checker<T>(&self, checker: impl FnOnce(&mut Checker) -> T) -> Option<T> {
@@ -286,7 +291,7 @@ impl Workload {
     async fn create_keys(&self, client: &Client) -> client::Result<()> {
         let keys: Vec<u64> = (0..self.keys.size()).collect();
         // Put only as many keys into one transaction as stay below the server's request size limit.
-        let fitting = BYTES_PER_TXN / (self.filler.len() + STAMP_BYTES);
+        let fitting = BYTES_PER_TXN / (self.filler as usize + STAMP_BYTES);
         for keys in keys.chunks(fitting.clamp(1, PUTS_PER_TXN)) {
             let now = Instant::now();
             let writes = keys.iter().map(|key| (*key, self.next_write()));

@@ -111,6 +111,10 @@ pub fn program(voice: Voice) -> clap::Command {
         "Measure the performance of a cluster\n\n\
          Without a command, it sends a mix of requests: see --mix.",
     );
+    let program = program.mut_arg("clients", |flag| {
+        flag.help("Total number of gRPC clients (default: one for each connection)")
+            .default_value("0")
+    });
     let variables = [
         ("endpoints", "ETCDCTL_ENDPOINTS"),
         ("user", "ETCDCTL_USER"),
@@ -183,6 +187,9 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
     let bench = bench.map_err(|error| Failure::error(error.to_string().trim_end()))?;
     let mut global = bench.global;
     global.voice = voice;
+    if voice == Voice::Own && global.clients == 0 {
+        global.clients = global.conns;
+    }
     let command = bench.command.unwrap_or(Command::Mixed(bench.mixed));
     match &command {
         Command::Completion { words } => {

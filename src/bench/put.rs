@@ -6,7 +6,6 @@ use std::time::Instant;
 use super::flags::Global;
 use super::keys::KeySpace;
 use super::keys::key;
-use super::keys::random_bytes;
 use super::load;
 use super::report::Outcome;
 use crate::cli::failure::Failure;
@@ -65,7 +64,7 @@ impl Put {
     pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.sequential_keys, self.zipf)?;
         let clients = global.connect().await?;
-        let value = random_bytes(self.val_size);
+        let value = global.values(self.val_size);
         let compactor = (!self.compact_interval.is_zero()).then(|| {
             let (interval, delta) = (self.compact_interval, self.compact_index_delta);
             task::spawn("compact", compact(clients[0].clone(), interval, delta))
@@ -74,7 +73,7 @@ impl Put {
         let measured = load::run(global, "put", &clients, plan, |client, n| {
             let request = PutRequest {
                 key: [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat(),
-                value: value.clone(),
+                value: value(),
                 ..Default::default()
             };
             async move { client.kv().put(request).await.map(drop) }

@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering;
 use super::flags::Global;
 use super::keys::KeySpace;
 use super::keys::key;
-use super::keys::random_bytes;
 use super::load;
 use super::load::Run;
 use super::range::announce;
@@ -75,12 +74,12 @@ impl TxnPut {
             )));
         }
         let clients = global.connect().await?;
-        let value = random_bytes(self.val_size);
+        let value = global.values(self.val_size);
         let each = u64::try_from(self.txn_ops).unwrap_or_default();
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "txn-put", &clients, plan, |client, n| {
             let numbers = n * each..(n + 1) * each;
-            let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value.clone()));
+            let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value()));
             let request = txn(puts);
             async move { client.kv().txn(request).await.map(drop) }
         });
@@ -145,7 +144,7 @@ impl TxnMixed {
         let keys = KeySpace::new(self.key_space_size, self.zipf == 0.0, self.zipf)?;
         let linearizable = announce(&self.consistency, global)?;
         let clients = global.connect().await?;
-        let value = random_bytes(self.val_size);
+        let value = global.values(self.val_size);
         let read = self.read(!linearizable);
         let counts = [AtomicU64::new(0), AtomicU64::new(0)];
         let names = ["txn-mixed-read", "txn-mixed-write"];
@@ -154,7 +153,7 @@ impl TxnMixed {
         run.drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
             let request = match writes {
-                true => txn([put(key(keys.pick(job.n), self.key_size), value.clone())]),
+                true => txn([put(key(keys.pick(job.n), self.key_size), value())]),
                 false => read.clone(),
             };
             counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);

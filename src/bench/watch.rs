@@ -109,7 +109,8 @@ struct FanOut {
     /// Watchers and puts use these keys round-robin. The list can contain duplicates.
     keys: Vec<Vec<u8>>,
     prev_kv: bool,
-    val_size: i64,
+    /// Returns the bytes that follow the timestamp in a value.
+    filler: Box<dyn Fn() -> Vec<u8>>,
     puts: Plan,
 }
 
@@ -122,7 +123,7 @@ impl Watch {
             watchers_per_stream: self.watch_per_stream,
             keys: keys.map(|n| key(n, self.key_size)).collect(),
             prev_kv: false,
-            val_size: 0,
+            filler: Box::new(Vec::new),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
         };
         let clients = global.connect().await?;
@@ -147,7 +148,7 @@ impl WatchLatency {
             watchers_per_stream: self.watchers_per_stream,
             keys: vec![random_bytes(self.key_size)],
             prev_kv: self.prevkv,
-            val_size: self.val_size,
+            filler: Box::new(global.values(self.val_size - STAMP_BYTES as i64)),
             puts: global.plan(self.put_total, self.put_rate).counted()?,
         };
         let clients = global.connect().await?;
@@ -271,12 +272,11 @@ impl FanOut {
         puts: Option<&Recorder>,
         received: &Recorder,
     ) -> Result<(), Failure> {
-        let filler = random_bytes(self.val_size - STAMP_BYTES as i64);
         let putting = run.drive(self.puts, clients.len(), |job| {
             let stamp = (job.due - run.start).as_nanos() as u64;
             let request = PutRequest {
                 key: self.keys[job.n as usize % self.keys.len()].clone(),
-                value: [&stamp.to_be_bytes()[..], &filler].concat(),
+                value: [&stamp.to_be_bytes()[..], &(self.filler)()].concat(),
                 ..Default::default()
             };
             let kv = clients[job.worker % clients.len()].kv();

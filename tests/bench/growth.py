@@ -1,6 +1,7 @@
 """How cost grows with keys, dead revisions, value size, watchers, leases, connections, requests in flight and
 history. Measures several points on each axis, and names each result `axis.point.what`."""
 
+import os
 import time
 
 import scenarios
@@ -98,8 +99,7 @@ def history(trial, server, number, name):
     revisions = trial.options(2000, 100_000)
     keys = max(1, revisions // number)
     channel = server.channel()
-    value = b"v" * VALUE_256
-    channel.pipeline(wire.KV + "Put", (wire.put(wire.bench_key(n % keys, KEY_64), value) for n in range(revisions)))
+    channel.pipeline(wire.KV + "Put", (wire.put(wire.bench_key(n % keys, KEY_64), os.urandom(VALUE_256)) for n in range(revisions)))
     trial.record(f"{name}.rss_mib", server.memory()["VmRSS"])
     old = channel.revision() // 2
     hot = wire.bench_key(0, KEY_64)

@@ -8,6 +8,7 @@ The cost of a page at 200k keys versus 2k keys is checked in src/mvcc/index/test
 """
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -63,7 +64,7 @@ def guard_metric_is_true(kv, stored, new_server):
             process.wait_all_traced(server.pid)
             before, puts = server.fsyncs(), 200
             channel = server.channel()
-            channel.pipeline(wire.KV + "Put", [wire.put(b"guard", b"v" * 256)] * puts, in_flight=1)
+            channel.pipeline(wire.KV + "Put", [wire.put(b"guard", os.urandom(256)) for _ in range(puts)], in_flight=1)
             channel.close()
             told = server.fsyncs() - before
         finally:
@@ -167,11 +168,10 @@ def under_callgrind(kv):
         try:
             server.start()
             channel = server.channel()
-            key, value = b"guard-key", b"v" * 256
-            requests = {"put": wire.put(key, value), "get": wire.get(key)}
+            requests = {"put": lambda: wire.put(b"guard-key", os.urandom(256)), "get": lambda: wire.get(b"guard-key")}
             measured = {}
             for what, method in (("put", "Put"), ("get", "Range")):
-                message = [requests[what]] * UNDER_VALGRIND
+                message = [requests[what]() for _ in range(UNDER_VALGRIND)]
                 channel.pipeline(wire.KV + method, message[:100], in_flight=1)
                 server.settle(5)
                 samples = [phase(server, channel, method, message) for _ in range(ATTEMPTS)]

@@ -19,7 +19,7 @@ DETAIL = [
     ("one client: put rate, own tool", "put_1x1.oc.rate", "/s"),
     ("one client: put CPU", "put_1x1.oc.cpu_us", "µs"),
     ("log syncs of a put, one by one, counted by strace", "sync.strace_per_put", ""),
-    ("log syncs of a put, 100 clients", "put_10x100.bm.fsyncs_per_op", ""),
+    ("log syncs of a put, 100 clients", "put_10x100.oc.fsyncs_per_op", ""),
     ("100 clients: put p50, Go tool", "put_10x100.bm.p50", "ms"),
     ("100 clients: put p99, Go tool", "put_10x100.bm.p99", "ms"),
     ("100 clients: put p99.9, Go tool", "put_10x100.bm.p999", "ms"),
@@ -50,8 +50,8 @@ DETAIL = [
     ("worst put during snapshot save", "snapshot.put_max", "ms"),
     ("hash of the store", "hashkv.seconds", "s"),
     ("CPU of a restart", "restart.cpu_seconds", "s"),
-    ("transaction with one put, 100 clients: rate", "txn_put.bm.rate", "/s"),
-    ("transaction with one put: CPU", "txn_put.bm.cpu_us", "µs"),
+    ("transaction with one put, 100 clients: rate", "txn_put.oc.rate", "/s"),
+    ("transaction with one put: CPU", "txn_put.oc.cpu_us", "µs"),
     ("software transactions (stm), 100 clients: rate", "stm.bm.rate", "/s"),
     ("guarded put, h2load: rate", "guarded_put.h2.rate", "/s"),
     ("guarded put: CPU", "guarded_put.h2.cpu_us", "µs"),
@@ -211,12 +211,18 @@ def introduction(page, runs, results):
     page.add("# Performance")
     page.add("<!-- Written by `tests/bench/suite.py report`; edit the program, not the page. -->")
     page.add(
-        "This page compares `kv` with etcd 3.7.1. Each test runs both servers one after the other, as a pair, on the same machine",
+        "This page compares `kv` with etcd. Each test runs both servers one after the other, as a pair, on the same machine",
         "and disk, with the same flags and an empty data directory. Unless stated otherwise, each has one member and no TLS. Ratios",
         "are the median of all pairs, with their minimum and maximum. `~` marks ratios from pairs during which other processes used",
         "more than 10% of a core. CPU is the CPU time of the server until it is idle again, so it includes deferred work. Both servers",
         "sync every put to the disk before they acknowledge it. The tables also contain the measures that miss their target.",
     )
+    if not all(run.get("distinct_values") for run in runs):
+        page.add(
+            "**Results on this page were measured with one repeated value.** sled, kv's default engine, compresses it, and etcd does not.",
+            "So their figures about the disk are left out, and other figures may favour kv too. In a separate test, 100,000 puts of etcd's",
+            "tool, kv wrote 1.5 to 1.9 times as many bytes as etcd on one member, and 2.4 times as many on three.",
+        )
     if any(run["quick"] for run in runs):
         page.add("**This page is from a quick run that only tests the benchmark itself. Its values are meaningless.**")
     lines = [
@@ -256,13 +262,13 @@ def plots_of_pairs(page, results):
 
     page.add("## Plots")
     cpu = {
-        "put": "put_10x100.bm.cpu_us", "txn": "txn_put.bm.cpu_us", "get lin": "get_lin.bm.cpu_us", "get ser": "get_ser.bm.cpu_us",
+        "put": "put_10x100.oc.cpu_us", "txn": "txn_put.oc.cpu_us", "get lin": "get_lin.bm.cpu_us", "get ser": "get_ser.bm.cpu_us",
         "grant": "grant.h2.cpu_us", "keep-alive": "keepalive.bm.cpu_us",
     }
     page.plot("cpu", "Server CPU per operation", plot.bars("Server CPU per operation", "µs", groups(cpu), names))
     rate = {
         "put, Go": "put_10x100.bm.rate", "put, h2load": "put_10x10.h2.rate", "get, Go": "get_lin.bm.rate",
-        "get, h2load": "get_lin.h2.rate", "txn, Go": "txn_put.bm.rate",
+        "get, h2load": "get_lin.h2.rate", "txn, own tool": "txn_put.oc.rate",
     }
     page.plot("rate", "Operations per second", plot.bars("Operations per second, client on the same cores", "per second", groups(rate), names))
     memory = {
@@ -271,7 +277,7 @@ def plots_of_pairs(page, results):
     page.plot("memory", "Memory", plot.bars("Memory", "RSS, MiB", groups(memory), names))
     for tool, what in (("cpu_us", "CPU per put, by value size"), ("written_per_byte", "Disk bytes per user byte")):
         series = {
-            name: [(size, value) for size in scenarios.VALUE_SIZES if (value := median(results.figures(name, f"put_{size}.bm.{tool}")))]
+            name: [(size, value) for size in scenarios.VALUE_SIZES if (value := median(results.figures(name, f"put_{size}.oc.{tool}")))]
             for name in names
         }
         label = "server CPU, µs" if tool == "cpu_us" else "bytes written ÷ user bytes"
@@ -356,6 +362,9 @@ def how(page, runs):
         "which uses the least CPU. With a rate, `kv bench` is an open loop: a latency starts when the request was due. Client and",
         "server share the cores, so the client also limits the rate, but not the server CPU per operation. Disk bytes are the bytes",
         "that the device wrote.",
+        "",
+        "`kv bench` writes distinct, incompressible values. The Go tool and h2load can only repeat one value. Their writes therefore",
+        "give no figures about the disk, and load no data set.",
         "",
         "The Go tool measures the latency of a watch event from the response to its put. A fast response therefore makes the event look",
         "slower. With 1000 watchers, garbage collection also pauses the Go tool for 10 to 20 ms in one of twenty puts. This affects its",

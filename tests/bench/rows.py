@@ -3,6 +3,7 @@
 Rows are numbered like the project's list of performance targets.
 """
 
+import re
 from dataclasses import dataclass
 
 from process import median
@@ -53,14 +54,16 @@ class Row:
         return tuple(f"{sign} {bound:g}{unit}" for bound in (self.must, self.stretch))
 
 
+DISK = re.compile(r"written_per_byte|\.disk_")
+
 ROWS = [
     Row("1", "one client: put p50, Go tool", "put_1x1.bm.p50", "ms", 0.55, 0.50),
     Row("1", "one client: put p50, own tool", "put_1x1.oc.p50", "ms", 0.55, 0.50),
-    Row("2", "put CPU, 100 clients", "put_10x100.bm.cpu_us", "µs", 0.36, 0.26),
+    Row("2", "put CPU, 100 clients", "put_10x100.oc.cpu_us", "µs", 0.36, 0.26),
     Row("2", "put CPU, h2load 10×10", "put_10x10.h2.cpu_us", "µs", 0.36, 0.26),
     Row("3", "put rate, Go tool, 100 clients", "put_10x100.bm.rate", "/s", 1.9, 2.5, less=False),
     Row("3", "put rate, h2load 10×10", "put_10x10.h2.rate", "/s", 2.5, 3.5, less=False),
-    Row("4", "disk bytes per user byte, 100 clients", "put_10x100.bm.written_per_byte", "", 0.65, 0.5),
+    Row("4", "disk bytes per user byte, 100 clients", "put_10x100.oc.written_per_byte", "", 0.65, 0.5),
     Row("5", "serializable read CPU", "get_ser.bm.cpu_us", "µs", 0.38, 0.28),
     Row("5", "linearizable read CPU", "get_lin.bm.cpu_us", "µs", 0.38, 0.28),
     Row("6", "read rate, Go tool, linearizable", "get_lin.bm.rate", "/s", 1.6, 2.0, less=False),
@@ -88,8 +91,8 @@ ROWS = [
     Row("17", "TLS: linearizable read CPU", "get_tls.bm.cpu_us", "µs", 0.35, 0.2),
     Row("17", "TLS: read rate, Go tool", "get_tls.bm.rate", "/s", 1.7, 2.1, less=False),
     Row("18", "reads with signed tokens, CPU over that without authentication", "signed.surcharge", "×", 1.15, 1.03, limit=True),
-    Row("19", "three members: CPU of all for a put through the leader", "cluster_put_leader.bm.cpu_us", "µs", 0.35, 0.22),
-    Row("19", "the same, puts through all members", "cluster_put_all.bm.cpu_us", "µs", 0.35, 0.22),
+    Row("19", "three members: CPU of all for a put through the leader", "cluster_put_leader.oc.cpu_us", "µs", 0.35, 0.22),
+    Row("19", "the same, puts through all members", "cluster_put_all.oc.cpu_us", "µs", 0.35, 0.22),
     Row("19", "three members: put rate through the leader, Go tool", "cluster_put_leader.bm.rate", "/s", 2.2, 3, less=False),
     Row("19", "put rate through all members, Go tool", "cluster_put_all.bm.rate", "/s", 2.2, 3, less=False),
     Row("20", "no writes after SIGKILL to the leader", "leader_killed.ms", "ms", 0.4, 0.15),
@@ -116,7 +119,10 @@ class Results:
         for number, run in enumerate(runs):
             for trial in run["trials"]:
                 pair = self.pairs.setdefault((trial["scenario"], number, trial["pair"]), {})
-                pair[trial["server"]] = trial
+                # With one repeated value, which sled compresses, a figure about the disk is meaningless.
+                figures = trial["figures"].items()
+                figures = {name: it for name, it in figures if run.get("distinct_values") or not DISK.search(name)}
+                pair[trial["server"]] = {**trial, "figures": figures}
 
     def quiet(self, pair):
         return all(trial["others"] <= QUIET for trial in pair.values())

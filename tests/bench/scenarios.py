@@ -2,9 +2,13 @@
 
 A figure's name is `load.tool.what`: the load, the tool that generated it (bm: etcd's benchmark, oc: kv bench,
 h2: h2load), and what was measured. All work of the server until it is idle again is charged to the load.
+
+Values are distinct and incompressible, because a storage engine may compress them. etcd's benchmark and h2load can only
+repeat one value, so they give no figure about the disk.
 """
 
 import contextlib
+import os
 import subprocess
 import threading
 import time
@@ -94,7 +98,7 @@ class Trial:
         self.record(f"{label}.cpu_us", used["cpu"] * 1e6 / ops)
         self.record(f"{label}.client_us", figures.get("client_cpu", 0) * 1e6 / ops)
         self.record(f"{label}.fsyncs_per_op", used["fsyncs"] / ops)
-        if user_bytes:
+        if user_bytes and not label.endswith(".bm"):
             self.record(f"{label}.written_per_byte", used["written"] / (ops * user_bytes))
         for name, value in server.memory().items():
             self.record(f"{label}.{name}", value)
@@ -169,10 +173,10 @@ def prove_sync(trial, server):
     """Puts one after the other, each waiting for the one before: none is durable without a sync of its own."""
     puts = trial.options(200, 500)
     channel = server.channel()
-    channel.call(wire.KV + "Put", wire.put(b"sync", b"x" * VALUE_256))
+    channel.call(wire.KV + "Put", wire.put(b"sync", os.urandom(VALUE_256)))
     before = server.fsyncs()
     with syscalls_counted(server) as counts:
-        channel.pipeline(wire.KV + "Put", [wire.put(b"sync", b"x" * VALUE_256)] * puts, in_flight=1)
+        channel.pipeline(wire.KV + "Put", [wire.put(b"sync", os.urandom(VALUE_256)) for _ in range(puts)], in_flight=1)
         told = server.fsyncs() - before
     channel.close()
     trial.record("sync.told_per_put", told / puts)
@@ -188,10 +192,10 @@ def s2(trial):
     total = trial.options(4000, 150_000)
     with trial.server() as server:
         trial.both(server, "put_10x100", 10, 100, *put_words(total), user_bytes=264)
-        trial.bm(server, "put_100x1000", 100, 1000, *put_words(total), user_bytes=264)
-        body = wire.put(b"k" * 16, b"v" * VALUE_256)
-        trial.h2(server, "put_10x10", 10, 10, total, wire.KV + "Put", body, user_bytes=272)
-        trial.h2(server, "put_100x10", 100, 10, total, wire.KV + "Put", body, user_bytes=272)
+        trial.bm(server, "put_100x1000", 100, 1000, *put_words(total))
+        body = wire.put(b"k" * 16, os.urandom(VALUE_256))
+        trial.h2(server, "put_10x10", 10, 10, total, wire.KV + "Put", body)
+        trial.h2(server, "put_100x10", 100, 10, total, wire.KV + "Put", body)
         seconds = trial.options(1, 8)
         for rate in trial.options((500,), (4000, 8000)):
             trial.oc(server, f"put_rate_{rate}", 10, 100, *put_words(rate * seconds), f"--rate={rate}", user_bytes=264)
@@ -208,7 +212,7 @@ def s3(trial):
             total = max(50, trial.options(4_000_000, 300_000_000) // max(size, trial.options(4000, 10_000)))
             space = 1000 if size < 1_000_000 else 300
             words = put_words(total, 16, size, space)
-            trial.both(server, f"put_{size}", 10, 50, *words, user_bytes=size + 16)
+            trial.oc(server, f"put_{size}", 10, 50, *words, user_bytes=size + 16)
         for name, value in server.memory().items():
             trial.record(f"after_values.{name}", value)
 
@@ -219,7 +223,7 @@ def s4(trial):
     with trial.server() as server:
         trial.load_keys(server, trial.options(5000, 100_000))
         channel = server.channel()
-        channel.call(wire.KV + "Put", wire.put(b"benchmark-key", b"v" * VALUE_256))
+        channel.call(wire.KV + "Put", wire.put(b"benchmark-key", os.urandom(VALUE_256)))
         channel.close()
         for name, mode in (("lin", "l"), ("ser", "s")):
             words = ["range", "benchmark-key", f"--consistency={mode}"]
@@ -258,7 +262,7 @@ def pages(trial, server, keys):
         trial.bm(server, label, 1, 1, "range", "", "--prefix", "--consistency=s", *words, f"--total={total}")
     churn = [wire.delete(wire.bench_key(number, KEY_64)) for number in range(0, keys, max(1, keys // 2000))]
     channel.pipeline(wire.KV + "DeleteRange", churn)
-    new = [wire.put(b"new-%08d" % number, b"v" * VALUE_256) for number in range(len(churn))]
+    new = [wire.put(b"new-%08d" % number, os.urandom(VALUE_256)) for number in range(len(churn))]
     channel.pipeline(wire.KV + "Put", new)
     trial.ask(server, "page_old", wire.get(start, end, limit=PAGE, revision=loaded, serializable=True), most)
     if wire.parse(channel.call(wire.KV + "Range", wire.get(start, end, limit=1, revision=loaded)))[4][0] != keys:
@@ -430,10 +434,9 @@ def mixed(trial, server, keys, value, connections, ratio):
         "txn-mixed", "", f"--total={total}", f"--rw-ratio={ratio}", f"--limit={limit}", f"--val-size={value}", "--key-size=256",
         f"--key-space-size={keys}",
     ]
-    tool = trial.tools.bm if trial.tools.benchmark else trial.tools.oc
     with trial.attempt(label):
         usage = Usage(server)
-        read, write = tool(server, connections, connections, *words)[:2]
+        read, write = trial.tools.oc(server, connections, connections, *words)[:2]
         used = usage.load_ended().end()
         trial.record(f"{label}.read_rate", read.get("rate"))
         trial.record(f"{label}.write_rate", write.get("rate"))
@@ -450,10 +453,10 @@ def s8(trial):
     total, keys = trial.options(2000, 40_000), trial.options(2000, 10_000)
     with trial.server() as server:
         words = ["txn-put", "--key-size=64", "--val-size=512", f"--key-space-size={keys}", f"--total={total}"]
-        trial.both(server, "txn_put", 10, 100, *words, user_bytes=576)
+        trial.oc(server, "txn_put", 10, 100, *words, user_bytes=576)
         stm = ["stm", f"--keys={min(keys, 1000)}", "--keys-per-txn=1", f"--total={trial.options(500, 10_000)}", "--stm-locker=stm"]
         trial.bm(server, "stm", 10, 100, *stm)
-        message = wire.guarded_put(wire.bench_key(1, 64), b"v" * 500)
+        message = wire.guarded_put(wire.bench_key(1, 64), os.urandom(500))
         seconds = trial.options(2, 8)
         page = ["range", "", "--prefix", f"--limit={PAGE}", f"--total={2 * seconds}", "--rate=2"]
         reader = trial.tools.oc_background(server, 1, 4, *page)
@@ -535,7 +538,7 @@ def s10(trial):
 def storm(trial, server, leases, ttl, label="storm"):
     """Grants leases with one deadline and a key each, and waits until the last key is gone."""
     channel = server.channel(120)
-    keys = [wire.put(b"lease-%08d" % number, b"v" * 64, 1000 + number) for number in range(leases)]
+    keys = [wire.put(b"lease-%08d" % number, os.urandom(64), 1000 + number) for number in range(leases)]
     granted = time.perf_counter()
     channel.pipeline(wire.LEASE + "LeaseGrant", [wire.grant(ttl, 1000 + number) for number in range(leases)])
     deadline = time.perf_counter() + ttl

@@ -29,7 +29,7 @@ def key(number):
 
 def fill(member, keys, lease=0):
     batches = (range(first, first + 100) for first in range(0, keys, 100))
-    txns = (b"".join(field(2, field(2, wire.put(key(it), b"v" * 100, lease))) for it in batch) for batch in batches)
+    txns = (b"".join(field(2, field(2, wire.put(key(it), os.urandom(100), lease))) for it in batch) for batch in batches)
     member.channel().pipeline(wire.KV + "Txn", txns, in_flight=8)
 
 

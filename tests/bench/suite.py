@@ -120,6 +120,7 @@ class Run:
             "keys": self.options.keys,
             "pairs": self.pairs,
             "pinned": args.pin,
+            "distinct_values": True,
             "tools": {
                 "benchmark": bool(self.tools.benchmark),
                 "h2load": process.first_line("h2load", "--version"),

@@ -37,6 +37,12 @@ def trial(server, value, others=0.0, pair=0):
 
 
 class Suite(unittest.TestCase):
+    def test_disk_figures_need_distinct_values(self):
+        trials = [{**trial("kv", 1), "figures": {"load.written_per_byte": 2}}]
+        for distinct, expected in (True, [2]), (False, []):
+            results = Results([{"trials": trials, "distinct_values": distinct}])
+            self.assertEqual(results.figures("kv", "load.written_per_byte"), expected)
+
     def test_reports_of_the_official_tool_are_read(self):
         figures = tools.figures_of_report(REPORT, 0.5)
         expected = {"rate": 50.0, "requests": 100, "errors": 5, "p50": 1.5, "p99": 19.0, "p999": 20.0, "max": 20.0}

@@ -129,6 +129,40 @@ fn report(percentiles: usize) -> String {
     )
 }
 
+#[tokio::test]
+async fn only_the_name_benchmark_repeats_a_value() {
+    let dir = TempDir::new("bench-values");
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
+    let client = crate::proxy::connect(&server.client_url()).await;
+    for (name, distinct) in [("kv", 20), ("benchmark", 1)] {
+        for load in [&["put", "--sequential-keys"][..], &["txn-put"]] {
+            let words = [load, &["--total=20", "--key-space-size=20"]].concat();
+            bench(name, &server.client_url(), &words);
+            let all = RangeRequest {
+                key: vec![0],
+                range_end: vec![0],
+                ..Default::default()
+            };
+            let kvs = client.kv().range(all).await.expect("the keys").kvs;
+            let values = std::collections::HashSet::<_>::from_iter(kvs.iter().map(|it| &it.value));
+            assert_eq!(values.len(), distinct, "{name} {load:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn each_connection_has_a_client_by_default() {
+    let dir = TempDir::new("bench-clients");
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
+    let (address, _stop) = FaultyProxy::start(&server, Behaviour::Slow).await;
+    let words = ["put", "--conns=100", "--total=100"];
+    let figures = on_blocking_thread(move || figures(&address, &words)).await;
+    // With one client, the latencies cannot add up to more than the duration.
+    let seconds = figures["put"]["seconds"].as_f64().expect("a duration");
+    let sum = 100.0 * latency(&figures, "put", "mean") / 1000.0;
+    assert!(sum > 1.5 * seconds, "{figures:?}");
+}
+
 #[test]
 fn each_etcd_benchmark_command_prints_its_report() {
     let dir = TempDir::new("bench-reports");
