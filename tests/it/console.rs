@@ -14,8 +14,6 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
-use kv::client::Client;
-use kv::client::Config;
 use kv::net::Dialer;
 use kv::net::Page;
 use kv::net::Url;
@@ -23,6 +21,7 @@ use kv::net::tls::Options;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RequestOp;
 use kv::proto::etcdserverpb::TxnRequest;
+use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::request_op;
 use serde_json::Value;
 use serde_json::json;
@@ -470,14 +469,14 @@ fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
         })),
     };
     kv::runtime::threads::runtime().unwrap().block_on(async {
-        let config = Config::new([server.client_url()]);
-        let client = Client::connect(config).await.unwrap();
+        // This channel sends no keepalive pings, which a debug build may not answer during such a transaction.
+        let mut kv = KvClient::new(server.channel());
         for first in (0..100_000).step_by(20_000) {
             let request = TxnRequest {
                 success: (first..first + 20_000).map(put).collect(),
                 ..Default::default()
             };
-            client.kv().txn(request).await.unwrap();
+            kv.txn(request).await.unwrap();
         }
     });
     let local = Local::start(&server, &["--write"]);
