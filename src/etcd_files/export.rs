@@ -183,6 +183,16 @@ impl<F: Fn(&Record) -> bool + Send> Database<F> {
         }
     }
 
+    /// Marks the database with a storage version, unless that is empty. An older etcd then does not start on it.
+    pub fn set_storage_version(&mut self, version: &str) {
+        let mut buckets = self.other_buckets.iter_mut();
+        if let Some((_, meta)) =
+            buckets.find(|(name, _)| *name == bucket::META && !version.is_empty())
+        {
+            meta.push(pair(key::STORAGE_VERSION, version));
+        }
+    }
+
     fn put(&mut self, table: Table, (key, value): Pair) -> Result<(), Fault> {
         let damaged = |error: prost::DecodeError| Fault::damaged("snapshot", error.to_string());
         match table {

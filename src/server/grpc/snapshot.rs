@@ -25,6 +25,7 @@ use crate::mvcc::record::Record;
 use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::SnapshotResponse;
+use crate::release::CLUSTER_VERSION;
 use crate::rpc::head;
 use crate::rpc::message;
 use crate::runtime::blocking::blocking;
@@ -58,23 +59,41 @@ pub async fn reserve(session: &mut Session) -> Result<()> {
         .await?)
 }
 
-/// Returns true unless the client asks for kv's format. For a client that does not choose, `--snapshot-format` decides.
-pub fn is_for_etcd(session: &Session, headers: &HeaderMap) -> bool {
-    let format = headers.get(head::SNAPSHOT_FORMAT);
-    format.map_or(session.member.config.snapshots_for_etcd, |it| it != "kv")
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    Kv,
+    /// etcd's format with the storage version, as etcd 3.7 sends it. etcd 3.6 does not start on it.
+    CurrentEtcd,
+    /// etcd's format without a storage version, on which etcd 3.5 to 3.7 start.
+    AnyEtcd,
+}
+
+impl Format {
+    /// Returns the format that a client asks for. Otherwise, `--snapshot-format` and the client's version decide.
+    pub fn of(session: &Session, headers: &HeaderMap) -> Format {
+        let is_current = headers
+            .get(head::API_VERSION)
+            .is_some_and(|it| it == CLUSTER_VERSION);
+        match headers.get(head::SNAPSHOT_FORMAT) {
+            Some(format) if format == "kv" => Format::Kv,
+            None if !session.member.config.snapshots_for_etcd => Format::Kv,
+            None if is_current => Format::CurrentEtcd,
+            _ => Format::AnyEtcd,
+        }
+    }
 }
 
 pub async fn snapshot(
     mut session: Session,
     _: SnapshotRequest,
-    is_for_etcd: bool,
+    format: Format,
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
     let node = &session.member.node;
     let (export, version) = node.query_local(|it| {
         // Check the root role again on the exported data: entries may have been applied since the first check.
         it.auth.check_root(&session.who)?;
         let mut export = Export::begin(it);
-        if is_for_etcd {
+        if format != Format::Kv {
             if has_v2_data(it) {
                 warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save`");
             }
@@ -83,7 +102,11 @@ pub async fn snapshot(
                 record.at.main > compacted
                     || node.query_local(|it| it.store.survives_compaction(record, compacted))
             };
-            export = export.with_format(Database::new(it, None, survives));
+            let mut database = Database::new(it, None, survives);
+            if format == Format::CurrentEtcd {
+                database.set_storage_version(&it.storage_version());
+            }
+            export = export.with_format(database);
         }
         Ok::<_, ApiError>((export, it.storage_version()))
     })?;

@@ -71,13 +71,12 @@ impl Grpc {
         };
         let cut = cut(&session, method, super::needs_leader(&headers));
         let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
-        let is_for_etcd = method == Method::Snapshot && snapshot::is_for_etcd(&session, &headers);
+        let format = snapshot::Format::of(&session, &headers);
         drop(headers);
         let body = Received::new(body, method);
         let opened = {
-            let opened = pin!(async {
-                open(session, method, body, encoding?, is_for_etcd, &mut charge).await
-            });
+            let opened =
+                pin!(async { open(session, method, body, encoding?, format, &mut charge).await });
             super::until(deadline, opened).await
         };
         let response = opened.unwrap_or_else(|status| {
@@ -119,7 +118,7 @@ async fn open(
     method: Method,
     mut body: Received,
     encoding: Encoding,
-    is_for_etcd: bool,
+    format: snapshot::Format,
     charge: &mut Charge,
 ) -> Result<Response<Messages>> {
     let limit = session.member.config.max_receive_bytes();
@@ -164,7 +163,7 @@ async fn open(
             election::observe(session, decode(message)?).map(charged),
         ),
         Method::Snapshot => {
-            let chunks = snapshot::snapshot(session, decode(message)?, is_for_etcd).await?;
+            let chunks = snapshot::snapshot(session, decode(message)?, format).await?;
             frames(Encoding::Identity, chunks.map(charged))
         }
         Method::HealthWatch => {
