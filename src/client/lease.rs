@@ -14,7 +14,6 @@ use crate::client::Client;
 use crate::client::Error;
 use crate::client::Result;
 use crate::client::channel::Method;
-use crate::client::codec::Responses;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -164,50 +163,33 @@ struct Renewer {
 }
 
 impl Renewer {
+    /// As in etcd's client, no error is final before the lease expires: the next stream may reach another member.
     async fn run(mut self) {
-        loop {
-            let deadline = self.expires;
-            match tokio::time::timeout_at(deadline, self.renew_while_open()).await {
-                // The lease has not expired: a renewal extended it after the timer was set.
-                Err(_) if self.expires > deadline => {}
-                Err(_) => return,
-                Ok(Ok(())) => return,
-                Ok(Err(error)) if self.client.channel.stale_token(&error) => {
-                    let mut options = self.client.stream_options();
-                    options.deadline = Some(self.expires);
-                    if self.client.channel.login(options).await.is_err() {
-                        return;
-                    }
-                }
-                Ok(Err(error)) if is_final(&error) => return,
-                Ok(Err(_)) => tokio::time::sleep(REOPEN_AFTER).await,
+        while Instant::now() < self.expires {
+            let Err(error) = self.renew_while_open().await else {
+                return;
+            };
+            let mut options = self.client.stream_options();
+            options.deadline = Some(self.expires);
+            let channel = &self.client.channel;
+            if !channel.stale_token(&error) || channel.login(options).await.is_err() {
+                tokio::time::sleep_until(self.expires.min(Instant::now() + REOPEN_AFTER)).await;
             }
         }
     }
 
     /// Renews the lease over one stream. Returns `Ok` when the lease is gone, and an error when the stream fails.
     async fn renew_while_open(&mut self) -> Result<()> {
+        let request = LeaseKeepAliveRequest { id: self.id };
+        // Sending does not block: the previous renewal has been answered, so the request queue is empty.
         let (requests, queue) = mpsc::channel(QUEUED_RENEWALS);
-        let mut stream: Option<Responses<LeaseKeepAliveResponse>> = None;
-        let mut queue = Some(queue);
+        requests.send(request).await.map_err(|_| closed())?;
+        let (queue, options) = (ReceiverStream::new(queue), self.client.stream_options());
+        let opening = self.client.channel.stream(&KEEP_ALIVE, queue, options);
+        let mut answers = self.before_expiry(opening).await?;
         loop {
-            // Sending does not block: the previous renewal has been answered, so the request queue is empty.
-            let request = LeaseKeepAliveRequest { id: self.id };
-            requests.send(request).await.map_err(|_| closed())?;
-            let answers = match (&mut stream, queue.take()) {
-                (Some(answers), _) => answers,
-                (None, Some(queue)) => stream.insert(
-                    (self.client.channel)
-                        .stream(
-                            &KEEP_ALIVE,
-                            ReceiverStream::new(queue),
-                            self.client.stream_options(),
-                        )
-                        .await?,
-                ),
-                (None, None) => return Err(closed()),
-            };
-            let answer = answers.next().await?.ok_or_else(closed)?;
+            let answer = self.before_expiry(answers.next()).await?;
+            let answer = answer.ok_or_else(closed)?;
             if answer.ttl <= 0 {
                 return Ok(());
             }
@@ -216,7 +198,13 @@ impl Renewer {
             // Drop the response if the caller does not read, so that the renewals continue.
             let _ = self.answers.try_send(answer);
             tokio::time::sleep(ttl / 3).await;
+            requests.send(request).await.map_err(|_| closed())?;
         }
+    }
+
+    async fn before_expiry<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let answered = tokio::time::timeout_at(self.expires, call).await;
+        answered.unwrap_or(Err(Error::DeadlineExceeded))
     }
 }
 

@@ -9,14 +9,17 @@ use kv::client::Session;
 use kv::client::Watcher;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
+use kv::proto::etcdserverpb::MemberAddRequest;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::WatchCreateRequest;
+use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use tokio::io::AsyncReadExt;
 
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
+use crate::support::initial_cluster;
 
 /// A timeout that is long enough for a slow machine. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -276,5 +279,33 @@ async fn calls_keep_waiting_if_the_server_closes_after_the_handshake() {
     tokio::select! {
         () = close_connections => {}
         answer = keys.put(request) => panic!("the call ended without a server: {answer:?}"),
+    }
+}
+
+#[tokio::test]
+async fn keep_alive_continues_on_another_endpoint_if_a_learner_rejects_it() {
+    let dir = TempDir::new("keep-alive-learner");
+    let voters = Server::start_cluster(dir.path(), 1, &[]);
+    let mut learner = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
+    learner.add_flag(initial_cluster([&voters[0], &learner]));
+    let addition = MemberAddRequest {
+        peer_ur_ls: vec![learner.peer_url()],
+        is_learner: true,
+    };
+    let mut members = ClusterClient::new(voters[0].channel());
+    members.member_add(addition).await.expect("a learner");
+    learner.restart();
+
+    let grant = LeaseGrantRequest { ttl: 600, id: 7 };
+    let granted = connect(&voters[0]).await.lease().grant(grant).await;
+    granted.expect("a lease");
+    let config = Config {
+        dial_timeout: TIMEOUT,
+        ..Config::new([learner.client_url(), voters[0].client_url()])
+    };
+    let client = Client::connect(config).await.expect("a client");
+    // New streams go to the endpoints in turn.
+    for _ in 0..4 {
+        assert!(client.lease().keep_alive(7).next().await.is_some());
     }
 }
