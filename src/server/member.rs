@@ -23,6 +23,7 @@ use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::metrics;
@@ -194,6 +195,15 @@ impl Member {
         }
     }
 
+    /// Returns the error for a call that requires a leader, if [`Member::has_leader_for`] is false. After "no leader",
+    /// etcd's client would give up, although a full disk affects only this member.
+    pub fn leader_refusal(&self) -> Status {
+        match self.node.has_leader() && self.node.misses_entries() {
+            true => Unlisted::DiskFull.into(),
+            false => ApiError::NoLeader.into(),
+        }
+    }
+
     /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
     pub fn leader_lost(
         self: &Arc<Member>,
@@ -210,7 +220,7 @@ impl Member {
                     without + 1
                 };
             }
-            ApiError::NoLeader.into()
+            member.leader_refusal()
         }
     }
 

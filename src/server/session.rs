@@ -354,6 +354,10 @@ impl Member {
         if local.is_ok() {
             return Ok(());
         }
+        if self.node.misses_entries() {
+            // Another member may know a permission that this member has missed.
+            return Err(Unlisted::DiskFull.into());
+        }
         // If this member cannot catch up with the leader, for example because there is none, return the result of the
         // check on its own data.
         Ok(self.node.query(&check).await.unwrap_or(local)?)

@@ -14,6 +14,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kv::error::Unlisted;
+use kv::proto::etcdserverpb::AuthenticateRequest;
 use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::DefragmentRequest;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
@@ -23,6 +25,7 @@ use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::RequestOp;
 use kv::proto::etcdserverpb::StatusRequest;
 use kv::proto::etcdserverpb::TxnRequest;
+use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::request_op::Request;
@@ -33,6 +36,8 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
 use crate::support::wait_until;
+use crate::usability::run;
+use crate::usability::text;
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
 
@@ -282,7 +287,7 @@ struct SmallDisk {
 impl SmallDisk {
     fn new(dir: &Path, mebibytes: u32) -> SmallDisk {
         let script = format!(
-            "mount -t tmpfs -o size={mebibytes}m none '{0}' && touch '{0}/mounted' && exec sleep 120 </dev/null >/dev/null 2>&1",
+            "mount -t tmpfs -o size={mebibytes}m none '{0}' && touch '{0}/mounted' && exec sleep 600 </dev/null >/dev/null 2>&1",
             dir.display()
         );
         let holder = Command::new("unshare")
@@ -547,6 +552,110 @@ fn disk_filled_by_data_has_space_for_a_compaction() {
         put_until(&server, true);
         assert!(!server.log().contains("restarting this member"), "{engine}");
     }
+}
+
+/// Three members with passwords. The disk of the last one is full, and it has missed a write.
+struct OneFullDisk {
+    servers: Vec<Server>,
+    /// A shell prefix with all endpoints and the password.
+    shell: String,
+    _disk: SmallDisk,
+}
+
+impl OneFullDisk {
+    fn new(dir: &Path) -> OneFullDisk {
+        let (disk, filler, mut small) = on_small_disk(dir, "sled", 200);
+        small.add_flag("--name=m2".into());
+        let [first, second] = [0, 1].map(|number| Server::prepare_member(dir, number, &[]));
+        let servers = Server::found(vec![first, second, small]);
+        let urls = Vec::from_iter(servers.iter().map(Server::client_url));
+        let shell = format!(
+            "export ETCDCTL_ENDPOINTS={} ETCDCTL_USER=root:secret ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s; ",
+            urls.join(",")
+        );
+        let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
+        let shown = text(&run(&format!("{shell}{enable}"), false));
+        assert!(shown.contains("Authentication Enabled"), "{shown}");
+        let write = format!(
+            "{shell}export ETCDCTL_ENDPOINTS={}; kv put k v; curl -s {}/health",
+            urls[0], urls[2]
+        );
+        // Fill the disk again, because the member frees its reserve.
+        let fill_and_write = || {
+            fill_disk(&filler);
+            text(&run(&write, false))
+        };
+        ask_until(fill_and_write, |shown| {
+            shown.starts_with("OK") && shown.contains(Unlisted::DiskFull.text())
+        });
+        OneFullDisk {
+            servers,
+            shell,
+            _disk: disk,
+        }
+    }
+
+    /// Runs each command several times, so that the full member gets logins, and tokens that it does not know.
+    fn assert_commands_succeed(&self, program: &str) {
+        let read = "printf '\\nget k\\n\\n\\n' | $ctl txn";
+        // The watch requires a leader. Its command ends it after the first event.
+        let watch = "$ctl watch k --rev=1 -- sh -c 'kill $PPID' | grep -q PUT";
+        for command in ["$ctl put k v", "$ctl get k", read, watch] {
+            // etcdctl starts its timeout before it reads the environment.
+            let line = format!(
+                "{}unset ETCDCTL_COMMAND_TIMEOUT; ctl=\"{program} --command-timeout=60s\"; {command}",
+                self.shell
+            );
+            for _ in 0..4 {
+                let output = run(&line, false);
+                assert!(output.status.success(), "{command}: {}", text(&output));
+            }
+        }
+    }
+}
+
+#[test]
+fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
+    let dir = TempDir::new("full-login");
+    let cluster = OneFullDisk::new(dir.path());
+    // etcd's client repeats a login or a write only after this error.
+    let retried = "there is no connection available";
+    block_on(async {
+        let login = AuthenticateRequest {
+            name: "root".into(),
+            password: "secret".into(),
+        };
+        let [healthy, full] = [0, 2].map(|at| cluster.servers[at].channel());
+        let refused = AuthClient::new(full.clone())
+            .authenticate(login.clone())
+            .await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+        // A watch that requires a leader logs in with this header.
+        let mut strict = tonic::Request::new(login.clone());
+        strict
+            .metadata_mut()
+            .insert("hasleader", "true".parse().expect("a header"));
+        let refused = AuthClient::new(full.clone()).authenticate(strict).await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+        let token = AuthClient::new(healthy).authenticate(login).await;
+        let token = token.expect("a login").into_inner().token;
+        let mut put = tonic::Request::new(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+        let token = token.parse().expect("a header");
+        put.metadata_mut().insert("token", token);
+        let refused = KvClient::new(full).put(put).await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+    });
+    cluster.assert_commands_succeed("kv");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn real_etcdctl_with_a_password_avoids_a_member_with_a_full_disk() {
+    let dir = TempDir::new("full-etcdctl");
+    OneFullDisk::new(dir.path()).assert_commands_succeed("$KV_REAL_ETCD/3.7/etcdctl");
 }
 
 /// The WAL directory is a mount point, so it cannot be renamed.

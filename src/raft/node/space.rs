@@ -126,9 +126,11 @@ impl Node {
             || buffered <= self.deletion_room() && (buffered <= RESERVE_ROOM || !self.lacks_space())
     }
 
-    /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.
+    /// Returns true if this member lacks log entries because its disk is full, or if the others would commit the next
+    /// entry without it. Most requests to it would then time out.
     pub fn misses_entries(&self) -> bool {
-        self.0.free_space.is_full() && self.lacks_entries_beyond(0)
+        let is_left_out = || !self.is_leader() && !self.lacks_space();
+        self.0.free_space.is_full() && (is_left_out() || self.lacks_entries_beyond(0))
     }
 
     /// Returns true if a running member has more than `count` entries after the end of this member's log.

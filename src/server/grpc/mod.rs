@@ -58,6 +58,7 @@ use crate::proto::follow::decoded_bytes;
 use crate::raft::Node;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
+use crate::rpc::RetryPolicy;
 use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
@@ -175,7 +176,8 @@ impl Grpc {
                 let held = session.credentials.bytes() + message.len() + decoded;
                 charge.resize(call_bytes(held))?;
             }
-            let response = run(&mut session, method, message).await?;
+            let response = run(&mut session, method, message).await;
+            let response = response.map_err(|status| for_other_member(method, status))?;
             if response.message().len() >= SMALL_BYTES && !is_lock {
                 charge = session.memory.take();
                 cover(&mut charge, method, response.message().len())?;
@@ -213,7 +215,7 @@ impl Grpc {
             }
             counted::note_version(headers, method.shape() == Shape::Unary)?;
             if needs_leader(headers) && !member.has_leader_for(method) {
-                return Err(ApiError::NoLeader.into());
+                return Err(for_other_member(method, member.leader_refusal()));
             }
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
@@ -222,6 +224,20 @@ impl Grpc {
         };
         let charge = admit().inspect_err(|status| call.end(status.code()))?;
         Ok((call, session, charge))
+    }
+}
+
+/// Replaces the error `DiskFull` with `NotSent`, if etcd's client retries the method on another member only after that
+/// error. These methods check the disk before they change anything. Defragment is meant for this very member.
+fn for_other_member(method: Method, status: Status) -> Status {
+    let is_sent_once = match method {
+        Method::Authenticate | Method::AuthStatus => true,
+        Method::Defragment => false,
+        _ => method.repeats() == RetryPolicy::Once && method.service().starts_with("etcdserverpb."),
+    };
+    match is_sent_once && Unlisted::from_status(&status) == Some(Unlisted::DiskFull) {
+        true => Unlisted::NotSent.into(),
+        false => status,
     }
 }
 
