@@ -115,6 +115,29 @@ fn reports_a_nearly_full_and_a_full_store() {
 }
 
 #[test]
+fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
+    let dir = TempDir::new("doctor-paste");
+    let flags = [
+        "--quota-backend-bytes=4000000",
+        "--compaction-batch-limit=1",
+        "--compaction-sleep-interval=100ms",
+    ];
+    let server = Server::start(dir.path(), &flags);
+    let mut target = Target::of([&server]);
+    target.0 += "export ETCDCTL_COMMAND_TIMEOUT=300s; ";
+    let put = "head -c 95000 /dev/urandom | kv put key";
+    target.sh(&format!("while {put}; do :; done"));
+    let report = ask_until(|| target.sh("kv doctor"), |it| it.contains("alarm NOSPACE"));
+    let lines = report.lines().map(str::trim);
+    let commands = lines
+        .skip_while(|line| !line.contains("kv compaction"))
+        .take(3);
+    let commands = Vec::from_iter(commands.map(|line| line.trim_start_matches("fix:")));
+    let shown = target.sh(&format!("{}\n{put}", commands.join("\n")));
+    assert!(shown.contains("\nOK\n"), "{report}{shown}");
+}
+
+#[test]
 fn reports_unreachable_members_and_lost_quorum() {
     let dir = TempDir::new("doctor-lost");
     let quick = ["--heartbeat-interval=50", "--election-timeout=500"];

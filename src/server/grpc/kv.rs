@@ -13,7 +13,7 @@ use super::counted::describe;
 use super::counted::log_stats;
 use super::counted::note_range;
 use super::expect_reply;
-use super::maintenance::wait_for_engine;
+use super::maintenance::wait_for_compaction;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::Command;
@@ -29,7 +29,6 @@ use crate::rpc::Method;
 use crate::rpc::message::decode;
 use crate::server::keep_history;
 use crate::server::session::Session;
-use crate::storage::buffer::Tables;
 
 /// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
 /// more. The limit exists because decoding blocks the thread.
@@ -207,13 +206,7 @@ pub async fn compact(
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {
-        // Flush the write buffer before waiting until the compacted records are deleted. On a full disk the flush
-        // returns an error, but the wait would never end.
-        wait_for_engine(session, Tables::flush).await?;
-        let mut reclaimed = session.member.reclaimed.clone();
-        let done = reclaimed.wait_for(|finished| *finished >= revision);
-        done.await.map_err(|_| ApiError::Stopped)?;
-        wait_for_engine(session, Tables::flush).await?;
+        wait_for_compaction(session, revision).await?;
     }
     match reply {
         // `--keep-history` lowered the revision, and another compaction has already reached it. Report success, because

@@ -54,6 +54,16 @@ pub async fn wait_for_engine(
     done.map_err(Error::from)
 }
 
+/// Waits until the records that the compaction at `revision` removes are deleted from the storage engine.
+pub async fn wait_for_compaction(session: &Session, revision: i64) -> Result<(), Error> {
+    // Flush first. On a full disk the flush returns an error, but the wait would never end.
+    wait_for_engine(session, Tables::flush).await?;
+    let mut reclaimed = session.member.reclaimed.clone();
+    let done = reclaimed.wait_for(|finished| *finished >= revision);
+    done.await.map_err(|_| ApiError::Stopped)?;
+    wait_for_engine(session, Tables::flush).await
+}
+
 pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<AlarmResponse> {
     let Ok(action) = AlarmAction::try_from(request.action) else {
         session
@@ -107,6 +117,11 @@ pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusRespons
 
 pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<DefragmentResponse> {
     let (member, node) = (&session.member, &session.member.node);
+    // A defragmentation cannot free the records that a running compaction has not deleted yet.
+    let compacted = node.query_local(|machine| machine.store.compacted());
+    if *member.reclaimed.borrow() < compacted {
+        wait_for_compaction(session, compacted).await?;
+    }
     let dir = member.config.data_dir.display().to_string();
     let (before, in_use) = member.sizes(&session.remote.memory).await?;
     info!(
