@@ -3,6 +3,8 @@
 //! A running etcd reuses the pages of its database, so a long read would see parts of different states. Then only the
 //! small buckets and the log are verified, and the size of the file gives an upper bound for the space and the time.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,6 +17,7 @@ use crate::cli::progress;
 use crate::cli::terminal;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
+use crate::doctor::peer_objection;
 use crate::error::Fault;
 use crate::etcd_files::DATABASE;
 use crate::etcd_files::ambiguity;
@@ -26,7 +29,10 @@ use crate::etcd_files::directory::Rules;
 use crate::etcd_files::dirs;
 use crate::etcd_files::dirs::Dirs;
 use crate::etcd_files::import;
+use crate::etcdctl::flags::Globals;
 use crate::etcdutl::saved::Saved;
+use crate::net::Dialer;
+use crate::net::tls;
 use crate::text::format_duration;
 use crate::text::human_size;
 
@@ -46,7 +52,8 @@ const TYPICAL_RECORD_BYTES: u64 = 500;
 #[derive(Debug, Args)]
 #[command(
     override_usage = "check <directory or file> [options]",
-    after_long_help = "The check changes nothing, and also works while etcd runs. It exits with 1 if an import would fail."
+    after_long_help = "The check changes nothing, and also works while etcd runs. It exits with 1 if an import would fail, or if \
+                       kv would reject the member's peer certificate. The file can also be a certificate: add --key and --cacert."
 )]
 pub struct Check {
     #[arg(value_name = "path")]
@@ -58,16 +65,28 @@ pub struct Check {
 }
 
 impl Check {
-    pub fn run(self) -> Result<(), Failure> {
+    pub async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
         let found = found.map_err(|error| Failure::error(cli::unreadable(&shown, &error)))?;
+        if found.is_file() && is_certificate(&self.path) {
+            let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
+            checked.map_err(|reason| Failure::error(format!("kv rejects {shown}: {reason}")))?;
+            let rest = match globals.key.is_empty() || globals.cacert.is_empty() {
+                true => " For a full check, add --key and --cacert.",
+                false => "",
+            };
+            return cli::write(format!("kv accepts {shown}.{rest}\n").as_bytes());
+        }
         let bar = progress::time(Voice::Own, format!("reading {shown}"));
         let report = match found.is_dir() {
-            true => directory(&Dirs {
-                data: self.path,
-                wal: self.wal_dir,
-            }),
+            true => {
+                directory(&Dirs {
+                    data: self.path,
+                    wal: self.wal_dir,
+                })
+                .await
+            }
             false => file(&self.path),
         };
         bar.finish_and_clear();
@@ -78,8 +97,16 @@ impl Check {
     }
 }
 
+/// Returns true if a certificate in PEM format begins in the first 64 KiB of a file that is not a database.
+fn is_certificate(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(64 << 10).read_to_end(&mut start));
+    let is_pem = String::from_utf8_lossy(&start).contains("-----BEGIN CERTIFICATE-----");
+    read.is_ok() && is_pem && !database::is_database(path)
+}
+
 /// Checks a data directory of etcd. Returns the lines of the report, with the verdict first.
-fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
+async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     if dirs.is_imported() {
         dirs.check_one_history()?;
         if dirs.has_lost_data()? {
@@ -134,6 +161,21 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     report.extend(estimates(database, contents.as_ref(), needed, free));
     let warnings = import::warnings(&directory).into_iter();
     report.extend(warnings.map(|warning| row("Warning", warning)));
+    // The data directory has no certificates, so ask the running etcd for its peer certificate.
+    let own = directory.members.current.get(&member);
+    let urls = own.and_then(|it| it.peer_urls.clone()).unwrap_or_default();
+    match peer_objection(&Dialer::default(), &urls).await {
+        Some(None) => {}
+        Some(Some(reason)) => {
+            let reason = format!("kv would reject the peer certificate of this member: {reason}");
+            return Err(Fault::Misconfigured(reason));
+        }
+        None => {
+            let warning = "the peer certificate was not checked, because the peer URL does not answer. Pass its file to \
+                           `kv adopt check`";
+            report.push(row("Warning", warning.into()));
+        }
+    }
     report.push(match members {
         1 => "Stop etcd, and start `kv server` with the same flags.".into(),
         _ => "Stop etcd on all members, and start `kv server` on each with the same flags.".into(),

@@ -42,10 +42,10 @@ enum Command {
 }
 
 impl Command {
-    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    async fn run(self, globals: &Globals, context: &mut Context) -> Result<(), Failure> {
         match self {
             Command::Plan(command) => command.run(context).await,
-            Command::Check(command) => command.run(),
+            Command::Check(command) => command.run(globals).await,
             Command::Follow(command) => command.run(context).await,
         }
     }
@@ -78,7 +78,7 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
         .build()
         .map_err(Failure::error)?;
     let mut context = Context::new(Voice::Own, &line);
-    let outcome = task::run(&runtime, adopt.command.run(&mut context));
+    let outcome = task::run(&runtime, adopt.command.run(&adopt.globals, &mut context));
     // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();
     outcome

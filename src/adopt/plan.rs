@@ -50,8 +50,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Print the steps that move a running etcd cluster to kv
 ///
-/// It checks the members, their versions and their flags, and changes nothing. The steps replace etcd on the same
-/// machines, and interrupt clients during the import. The exit code is 1 if a problem must be fixed first.
+/// It checks the members, their versions, flags and peer certificates, and changes nothing. The steps replace etcd on
+/// the same machines, and interrupt clients during the import. The exit code is 1 if a problem must be fixed first.
 #[derive(Debug, Args)]
 #[command(override_usage = "plan [options]")]
 pub struct Plan {
@@ -104,7 +104,7 @@ impl Plan {
             .await?;
         let settings = context.settings()?.clone();
         let cluster = Cluster::sample(&settings.config).await;
-        if cluster.alive().any(|(node, _)| node.is_kv()) {
+        if cluster.runs_kv() {
             return context.line(
                 "This cluster already runs kv. To return to etcd, see `kv utl export --help`.",
             );
@@ -127,6 +127,13 @@ impl Plan {
                     .problem()
                     .map(|it| format!("{}: {it}", quote(&member.name))),
             );
+        }
+        for (what, reason) in cluster
+            .find_unsupported_certificates(&settings.config)
+            .await
+        {
+            problems
+                .push(format!("kv would reject {what}: {reason}.").replace(char::is_control, "?"));
         }
         if cluster.leader().is_none() {
             problems.push("The cluster has no leader; run `kv doctor`.".into());
@@ -180,6 +187,14 @@ impl Plan {
         for member in members {
             let prepare = (commands.prepare)(member).join(" &&\n");
             section(&format!("   On {}:", member.title()), &prepare);
+        }
+        let has_tls = |it: &Member| it.peer_url.contains("https:");
+        if client.contains("https:") || client.contains(" --cert=") || members.iter().any(has_tls) {
+            section(
+                "   kv rejects some certificates that etcd accepts. Check the certificate of\n   \
+                 each client, and any --peer-client-cert-file:",
+                "kv adopt check CERT_FILE --key=KEY_FILE --cacert=CA_FILE",
+            );
         }
         let leader = members.iter().find(|it| it.is_leader);
         let leader = leader.map_or(String::new(), |it| format!(", now {},", quote(&it.name)));

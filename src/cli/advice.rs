@@ -42,6 +42,11 @@ const TLS: &[Tls] = &[
         fix: "Check --cert and --key. The server's log has the reason.",
     },
     Tls {
+        words: crate::net::tls::REISSUE,
+        problem: "kv does not support this kind of certificate, although etcd does",
+        fix: "Create a new one:  docs/guides/certificates.md",
+    },
+    Tls {
         words: "certificate has expired or is not yet valid",
         problem: "The server's certificate has expired or is not yet valid",
         fix: "Replace the file in the server's --cert-file; no restart is needed. If its dates are right, correct the \

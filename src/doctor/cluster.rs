@@ -17,7 +17,9 @@ use crate::client::Endpoint;
 use crate::client::Metrics;
 use crate::client::prefix_end;
 use crate::error::ApiError;
+use crate::net::Dialer;
 use crate::net::Url;
+use crate::net::tls;
 use crate::net::tls::Summary;
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::etcdserverpb::AlarmRequest;
@@ -60,6 +62,8 @@ pub struct Cluster {
     pub hashes: Vec<(u64, Result<HashKvResponse, String>)>,
     /// The peer certificates, by member ID. Fetched only if a member is unreachable or has no leader.
     pub peer_certificates: Vec<(u64, Summary)>,
+    /// The certificates that kv rejects although etcd accepts them: a description of each, and the reason.
+    pub unsupported_certificates: Vec<(String, String)>,
     /// The client certificate of the user, if there is one.
     pub own_certificate: Option<String>,
 }
@@ -308,8 +312,15 @@ impl Cluster {
                 _ => self.hashes(config).await,
             }
         };
-        let (hashes, certificates) = tokio::join!(hashes, self.peer_certificates(config));
-        (self.hashes, self.peer_certificates) = (hashes, certificates);
+        (
+            self.hashes,
+            self.peer_certificates,
+            self.unsupported_certificates,
+        ) = tokio::join!(
+            hashes,
+            self.peer_certificates(config),
+            self.find_unsupported_certificates(config)
+        );
         self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
     }
 
@@ -359,6 +370,33 @@ impl Cluster {
             Some((member.id, inspected.ok()?.ok()?))
         });
         join_all(inspected).await.into_iter().flatten().collect()
+    }
+
+    /// Returns true if a member that answers runs kv.
+    pub fn runs_kv(&self) -> bool {
+        self.alive().any(|(node, _)| node.is_kv())
+    }
+
+    /// Returns the peer certificates that kv rejects, and the user's certificate if kv rejects it. Of kv's members,
+    /// only those that are cut off are checked.
+    pub async fn find_unsupported_certificates(&self, config: &Config) -> Vec<(String, String)> {
+        let members = self.members.iter();
+        let members = members.filter(|member| !self.runs_kv() || self.is_cut_off(member));
+        let peers = members.map(async |member| {
+            let reason = peer_objection(&config.dialer, &member.peer_ur_ls).await??;
+            let name = self.name(member.id);
+            Some((format!("the peer certificate of {name}"), reason))
+        });
+        // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
+        let own = own_certificate(config).filter(|_| self.alive().next().is_some());
+        let own = own
+            .and_then(|(path, it)| Some((format!("the client certificate {path}"), it.objection?)));
+        join_all(peers)
+            .await
+            .into_iter()
+            .flatten()
+            .chain(own)
+            .collect()
     }
 
     /// Marks the endpoints from `--endpoints` that a member also advertises.
@@ -474,6 +512,27 @@ impl Cluster {
     pub fn name_of(&self, node: &Node) -> String {
         node.id()
             .map_or_else(|| node.endpoint.clone(), |id| self.name(id))
+    }
+}
+
+/// Returns why kv rejects the certificate at the first of the peer `urls` that has TLS, or `Some(None)` if nothing
+/// speaks against it. Returns `None` if the certificate cannot be fetched.
+pub async fn peer_objection(dialer: &Dialer, urls: &[String]) -> Option<Option<String>> {
+    let Some(url) = urls
+        .iter()
+        .flat_map(|url| Url::parse(url))
+        .find(Url::is_secure)
+    else {
+        return Some(None);
+    };
+    let target = url.target();
+    match tokio::time::timeout(REQUEST_TIMEOUT, dialer.inspect(&target))
+        .await
+        .ok()?
+    {
+        Ok(summary) => Some(summary.objection),
+        // rustls cannot finish a handshake with some certificates, even if it does not verify them.
+        Err(error) => tls::rejection(&error).map(Some),
     }
 }
 

@@ -11,6 +11,7 @@ pub use cluster::Node;
 pub use cluster::has_full_disk;
 pub use cluster::logged_in;
 pub use cluster::own_certificate;
+pub use cluster::peer_objection;
 pub use rules::Finding;
 pub use rules::Level;
 pub use rules::examine;

@@ -109,8 +109,7 @@ impl Stream {
         let Stream::Tls(stream) = self else {
             return None;
         };
-        let chain = stream.get_ref().1.peer_certificates()?;
-        chain.first().map(Summary::of)
+        stream.get_ref().1.peer_certificates().map(Summary::of)
     }
 
     /// Returns the peer's IP address. `None` for a Unix socket.

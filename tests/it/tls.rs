@@ -11,6 +11,7 @@ use http::Response;
 use http_body_util::Full;
 use kv::client::Client;
 use kv::client::Config;
+use kv::doctor::peer_objection;
 use kv::net::Address;
 use kv::net::Bound;
 use kv::net::Dialer;
@@ -45,7 +46,10 @@ use crate::auth::call;
 use crate::auth::secure_channel;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 use crate::support::free_port;
+use crate::usability::run;
+use crate::usability::text;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -538,4 +542,67 @@ async fn ca_rotation_causes_no_failed_request() {
     servers[0].stop();
     servers[0].restart();
     put(&servers, &dialer).await;
+}
+
+/// etcd accepts all of these certificates.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn unsupported_certificates_are_found_in_files_and_at_peer_urls() {
+    let dir = TempDir::new("tls-unsupported");
+    let sh = |line: &str| text(&run(&format!("cd {}; {line}", dir.path().display()), false));
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes";
+    sh(&format!(
+        "openssl req -x509 {new_key} -subj /CN=ca -keyout ca.key -out ca.crt"
+    ));
+    let cases = [
+        ("basicConstraints=CA:FALSE", None),
+        ("extendedKeyUsage=clientAuth", None),
+        ("basicConstraints=CA:TRUE", Some("is marked as a CA")),
+        (
+            "certificatePolicies=critical,1.2.3",
+            Some("critical extension"),
+        ),
+        ("extendedKeyUsage=anyExtendedKeyUsage", Some("key usage")),
+        ("", Some("X.509 version 1")),
+    ];
+    for (extension, reason) in cases {
+        let extensions = if extension.is_empty() {
+            ""
+        } else {
+            "-extfile ext"
+        };
+        let made = sh(&format!(
+            "echo {extension} >ext; openssl req {new_key} -subj /CN=m -keyout m.key |
+             openssl x509 -req -CA ca.crt -CAkey ca.key {extensions} -out m.crt; openssl x509 -in m.crt -text"
+        ));
+        // Since version 3.2, OpenSSL always adds extensions.
+        if extension.is_empty() && made.contains("Version: 3") {
+            continue;
+        }
+        for flags in ["", "--key=m.key --cacert=ca.crt"] {
+            let shown = sh(&format!("kv adopt check m.crt {flags}"));
+            assert!(
+                shown.contains(reason.unwrap_or("kv accepts")),
+                "{extension}: {shown}"
+            );
+        }
+        let target = greet(&Options {
+            cert: path("m.crt"),
+            key: path("m.key"),
+            ..Options::default()
+        });
+        let urls = [format!("https://{}", target.address.authority())];
+        let fetch = async || peer_objection(&Dialer::default(), &urls).await;
+        let found = eventually("the certificate", fetch).await;
+        assert_eq!(found.is_some(), reason.is_some(), "{extension}: {found:?}");
+        let Some(reason) = reason else { continue };
+        assert!(found.is_some_and(|it| it.contains(reason)), "{extension}");
+        // A member logs this text about another one.
+        let trusting = Options {
+            trusted_ca: path("ca.crt"),
+            ..Options::default()
+        };
+        let refusal = ask(&target, trusting).await.expect_err("a rejection");
+        assert!(refusal.contains(reason), "{refusal}");
+    }
 }

@@ -108,6 +108,19 @@ class Plan(Test):
         self.assertIn(f"kv adopt check {cluster.members[0].data} &&\n", plan)
         self.assertNotIn("secret", plan)
 
+    def test_a_peer_certificate_that_kv_rejects_is_found_before_the_move(self):
+        cluster = self.cluster(1)
+        member, key = cluster.members[0], "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split()
+        ca, ca_key, cert, cert_key = (cluster.top / name for name in ["ca.crt", "ca.key", "peer.crt", "peer.key"])
+        run("openssl", "req", "-x509", *key, "-subj", "/CN=authority", "-keyout", ca_key, "-out", ca)
+        run("openssl", "req", "-x509", *key, "-subj", "/CN=peer", "-CA", ca, "-CAkey", ca_key, "-keyout", cert_key, "-out", cert)
+        member.peer_url = member.peer_url.replace("http:", "https:")
+        cluster.flags += [f"--peer-cert-file={cert}", f"--peer-key-file={cert_key}", f"--peer-trusted-ca-file={ca}"]
+        cluster.start("3.7")
+        self.assertIn("marked as a CA", cluster.kv("adopt", "plan", codes=[1]))
+        self.assertIn("marked as a CA", cluster.kv("doctor"))
+        self.assertIn("marked as a CA", subprocess.run([KV, "adopt", "check", member.data], capture_output=True, text=True).stderr)
+
     def test_a_missing_member_stops_the_plan(self):
         cluster = self.cluster(3)
         cluster.start("3.5")

@@ -154,6 +154,29 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
+pub fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
+    let report = |(what, reason): &(String, String)| {
+        let (level, problem) = match cluster.runs_kv() {
+            true => (Level::Broken, format!("kv rejects {what}")),
+            false => (
+                Level::Risk,
+                format!("After a move from etcd, kv would reject {what}"),
+            ),
+        };
+        finding(
+            level,
+            problem,
+            reason,
+            "Replace the file:  docs/guides/certificates.md",
+        )
+    };
+    cluster
+        .unsupported_certificates
+        .iter()
+        .map(report)
+        .collect()
+}
+
 /// Returns true if the member that advertises this failed endpoint answered at another one.
 fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
     let owner = cluster.owner(node);

@@ -70,6 +70,10 @@ pub const RULES: &[(&str, Rule)] = &[
     ("tls", addresses::tls),
     ("unknown-caller", addresses::unknown_caller),
     ("peer-certificates", addresses::peer_certificates),
+    (
+        "unsupported-certificate",
+        addresses::unsupported_certificate,
+    ),
     ("no-quorum", consensus::no_quorum),
     ("unreachable", addresses::unreachable),
     ("data-differs", data::data_differs),

@@ -91,6 +91,7 @@ fn issued_by(issuer: &str) -> Summary {
         is_self_signed: false,
         not_before: Timestamp::UNIX_EPOCH,
         not_after: Timestamp::MAX,
+        objection: None,
     }
 }
 
@@ -184,6 +185,9 @@ fn each_rule_detects_its_condition() {
             silence(c, 2);
             c.nodes[2].problem = ApiError::UserEmpty.to_string();
             c.nodes[2].refusal = Some(ApiError::UserEmpty);
+        }),
+        (&["unsupported-certificate"], |c| {
+            c.unsupported_certificates = vec![("a file".into(), "a reason".into())];
         }),
         (&["no-leader"], |c| status(c, 2).leader = 0),
         (&["leaders-differ"], |c| status(c, 2).leader = 3),

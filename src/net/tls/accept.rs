@@ -152,10 +152,10 @@ impl Acceptor {
             return;
         }
         let (endpoint, advice) = match self.endpoint {
-            Endpoint::Peer => (
-                "peer",
-                reason.contains("certificate").then_some(PEER_ADVICE),
-            ),
+            Endpoint::Peer => {
+                let is_vague = reason.contains("certificate") && !reason.contains(errors::REISSUE);
+                ("peer", is_vague.then_some(PEER_ADVICE))
+            }
             _ => ("client", None),
         };
         warn!(

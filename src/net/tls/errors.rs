@@ -9,7 +9,27 @@ use rustls::Error;
 use rustls::pki_types::UnixTime;
 
 const UNKNOWN: &str = "certificate signed by unknown authority";
+pub const UNVERIFIED: &str = "tls: failed to verify certificate: x509: ";
 const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
+
+/// Part of each text in `UNSUPPORTED`.
+pub const REISSUE: &str = "issue it again";
+
+/// webpki's errors for certificates that Go accepts, and their texts.
+const UNSUPPORTED: [(&str, &str); 3] = [
+    (
+        "CaUsedAsEndEntity",
+        "certificate is marked as a CA; issue it again with basicConstraints=CA:FALSE",
+    ),
+    (
+        "UnsupportedCertVersion",
+        "certificate has X.509 version 1; issue it again with an extension, such as subjectAltName",
+    ),
+    (
+        "UnsupportedCriticalExtension",
+        "certificate has an unsupported critical extension, such as policies; issue it again without the critical mark",
+    ),
+];
 
 /// Describes a connection error.
 pub fn of(error: &io::Error) -> String {
@@ -30,7 +50,7 @@ pub fn reworded(error: io::Error) -> io::Error {
     }
 }
 
-fn reason(error: &Error) -> String {
+pub fn reason(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
         Error::InvalidCertificate(error) => certificate(error),
@@ -39,6 +59,11 @@ fn reason(error: &Error) -> String {
         Error::InconsistentKeys(_) => "tls: private key does not match public key".into(),
         other => format!("tls: {other}"),
     }
+}
+
+/// Returns why a certificate was rejected, without Go's prefixes.
+pub fn plain(reason: &str) -> String {
+    reason.rsplit(UNVERIFIED).next().unwrap_or(reason).into()
 }
 
 /// Describes why a certificate and its key cannot be used.
@@ -80,14 +105,18 @@ fn certificate(error: &CertificateError) -> String {
                 false => format!("certificate is valid for {names}, not {host}"),
             }
         }
-        // Report a self-signed CA certificate as an unknown authority. webpki fails with this error before it searches
-        // for an issuer.
-        Other(error) if error.to_string() == "CaUsedAsEndEntity" => UNKNOWN.into(),
-        // `verify.rs` creates these errors with their complete text.
-        Other(error) => return error.to_string(),
+        Other(error) => {
+            let text = error.to_string();
+            match UNSUPPORTED.iter().find(|(name, _)| *name == text) {
+                Some((_, what)) => what.to_string(),
+                // `verify.rs` creates this error with its complete text.
+                None if text.starts_with("transport: ") => return text,
+                None => text,
+            }
+        }
         other => other.to_string(),
     };
-    format!("tls: failed to verify certificate: x509: {what}")
+    format!("{UNVERIFIED}{what}")
 }
 
 fn date(time: UnixTime) -> String {

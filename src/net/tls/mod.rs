@@ -22,6 +22,7 @@ use std::time::Duration;
 pub use self::accept::Acceptor;
 pub use self::accept::Endpoint;
 pub use self::connect::Connector;
+pub use self::errors::REISSUE;
 pub use self::errors::reworded;
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::Policy;
@@ -35,6 +36,27 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";
+
+/// Fails with the reason if kv accepts the certificate in the file `cert` neither from a client nor from a server.
+/// Also checks its issuer and its private key, unless the path `ca` or `key` is empty.
+pub fn check_certificate(cert: &str, key: &str, ca: &str) -> Result<(), String> {
+    let trusted = (!ca.is_empty()).then(|| files::certificates(ca));
+    let trusted = trusted.transpose()?.unwrap_or_default();
+    if let Some(error) = verify::objection(&files::certificates(cert)?, &trusted) {
+        return Err(errors::plain(&errors::reason(&error)));
+    }
+    match key {
+        "" => Ok(()),
+        key => files::Pair::read(cert, key, &Settings::default().provider).map(drop),
+    }
+}
+
+/// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
+pub fn rejection(error: &std::io::Error) -> Option<String> {
+    let text = error.to_string();
+    text.contains(errors::UNVERIFIED)
+        .then(|| errors::plain(&text))
+}
 
 /// The TLS flags for either client or peer connections. An empty value means that the flag was not given.
 #[derive(Clone, Debug, Default)]

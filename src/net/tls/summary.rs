@@ -8,7 +8,9 @@ use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::prelude::X509Name;
 
+use super::errors;
 use super::files;
+use super::verify;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -18,22 +20,26 @@ pub struct Summary {
     pub is_self_signed: bool,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
+    /// Why kv rejects the certificate, even if it trusts the issuer and the dates are right.
+    pub objection: Option<String>,
 }
 
 impl Summary {
     /// Describes the first certificate in a file.
     pub fn read(path: &str) -> Result<Summary, String> {
-        Summary::of(&files::certificates(path)?[0])
+        Summary::of(&files::certificates(path)?)
     }
 
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Summary, String> {
-        let parsed = files::parse(certificate)?;
+    /// Describes the first certificate of a chain.
+    pub fn of(chain: &[CertificateDer<'_>]) -> Result<Summary, String> {
+        let parsed = files::parse(chain.first().ok_or("no certificate")?)?;
         let date = |seconds| Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
         Ok(Summary {
             issuer: format!("{}{}", name(parsed.issuer()), issuer_key(&parsed)),
             is_self_signed: parsed.subject().as_raw() == parsed.issuer().as_raw(),
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
+            objection: verify::objection(chain, &[]).map(|it| errors::plain(&errors::reason(&it))),
         })
     }
 
@@ -45,7 +51,8 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (from, until) = (self.not_before, self.not_after);
-        write!(f, "issued by {}, valid from {from} to {until}", self.issuer)
+        write!(f, "issued by {}, valid from {from} to {until}", self.issuer)?;
+        self.objection.iter().try_for_each(|it| write!(f, "; {it}"))
     }
 }
 

@@ -18,6 +18,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::danger::ServerCertVerified;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::verify_tls12_signature;
@@ -35,6 +36,7 @@ use x509_parser::x509::X509Version;
 
 use super::files;
 use super::files::Revoked;
+use super::settings::Settings;
 
 type Certificate<'a> = CertificateDer<'a>;
 
@@ -117,10 +119,14 @@ impl Trusted {
     }
 
     /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
-    /// validity period or key usage.
+    /// validity period or key usage, or if it is the certificate of an unknown CA.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
         if !self.certificates.iter().any(|it| it == certificate) {
-            return Ok(false);
+            // webpki would only report that a self-signed certificate is marked as a CA.
+            return match is_self_signed_ca(certificate) {
+                true => Err(CertificateError::UnknownIssuer.into()),
+                false => Ok(false),
+            };
         }
         let parsed = parse(certificate)?;
         check_time(&parsed, now)?;
@@ -144,6 +150,54 @@ enum Side {
 
 fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Error> {
     files::parse(certificate).map_err(|_| CertificateError::BadEncoding.into())
+}
+
+fn is_self_signed_ca(certificate: &Certificate<'_>) -> bool {
+    parse(certificate).is_ok_and(|it| it.is_ca() && it.subject().as_raw() == it.issuer().as_raw())
+}
+
+/// Returns webpki's error if it accepts a certificate chain neither from a client nor from a server.
+///
+/// Without `trusted` certificates, an unknown issuer and the dates are no errors, and a self-signed certificate is
+/// assumed to be trusted.
+pub fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) -> Option<Error> {
+    use CertificateError::*;
+    let (leaf, others) = chain.split_first()?;
+    let parsed = match ParsedCertificate::try_from(leaf) {
+        Ok(parsed) => parsed,
+        Err(error) => return Some(error),
+    };
+    if trusted.contains(leaf) || trusted.is_empty() && is_self_signed_ca(leaf) {
+        return None;
+    }
+    // The verifier of clients needs at least one root.
+    let anchors = if trusted.is_empty() {
+        &chain[..1]
+    } else {
+        trusted
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(anchors.iter().cloned());
+    let (provider, now, others) = (
+        Settings::default().provider,
+        UnixTime::now(),
+        intermediates(others),
+    );
+    let algorithms = provider.signature_verification_algorithms.all;
+    let server =
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms);
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
+    let client = clients.build().ok()?.verify_client_cert(leaf, others, now);
+    let error = match (server.err()?, client.err()?) {
+        (Error::InvalidCertificate(InvalidPurposeContext { .. }), error) | (error, _) => error,
+    };
+    let needs_context = matches!(
+        error,
+        Error::InvalidCertificate(
+            UnknownIssuer | BadSignature | ExpiredContext { .. } | NotValidYetContext { .. }
+        )
+    );
+    (!needs_context || !trusted.is_empty()).then_some(error)
 }
 
 /// Returns true if a trusted certificate may sign others, by the rules of Go. webpki does not check this, so the owner
@@ -432,7 +486,6 @@ mod tests {
     use rcgen::KeyUsagePurpose::KeyCertSign;
 
     use super::*;
-    use crate::net::tls::settings::Settings;
 
     fn named(name: &str) -> (CertificateParams, KeyPair) {
         let mut params = CertificateParams::new(vec!["host".to_string()]).unwrap();
