@@ -254,6 +254,7 @@ table! {
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member ends", &["file"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
+    DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if not in the day before the start");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client, by its address", &["client"]);
     MEMORY_LIMIT: IntGauge = gauge("kv_memory_limit_bytes", "The memory limit of this process");

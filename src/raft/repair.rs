@@ -199,7 +199,12 @@ impl Repair {
         joining: Joining<'_, '_>,
     ) -> Result<InitialState, Fault> {
         match self.note()? {
-            Some(Note::Damaged(reason)) => self.replace_data(reason, Some(now), &joining).await,
+            Some(Note::Damaged(reason)) => {
+                // Do not wait for a mount: the damaged data was just read from the disk.
+                let wait = Duration::ZERO;
+                self.replace_data(reason, Some(now), &Joining { wait, ..joining })
+                    .await
+            }
             Some(Note::Outdated(reason)) => self.replace_data(reason, None, &joining).await,
             Some(Note::Removed) => joining.join_after_removal().await,
             _ if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? => {
@@ -362,7 +367,7 @@ impl Repair {
 
     /// Returns the times within a day of `now` at which damaged data was replaced. Times in the future count too,
     /// because the clock may have been wrong.
-    fn replaced(&self, now: i64) -> storage::Result<Vec<i64>> {
+    pub fn replaced(&self, now: i64) -> storage::Result<Vec<i64>> {
         let text = self.read(REPLACED)?.unwrap_or_default();
         let times = text.lines().filter_map(|line| line.parse().ok());
         Ok(times

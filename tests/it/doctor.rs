@@ -25,6 +25,7 @@ use kv::proto::etcdserverpb::request_op::Request;
 use prost::Message;
 use serde_json::Value;
 
+use crate::cluster::corrupt_files;
 use crate::fuse_disk::LossyDisk;
 use crate::support::Server;
 use crate::support::TempDir;
@@ -161,6 +162,21 @@ fn reports_unreachable_members_and_lost_quorum() {
     }
     target.wait_for(&["proposals-wait", "proposals-fail"]);
     runtime.shutdown_background();
+}
+
+#[test]
+fn damage_is_repaired_without_a_wait_for_the_disk_and_then_reported() {
+    let dir = TempDir::new("doctor-damage");
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
+    servers[2].kill();
+    corrupt_files(&servers[2].data_dir().join("member/wal"));
+    servers[2].restart();
+    assert!(
+        !servers[2].log().contains("mounted"),
+        "{}",
+        servers[2].log()
+    );
+    Target::of(&servers).wait_for(&["damaged"]);
 }
 
 #[test]

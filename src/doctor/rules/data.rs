@@ -61,6 +61,29 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
+/// Finds members that have damaged records, or whose damaged data was replaced within the last day.
+pub fn damaged(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, status, name| {
+        if let Some(error) = status.errors.iter().find(|it| it.contains("damaged data")) {
+            let problem = format!("{name} has damaged data");
+            let fix = "Follow this guide:  docs/guides/damage.md";
+            return Some(finding(Level::Broken, problem, error, fix));
+        }
+        let since = age(node.metrics.get("kv_damage_repaired_timestamp_seconds")?);
+        (since < Duration::from_secs(24 * 3600)).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} had damaged data, and its disk may be failing"),
+                format!(
+                    "the other members replaced its data {} ago",
+                    rounded_duration(since)
+                ),
+                "Its log names the damage. Check its disk:  dmesg | grep -i 'i/o error'",
+            )
+        })
+    })
+}
+
 /// Explains the CORRUPT alarms that `kv adopt follow` raises on purpose, to block writes during a migration.
 pub fn migration(cluster: &Cluster) -> Vec<Finding> {
     let stages = cluster

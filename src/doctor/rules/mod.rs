@@ -78,6 +78,7 @@ pub const RULES: &[(&str, Rule)] = &[
     ("unreachable", addresses::unreachable),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),
+    ("damaged", data::damaged),
     ("migration", data::migration),
     ("no-space", data::no_space),
     ("no-leader", consensus::no_leader),

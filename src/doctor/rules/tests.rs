@@ -202,6 +202,13 @@ fn each_rule_detects_its_condition() {
         }),
         (&["no-space"], |c| alarm(c, AlarmType::Nospace)),
         (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
+        (&["damaged"], |c| {
+            let fault = crate::error::Fault::damaged("revision 22", "wrong checksum");
+            status(c, 0).errors.push(fault.to_string());
+        }),
+        (&[], |c| {
+            show(c, "", "kv_damage_repaired_timestamp_seconds 0\n")
+        }),
         (&["migration"], |c| {
             alarm(c, AlarmType::Corrupt);
             c.alarms[0].member_id = (Stage::Retired as u64) << 32;
