@@ -126,7 +126,7 @@ const TABLE: &[Row] = &[
         ApiError::NoSpace.text(),
         "The data has reached its quota, or a disk is full. Until there is space, keys can only be read and deleted.\n\
          To see what uses the space:  kv du\n\
-         To free it and allow writes again:\n\
+         To delete all old versions of the keys, and allow writes again:\n\
          \x20 kv ctl compaction REVISION\n\
          \x20 kv ctl defrag --cluster\n\
          \x20 kv ctl alarm disarm\n\
@@ -134,8 +134,7 @@ const TABLE: &[Row] = &[
     ),
     Row(
         ApiError::Corrupt.text(),
-        "Members have different data, so the cluster rejects writes. To find out which member is wrong:  kv doctor\n\
-         Replace that member (member remove, member add), then:  kv ctl alarm disarm\n\
+        "Members have different data, so the cluster rejects writes. To find and replace the wrong one:  kv doctor\n\
          `kv adopt follow` blocks writes with the same alarm. kv doctor shows that too.",
     ),
     // Errors caused by the request.
@@ -271,7 +270,7 @@ const TABLE: &[Row] = &[
     Row(
         "damaged data in",
         "A broken disk or another program has changed the files. If other members have the data, start \
-         this one with an empty --data-dir, and it receives all data from them. Otherwise restore a snapshot:\n\
+         this one with an empty --data-dir, and it receives all data from them. Otherwise restore a snapshot, which loses all later writes:\n\
          \x20 kv utl snapshot restore BACKUP --data-dir=NEW",
     ),
     Row(

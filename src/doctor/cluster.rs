@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
 
+use crate::cli::advice;
 use crate::cli::complete::keys::keys;
 use crate::client;
 use crate::client::Client;
@@ -17,7 +18,9 @@ use crate::client::Endpoint;
 use crate::client::Metrics;
 use crate::client::prefix_end;
 use crate::error::ApiError;
+use crate::net::Address;
 use crate::net::Dialer;
+use crate::net::Target;
 use crate::net::Url;
 use crate::net::tls;
 use crate::net::tls::Summary;
@@ -45,6 +48,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The value of [`Node::problem`] if nothing listens at the endpoint.
 pub const REFUSED: &str = "connection refused";
+
+/// Values of [`Node::problem`] for a process that accepts connections, but serves no clients.
+pub const NO_DATA: &str = "it runs, but has no usable data";
+pub const OTHER_CLUSTER: &str = "it runs, but its data belongs to another cluster";
+pub const NOT_SERVING: &str = "it accepts connections, but does not serve clients";
 
 #[derive(Debug, Default)]
 pub struct Cluster {
@@ -83,6 +91,8 @@ pub struct Node {
     pub problem: String,
     /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
+    /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
+    pub unhealthy: Option<String>,
     pub metrics: Metrics,
     /// The server's previous sample of metrics, taken `SAMPLE_INTERVAL` before the current one.
     pub before: Metrics,
@@ -105,6 +115,42 @@ impl Node {
             self.refusal,
             Some(UserEmpty | AuthFailed | PermissionDenied)
         )
+    }
+
+    /// Returns true if the server has sent neither its status nor a reason in `/health`.
+    pub fn is_silent(&self) -> bool {
+        self.status.is_none() && self.unhealthy.is_none()
+    }
+
+    /// Returns the server's revision, from its status or else from its metrics.
+    pub fn revision(&self) -> Option<i64> {
+        let header = self.status.as_ref().and_then(|status| status.header);
+        let metric = || self.metrics.get("etcd_debugging_mvcc_current_revision");
+        header
+            .map(|it| it.revision)
+            .or_else(|| Some(metric()? as i64))
+    }
+
+    /// Returns true if the server has neither answered nor rejected the connection or the user.
+    fn is_unexplained(&self) -> bool {
+        let is_rejected = self.problem == REFUSED || advice::on_tls(&self.problem).is_some();
+        self.is_silent()
+            && !is_rejected
+            && !self.refuses()
+            && self.refusal != Some(ApiError::InvalidAuthToken)
+    }
+
+    /// Reads `/health`. A login needs a quorum and space on the member's disk, so it fails when they are missing.
+    async fn read_health(&mut self, config: &Config) -> Option<()> {
+        let timeout = with_short_timeout(config).request_timeout? / 2;
+        let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
+        let page = endpoint.http_get("/health", timeout).await.ok()?;
+        let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
+        let reason = page["reason"].as_str().filter(|it| !it.is_empty())?;
+        let reason = reason.replace(char::is_control, "?");
+        self.problem = format!("its /health reports {reason}");
+        self.unhealthy = Some(reason);
+        Some(())
     }
 
     /// Returns true if the metrics show that the server is kv.
@@ -248,9 +294,12 @@ impl Cluster {
                 ..Node::default()
             };
             let mut node = node.ask(config).await;
+            if node.is_unexplained() {
+                node.read_health(config).await;
+            }
             node.is_distrusted = config.distrust(&node.endpoint).is_some();
             node.is_hidden = node.refuses() && node.is_distrusted;
-            if measures && node.status.is_some() {
+            if measures && !node.is_silent() {
                 let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
                 node.measure(endpoint).await;
             }
@@ -321,7 +370,44 @@ impl Cluster {
             self.peer_certificates(config),
             self.find_unsupported_certificates(config)
         );
+        let causes = self.nodes.iter().map(|node| self.find_cause(node, config));
+        let causes = join_all(causes).await;
+        for (node, cause) in self.nodes.iter_mut().zip(causes) {
+            node.problem = cause.map_or(node.problem.clone(), String::from);
+        }
         self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
+    }
+
+    /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
+    /// URL long before its client URL.
+    async fn find_cause(&self, node: &Node, config: &Config) -> Option<&'static str> {
+        if !node.is_unexplained() {
+            return None;
+        }
+        let plain = Target {
+            address: Address::read(&node.endpoint).1,
+            is_secure: false,
+        };
+        let connected = tokio::time::timeout(SAMPLE_INTERVAL, config.dialer.connect(&plain, false));
+        connected.await.ok()?.ok()?;
+        let from_peer = async {
+            let url = Url::parse(self.owner(node)?.peer_ur_ls.first()?).ok()?;
+            let page = config
+                .dialer
+                .get(&url.target(), "/members", SAMPLE_INTERVAL)
+                .await
+                .ok()?;
+            if page.status == http::StatusCode::SERVICE_UNAVAILABLE {
+                return Some(NO_DATA);
+            }
+            let ours = self
+                .alive()
+                .find_map(|(_, status)| status.header)?
+                .cluster_id;
+            let theirs = page.headers.get("x-etcd-cluster-id")?;
+            (*theirs != format!("{ours:x}")).then_some(OTHER_CLUSTER)
+        };
+        from_peer.await.or(Some(NOT_SERVING))
     }
 
     /// Returns the members that can hash their data. A learner rejects the request.
@@ -374,7 +460,7 @@ impl Cluster {
 
     /// Returns true if a member that answers runs kv.
     pub fn runs_kv(&self) -> bool {
-        self.alive().any(|(node, _)| node.is_kv())
+        self.running().any(Node::is_kv)
     }
 
     /// Returns the peer certificates that kv rejects, and the user's certificate if kv rejects it. Of kv's members,
@@ -425,10 +511,21 @@ impl Cluster {
         self.nodes.iter().any(|node| node.refusal == rejected)
     }
 
-    /// Returns true if the member has sent its status, or may be healthy but cannot be queried with the user's
-    /// credentials.
+    /// Returns true if the member has sent its status or its health, or may be healthy but cannot be queried with the
+    /// user's credentials.
     pub fn answers(&self, member: &Member) -> bool {
-        self.has_status(member) || self.hidden().any(|node| self.owner(node) == Some(member))
+        let mut others = self.hidden().chain(self.unhealthy());
+        self.has_status(member) || others.any(|node| self.owner(node) == Some(member))
+    }
+
+    /// Returns the servers that have sent no status, but a reason in `/health`.
+    pub fn unhealthy(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().filter(|node| node.unhealthy.is_some())
+    }
+
+    /// Returns the servers that have sent their status or their health.
+    pub fn running(&self) -> impl Iterator<Item = &Node> {
+        self.alive().map(|(node, _)| node).chain(self.unhealthy())
     }
 
     fn has_status(&self, member: &Member) -> bool {
@@ -482,13 +579,8 @@ impl Cluster {
 
     /// Returns the highest revision that any server reports.
     pub fn revision(&self) -> i64 {
-        let headers = self
-            .alive()
-            .map(|(_, status)| status.header.unwrap_or_default());
-        headers
-            .map(|header| header.revision)
-            .max()
-            .unwrap_or_default()
+        let revisions = self.running().filter_map(Node::revision);
+        revisions.max().unwrap_or_default()
     }
 
     /// Returns the leader according to the server with the highest term, or `None` if no server knows a leader.
@@ -510,8 +602,8 @@ impl Cluster {
     }
 
     pub fn name_of(&self, node: &Node) -> String {
-        node.id()
-            .map_or_else(|| node.endpoint.clone(), |id| self.name(id))
+        let id = node.id().or_else(|| Some(self.owner(node)?.id));
+        id.map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }
 }
 

@@ -40,8 +40,13 @@ impl Doctor {
         bar.set_message("comparing their data");
         cluster.compare(&config).await;
         bar.finish_and_clear();
+        let (mut findings, flags) = (doctor::examine(&cluster), context.connection_flags());
+        for (_, finding) in &mut findings {
+            let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
+            finding.fix = Vec::from_iter(lines).join("\n");
+        }
         let report = Report {
-            findings: doctor::examine(&cluster),
+            findings,
             cluster,
             terminal: context.terminal(),
         };
@@ -54,6 +59,18 @@ impl Doctor {
     }
 }
 
+/// Adds the connection flags to a line that ends with a command of kv. Without them, it could change another cluster.
+fn with_flags(line: &str, flags: &str) -> String {
+    let command = line.rsplit(":  ").next().unwrap_or(line);
+    match command.starts_with("kv ")
+        && !command.contains("--endpoints")
+        && !command.contains("--from")
+    {
+        true => format!("{line}{flags}"),
+        false => line.into(),
+    }
+}
+
 struct Report {
     cluster: Cluster,
     findings: Vec<(&'static str, Finding)>,
@@ -61,12 +78,15 @@ struct Report {
 }
 
 impl Report {
-    /// Wraps lines that are too long for the terminal, and indents all lines but the first.
+    /// Wraps lines that are too long for the terminal, except commands. Indents all lines but the first.
     fn fit(&self, text: &str, indent: usize) -> String {
-        let text = match self.terminal {
-            Some(terminal) => terminal::fit(text, terminal.width - indent),
-            None => text.to_string(),
-        };
+        let lines = text.lines().map(|line| match self.terminal {
+            Some(terminal) if !line.starts_with("kv ") => {
+                terminal::fit(line, terminal.width - indent)
+            }
+            _ => format!("{line}\n"),
+        });
+        let text = String::from_iter(lines);
         let below = format!("\n{}", " ".repeat(indent));
         text.trim_end().replace('\n', &below)
     }

@@ -649,6 +649,10 @@ fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
         assert_eq!(refused.expect_err("a full disk").message(), retried);
     });
     cluster.assert_commands_succeed("kv");
+    let doctor = || text(&run(&format!("{}kv doctor", cluster.shell), false));
+    ask_until(doctor, |it| {
+        it.contains("broken: The disk of m2 is nearly full")
+    });
 }
 
 #[test]

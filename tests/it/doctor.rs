@@ -134,7 +134,11 @@ fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
         .skip_while(|line| !line.contains("kv compaction"))
         .take(3);
     let commands = Vec::from_iter(commands.map(|line| line.trim_start_matches("fix:")));
-    let shown = target.sh(&format!("{}\n{put}", commands.join("\n")));
+    // The commands must also reach the cluster in a shell that does not name it.
+    let shown = target.sh(&format!(
+        "(unset ETCDCTL_ENDPOINTS\n{}); {put}",
+        commands.join("\n")
+    ));
     assert!(shown.contains("\nOK\n"), "{report}{shown}");
 }
 
@@ -177,6 +181,62 @@ fn damage_is_repaired_without_a_wait_for_the_disk_and_then_reported() {
         servers[2].log()
     );
     Target::of(&servers).wait_for(&["damaged"]);
+}
+
+#[test]
+fn reports_a_lost_quorum_although_the_login_fails() {
+    let dir = TempDir::new("doctor-login");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let mut target = Target::of(&servers);
+    let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
+    ask_until(
+        || target.sh(enable),
+        |it| it.contains("Enabled") || it.contains("user name is empty"),
+    );
+    target.0 += "export ETCDCTL_USER=root:secret; ";
+    servers[0].kill();
+    servers[1].kill();
+    let survivor = format!(
+        "continue with {}, which is at revision 1",
+        servers[2].client_url()
+    );
+    ask_until(
+        || target.sh("kv doctor"),
+        |it| it.contains("broken: No quorum") && it.contains(&survivor),
+    );
+}
+
+#[test]
+fn names_the_reason_why_a_running_member_does_not_answer() {
+    let dir = TempDir::new("doctor-waits");
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
+    let target = Target::of(&servers);
+    let reports = |words: &str| ask_until(|| target.sh("kv doctor"), |it| it.contains(words));
+    reports("3 of 3 members answer");
+    servers[2].signal("-STOP");
+    reports("it accepts connections, but does not serve clients");
+    servers[2].kill();
+    std::fs::remove_dir_all(servers[2].data_dir()).expect("a data directory");
+    servers[2].spawn();
+    reports("it runs, but has no usable data");
+
+    // A member of another cluster of two, which has no quorum.
+    servers[2].kill();
+    let other = TempDir::new("doctor-waits-other");
+    let second = Server::prepare_member(other.path(), 1, &["--initial-cluster-token=other"]);
+    let mut foreign = servers.pop().expect("a member");
+    foreign.add_flag(format!(
+        "--data-dir={}",
+        other.path().join("data").display()
+    ));
+    foreign.add_flag("--name=m0".into());
+    foreign.add_flag("--initial-cluster-token=other".into());
+    servers.iter().for_each(|server| server.signal("-STOP"));
+    let mut pair = Server::found(vec![foreign, second]);
+    pair.iter_mut().for_each(Server::kill);
+    pair[0].spawn();
+    servers.iter().for_each(|server| server.signal("-CONT"));
+    reports("its data belongs to another cluster");
 }
 
 #[test]

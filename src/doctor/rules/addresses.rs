@@ -9,7 +9,10 @@ use super::finding;
 use super::list;
 use crate::cli::advice;
 use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::NO_DATA;
+use crate::doctor::cluster::NOT_SERVING;
 use crate::doctor::cluster::Node;
+use crate::doctor::cluster::OTHER_CLUSTER;
 use crate::doctor::cluster::REFUSED;
 use crate::doctor::cluster::without_scheme;
 use crate::net::Url;
@@ -20,7 +23,7 @@ pub const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members
 
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
 fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
-    let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+    let silent = cluster.nodes.iter().filter(|node| node.is_silent());
     silent.filter(|node| !node.is_hidden && !is_other_address(cluster, node))
 }
 
@@ -64,33 +67,58 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
 pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
     let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
-    let silent: Vec<&Node> = silent.collect();
-    let Some(first) = silent
-        .iter()
-        .find(|node| node.problem != REFUSED)
-        .or(silent.first())
-    else {
-        return Vec::new();
+    let mut by_cause: BTreeMap<Option<&str>, Vec<&Node>> = BTreeMap::new();
+    for node in silent {
+        let known = [REFUSED, NO_DATA, OTHER_CLUSTER, NOT_SERVING];
+        let cause = known.into_iter().find(|it| *it == node.problem);
+        by_cause.entry(cause).or_default().push(node);
+    }
+    let report = |nodes: Vec<&Node>| {
+        let fix = fix_of_silence(nodes[0]);
+        let problem = match &Vec::from_iter(nodes.iter().map(|it| cluster.name_of(it)))[..] {
+            [name] => format!("{name} does not answer"),
+            names if names.len() == cluster.nodes.len() => "No member answers".into(),
+            names => format!("{} do not answer", list(names)),
+        };
+        finding(Level::Broken, problem, reasons(cluster, &nodes), fix)
     };
-    let names = silent.iter().map(|node| match cluster.owner(node) {
-        Some(owner) => cluster.name(owner.id),
-        None => node.endpoint.clone(),
-    });
-    let problem = match &Vec::from_iter(names)[..] {
-        [name] => format!("{name} does not answer"),
-        names if names.len() == cluster.nodes.len() => "No member answers".into(),
-        names => format!("{} do not answer", list(names)),
-    };
-    let fix = match first.problem == REFUSED {
-        true => "Start the server there. If it runs, check its --listen-client-urls.".into(),
-        false => format!(
-            "Read the server's log: a member answers only while a majority of the members runs.\n\
-             To check the network:  nc -vz {}",
-            without_scheme(&first.endpoint).replacen(':', " ", 1)
+    by_cause.into_values().map(report).collect()
+}
+
+fn fix_of_silence(node: &Node) -> String {
+    const LOG: &str =
+        "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
+    match &node.problem[..] {
+        REFUSED => "Start the server there. If it runs, check its --listen-client-urls.".into(),
+        NO_DATA => format!(
+            "If its disk is not mounted, mount it. Otherwise wait: it gets the data from the other members.\n{LOG}"
         ),
+        OTHER_CLUSTER => "Check that the members that answer have the data that you want. Then stop this one, move its \
+                          data directory away, and start it with --initial-cluster-state=existing. The writes that only \
+                          it has are lost, so keep that directory."
+            .into(),
+        NOT_SERVING => format!("A member that starts waits for a quorum, and for space on its disk.\n{LOG}"),
+        _ => format!(
+            "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",
+            without_scheme(&node.endpoint).replacen(':', " ", 1)
+        ),
+    }
+}
+
+/// Reports the members that answer only at `/health`. Other rules name a full disk or a lost quorum as the cause.
+pub fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
+    let report = |node: &Node| {
+        finding(
+            Level::Broken,
+            format!(
+                "{} runs, but a login or a status request fails there",
+                cluster.name_of(node)
+            ),
+            &node.problem,
+            "Fix the other problems in this list first. If there are none, read its log.",
+        )
     };
-    let evidence = reasons(cluster, &silent);
-    vec![finding(Level::Broken, problem, evidence, fix)]
+    cluster.unhealthy().map(report).collect()
 }
 
 pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
@@ -157,7 +185,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
 pub fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
     let report = |(what, reason): &(String, String)| {
         let (level, problem) = match cluster.runs_kv() {
-            true => (Level::Broken, format!("kv rejects {what}")),
+            true => (Level::Broken, format!("The members reject {what}")),
             false => (
                 Level::Risk,
                 format!("After a move from etcd, kv would reject {what}"),
@@ -184,7 +212,7 @@ fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
 }
 
 pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
-    let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+    let silent = cluster.nodes.iter().filter(|node| node.is_silent());
     let silent = silent.filter(|node| node.advertised && !node.is_hidden);
     let silent = silent.filter(|node| is_other_address(cluster, node));
     let report = |node: &Node| {
@@ -224,7 +252,14 @@ pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
                 cluster.name(member.id)
             ),
             member.client_ur_ls.join(", "),
-            "Start it with --advertise-client-urls=http://HOST:2379",
+            format!(
+                "Start it with --advertise-client-urls={}://HOST:2379",
+                if is_plain(&member.client_ur_ls[0]) {
+                    "http"
+                } else {
+                    "https"
+                }
+            ),
         )
     };
     local.iter().map(report).collect()

@@ -22,10 +22,22 @@ fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
     (alive, all, all / 2 + 1)
 }
 
+/// Returns the names of the servers that report in `/health` that they have no leader.
+fn leaderless(cluster: &Cluster) -> Vec<String> {
+    let nodes = cluster.unhealthy();
+    let nodes = nodes.filter(|node| node.unhealthy.as_deref() == Some("RAFT NO LEADER"));
+    nodes.map(|node| cluster.name_of(node)).collect()
+}
+
 fn has_quorum(cluster: &Cluster) -> bool {
     let (alive, all, needed) = quorum(cluster);
+    // With passwords, even the member list needs a quorum, for the login.
+    let is_likely = match all {
+        0 => leaderless(cluster).is_empty(),
+        _ => alive >= needed,
+    };
     // A successful linearizable read proves a quorum, even if this client cannot reach a majority itself.
-    all == 0 || alive >= needed || matches!(cluster.read, Some(Ok(_)))
+    is_likely || matches!(cluster.read, Some(Ok(_)))
 }
 
 pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
@@ -35,21 +47,37 @@ pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     let (alive, all, needed) = quorum(cluster);
     let down = cluster.voters().filter(|member| !cluster.answers(member));
     let down: Vec<String> = down.map(|member| cluster.name(member.id)).collect();
-    vec![finding(
-        Level::Broken,
-        format!(
-            "No quorum: {alive} of {all} members answer, {needed} are needed. Writes and linearizable reads fail"
+    let (problem, evidence) = match all {
+        0 => (
+            "No quorum: logins, writes and linearizable reads fail".into(),
+            format!("no leader at {}", list(&leaderless(cluster))),
         ),
-        format!("no answer from {}", list(&down)),
-        format!(
-            "Start {} of these members. If their data is lost for good, restore a backup on all members (kv utl \
-             snapshot restore), or start the member with the newest data once with --force-new-cluster.",
-            match needed - alive {
-                1 => "one".to_string(),
-                missing => missing.to_string(),
-            }
+        _ => (
+            format!(
+                "No quorum: {alive} of {all} members answer, {needed} are needed. Writes and linearizable reads fail"
+            ),
+            format!("no answer from {}", list(&down)),
         ),
-    )]
+    };
+    let mut fix =
+        "Start the members that are down, or repair the network. That loses no write.".to_string();
+    let voters = cluster
+        .running()
+        .filter(|node| !node.status.as_ref().is_some_and(|it| it.is_learner));
+    if let Some((revision, node)) = voters
+        .filter_map(|it| Some((it.revision()?, it)))
+        .max_by_key(|it| it.0)
+    {
+        let name = cluster.name_of(node);
+        fix += &format!(
+            "\nOnly if they are lost for good, continue with {name}, which is at revision {revision}. The writes that it \
+             has not received are lost. Stop it, and copy its data directory. Disable all other members. Then start \
+             it once with --force-new-cluster.\n\
+             Restore a backup only if no member is left: that loses all writes since the backup."
+        );
+    }
+    fix += "\nAll steps:  docs/guides/members.md#recover-from-a-lost-quorum";
+    vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
 pub fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
@@ -61,7 +89,16 @@ pub fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "If one more member fails, the cluster loses its quorum",
         format!("{alive} of {all} members answer, {needed} are needed"),
-        "Start the member that is down. If it is lost, replace it:  kv member remove, kv member add",
+        match cluster.runs_kv() {
+            true => {
+                "Start the member that is down, with the same command as always. If it has lost its disk, it gets the \
+                 data from the others.\n\
+                 Remove it only if its machine is lost:  docs/guides/members.md#replace-a-lost-machine"
+            }
+            false => {
+                "Start the member that is down. If its data is lost, remove it from the cluster, and add it again."
+            }
+        },
     )]
 }
 
@@ -123,7 +160,9 @@ pub fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
         Level::Broken,
         "Linearizable reads fail",
         problem,
-        format!("{FIX_OTHERS} Until then, read from one member:  kv get KEY --consistency=s"),
+        format!(
+            "{FIX_OTHERS} Until then, one member can serve reads, which may be outdated:  kv get KEY --consistency=s"
+        ),
     )]
 }
 

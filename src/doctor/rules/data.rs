@@ -11,12 +11,14 @@ use super::finding;
 use super::list;
 use super::rounded_duration;
 use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::Node;
 use crate::doctor::cluster::age;
 use crate::doctor::cluster::has_full_disk;
 use crate::machine::follow::Fence;
 use crate::machine::follow::Stage;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvResponse;
+use crate::storage::free_space;
 use crate::text::human_size;
 
 /// Returns the names of the members that have raised the alarm `kind`.
@@ -24,6 +26,37 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
     let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
     let raised = raised.filter(|alarm| Fence::of(alarm).is_none());
     raised.map(|alarm| cluster.name(alarm.member_id)).collect()
+}
+
+/// Returns a warning and, in a line of its own, the command that compacts all history.
+fn compaction(cluster: &Cluster) -> String {
+    let revision = cluster.revision();
+    let compacted = |node: &Node| node.metrics.get("etcd_debugging_mvcc_compact_revision");
+    match cluster
+        .running()
+        .any(|node| compacted(node) >= Some(revision as f64))
+    {
+        // A second compaction at this revision would fail.
+        true => "The history is already compacted.".into(),
+        false => format!(
+            "A compaction keeps the current values, but deletes all older versions. They can then no longer be read, \
+             watched or restored with kv undo.\nkv compaction {revision}"
+        ),
+    }
+}
+
+/// Returns how to replace a member whose data differs, and what that loses.
+fn replacement(cluster: &Cluster) -> String {
+    let steps = match cluster.runs_kv() {
+        true => {
+            "Then stop it, move its data directory away, and start it with the same command as always."
+        }
+        false => "Then remove it from the cluster, and add it again with an empty data directory.",
+    };
+    format!(
+        "Replacing a member loses the writes that only this member has, even acknowledged ones.\n\
+         First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n{steps}"
+    )
 }
 
 pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
@@ -41,9 +74,10 @@ pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
         "The database has reached its quota, and writes fail",
         format!("alarm NOSPACE of {}", list(&names)),
         format!(
-            "kv compaction {}\nkv defrag --cluster\nkv alarm disarm\n\
-             kv du shows which keys take the space. To raise the quota, start the members with --quota-backend-bytes.",
-            cluster.revision()
+            "{}\nkv defrag --cluster\nkv alarm disarm\n\
+             To keep the history, start the members with a higher --quota-backend-bytes, and only disarm the alarm.\n\
+             To see which keys take the space:  kv du",
+            compaction(cluster)
         ),
     )]
 }
@@ -57,7 +91,10 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
         Level::Broken,
         "Members have different data, and writes fail",
         format!("alarm CORRUPT of {}", list(&names)),
-        "Replace that member (kv member remove, kv member add), then allow writes again:  kv alarm disarm",
+        format!(
+            "Replace the member whose data differs.\n{}\nFinally, allow writes again:  kv alarm disarm",
+            replacement(cluster)
+        ),
     )]
 }
 
@@ -103,7 +140,8 @@ pub fn migration(cluster: &Cluster) -> Vec<Finding> {
         ),
         Some(Stage::Retired) => (
             "Another cluster has taken over: writes fail, and reads are outdated",
-            "Move the clients to that cluster. To return, run kv adopt follow with this cluster as --to.",
+            "Move the clients to that cluster. To return, run kv adopt follow with this cluster as --to. Do not \
+             disarm the alarm: the other cluster would lack the writes to this one.",
         ),
     };
     let evidence = "alarm CORRUPT, raised by kv adopt follow; the data is not damaged";
@@ -138,15 +176,16 @@ pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     let (problem, fix) = match most > cluster.members.len() / 2 {
         true => (
             format!("{} has other data than the majority", list(&wrong)),
-            "Replace that member:  kv member remove, kv member add",
+            "Replace that member.",
         ),
         false => (
             "The members have different data".to_string(),
-            "Find out which member is right (kv get KEY --consistency=s --endpoints=URL), and replace the others:  \
-             kv member remove, kv member add",
+            "Find out which member is right, and replace the others one at a time.\n\
+             To read from one member:  kv get KEY --consistency=s --endpoints=URL",
         ),
     };
     let evidence = Vec::from_iter(lines).join("\n");
+    let fix = format!("{fix}\n{}", replacement(cluster));
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
@@ -189,8 +228,8 @@ pub fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
                 format!("The database of {name} is nearly full; at its quota, writes fail"),
                 format!("{used} of {quota} are in use"),
                 format!(
-                    "kv compaction {}\nTo do this regularly, start the members with --auto-compaction-retention.",
-                    cluster.revision()
+                    "{}\nTo compact regularly, start the members with --auto-compaction-retention.",
+                    compaction(cluster)
                 ),
             )
         })
@@ -241,7 +280,8 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
                 "Old revisions are not removed, and will fill the database",
                 evidence,
                 format!(
-                    "kv compaction {revision}\nTo do this regularly, start the members with --auto-compaction-retention=8h."
+                    "{}\nTo compact regularly, start the members with --auto-compaction-retention=8h.",
+                    compaction(cluster)
                 ),
             )
         })
@@ -254,30 +294,32 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
 pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
     let fails = !alarm(cluster, AlarmType::Nospace).is_empty();
-    each(cluster, |node, status, name| {
-        let free = node.metrics.get("kv_disk_free_bytes")?;
-        let is_full = has_full_disk(status);
-        let level = if is_full { Level::Broken } else { Level::Risk };
-        let consequence = match is_full && fails {
-            true => ", and writes fail",
-            false => "",
+    let report = |node: &Node| {
+        let (name, free) = (
+            cluster.name_of(node),
+            node.metrics.get("kv_disk_free_bytes")?,
+        );
+        let is_full = match &node.status {
+            Some(status) => has_full_disk(status),
+            None => free < free_space::low(u64::MAX) as f64,
         };
+        let level = if is_full { Level::Broken } else { Level::Risk };
+        let consequence =
+            match is_full && (fails || node.unhealthy.as_deref() == Some("ALARM NOSPACE")) {
+                true => ", and writes fail",
+                false => "",
+            };
         (is_full || free < FREE_BYTES_LOW).then(|| {
             finding(
                 level,
                 format!("The disk of {name} is nearly full{consequence}"),
-                format!(
-                    "{} are free for its data or its log",
-                    human_size(free as u64)
-                ),
-                format!(
-                    "Delete or move other files, or enlarge the disk:  df -h\n\
-                     Or delete keys, and then:  kv compaction {}; kv defrag --cluster",
-                    cluster.revision()
-                ),
+                format!("{} are free for its data or its log", human_size(free as u64)),
+                "Delete or move other files, or enlarge the disk:  df -h\n\
+                 If that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full",
             )
         })
-    })
+    };
+    cluster.running().filter_map(report).collect()
 }
 
 pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {

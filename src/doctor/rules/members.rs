@@ -33,7 +33,7 @@ pub fn even_members(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         format!("{all} members tolerate no more failures than {}", all - 1),
         "the number of voting members is even",
-        "Add or remove one:  kv member add, kv member remove",
+        "Add a member, or remove one:  docs/guides/members.md",
     )]
 }
 

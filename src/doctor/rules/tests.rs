@@ -189,6 +189,11 @@ fn each_rule_detects_its_condition() {
         (&["unsupported-certificate"], |c| {
             c.unsupported_certificates = vec![("a file".into(), "a reason".into())];
         }),
+        (&["disk-full", "unhealthy"], |c| {
+            silence(c, 0);
+            c.nodes[0].unhealthy = Some("RANGE ERROR".into());
+            show(c, "", "kv_disk_free_bytes 0\n");
+        }),
         (&["no-leader"], |c| status(c, 2).leader = 0),
         (&["leaders-differ"], |c| status(c, 2).leader = 3),
         (&["clusters-differ"], |c| {
@@ -368,4 +373,52 @@ fn member_that_did_not_get_the_password_must_be_named() {
         let findings = data::not_compared(&cluster);
         assert!(findings[0].fix.contains(advice), "{findings:?}");
     }
+}
+
+#[test]
+fn fixes_that_delete_data_say_what_is_lost() {
+    type Case = (&'static str, &'static str, fn(&mut Cluster));
+    let cases: &[Case] = &[
+        (
+            "no-quorum",
+            "m1, which is at revision 500000. The writes that it has not received are lost",
+            |c| {
+                silence(c, 1);
+                silence(c, 2);
+                c.read = None;
+            },
+        ),
+        (
+            "data-differs",
+            "loses the writes that only this member has",
+            |c| {
+                c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
+            },
+        ),
+        (
+            "corrupt",
+            "loses the writes that only this member has",
+            |c| alarm(c, AlarmType::Corrupt),
+        ),
+        ("no-space", "deletes all older versions", |c| {
+            alarm(c, AlarmType::Nospace)
+        }),
+        ("nearly-full", "deletes all older versions", |c| {
+            status(c, 0).db_size_in_use = 1900 << 20
+        }),
+    ];
+    for (rule, loss, spoil) in cases {
+        let mut cluster = healthy();
+        spoil(&mut cluster);
+        let (name, finding) = &examine(&cluster)[0];
+        assert!(name == rule && finding.fix.contains(loss), "{finding:?}");
+    }
+}
+
+#[test]
+fn suggested_client_url_keeps_its_tls() {
+    let mut cluster = healthy();
+    cluster.members[0].client_ur_ls = vec!["https://localhost:2379".into()];
+    let fix = &addresses::local_address(&cluster)[0].fix;
+    assert!(fix.ends_with("=https://HOST:2379"), "{fix}");
 }
