@@ -236,8 +236,10 @@ impl Node {
             if !self.is_leader() {
                 return Err(Failure::Later);
             }
-            // A member may have crashed since its last regular ping.
-            self.ping_active_members().await;
+            if !change.skip_strict_check {
+                // A member may have crashed since its last regular ping.
+                self.ping_active_members().await;
+            }
             // Wait until the newest membership in the log is applied. The change is validated against the applied
             // membership but built on the newest one, so the two must be equal. They can differ if the call for the
             // previous change was cancelled.
