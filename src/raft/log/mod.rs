@@ -247,6 +247,13 @@ impl Log {
 
     /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
     pub fn find_membership(&self, applied: &StoredMembership, last: Option<u64>) -> io::Result<()> {
+        let newest = self.membership_after(last)?;
+        self.set_membership(newest.as_ref().unwrap_or(applied.membership()));
+        Ok(())
+    }
+
+    /// Returns the newest membership in the log after the entry `last`.
+    pub fn membership_after(&self, last: Option<u64>) -> io::Result<Option<Membership>> {
         let (mut next, mut newest) = (last.map_or(0, |last| last + 1), None);
         // Read the log in steps: a member that could not apply entries may have more of them than fit into memory.
         loop {
@@ -256,8 +263,7 @@ impl Log {
             let memberships = step.into_iter().filter_map(|it| it.payload.membership);
             newest = memberships.last().or(newest);
         }
-        self.set_membership(newest.as_ref().unwrap_or(applied.membership()));
-        Ok(())
+        Ok(newest)
     }
 
     /// Purges the log up to `applied` if the log ends earlier, as after a crash during a snapshot installation.

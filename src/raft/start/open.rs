@@ -1,5 +1,6 @@
 //! Opens a member's log, engine and state machine, and checks that they belong together.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,17 +116,35 @@ impl Opened {
         }
     }
 
+    /// Returns the applied members. Just after this member has founded or joined its cluster, only the log lists them.
+    fn members(&self) -> Result<BTreeMap<u64, entry::Peer>, Fault> {
+        let cluster = self.state.cluster().clone();
+        if cluster.member(self.identity.member_id).is_none() {
+            let applied = self.state.machine.read().applied().map(|it| it.index);
+            let newest = self.log.membership_after(applied);
+            let newest = newest.map_err(|error| Fault::damaged("the log", error.to_string()))?;
+            let nodes = newest.iter().flat_map(|it| it.nodes());
+            return Ok(nodes.map(|(id, peer)| (*id, peer.clone())).collect());
+        }
+        let peers = cluster.members().map(|member| {
+            let peer = entry::Peer {
+                peer_urls: member.peer_ur_ls.clone(),
+                name: member.name.clone(),
+                joins: false,
+            };
+            (member.id, peer)
+        });
+        Ok(peers.collect())
+    }
+
     /// Fails if the other members have a leader: continuing without them would create a second, diverging cluster.
     pub async fn check_others(
         &self,
         connect: &Arc<dyn Connect>,
         timeout: Duration,
     ) -> Result<(), Fault> {
-        let members: Vec<_> = {
-            let machine = self.state.machine.read();
-            let members = machine.cluster.members();
-            members.map(|it| (it.id, it.peer_ur_ls.clone())).collect()
-        };
+        let members = self.members()?.into_iter();
+        let members = members.map(|(id, peer)| (id, peer.peer_urls));
         let others = Newcomer::new(self.identity, members, connect.clone());
         match tokio::time::timeout(timeout, others.have_leader()).await {
             Ok(true) => Err(Fault::Misconfigured(
@@ -144,27 +163,22 @@ impl Opened {
     /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
     pub fn force_sole_member(&self) -> Result<(), Fault> {
         let own = self.identity.member_id;
-        let machine = self.state.machine.read();
-        let member = machine.cluster.member(own);
-        let member = member.ok_or_else(|| {
+        let mut peer = self.members()?.remove(&own).ok_or_else(|| {
             Fault::WrongFiles(
                 "--force-new-cluster: the data of this member does not list it as a member; use the data of another \
                  member, or restore a snapshot"
                     .into(),
             )
         })?;
-        let peer = entry::Peer {
-            peer_urls: member.peer_ur_ls.clone(),
-            name: member.name.clone(),
-            joins: false,
-        };
+        peer.joins = false;
         info!(
             "cluster-id" = format!("{:x}", self.identity.cluster_id),
             "local-member-id" = format!("{own:x}"),
             "commit-index" = self.log.last_index(),
             "forcing restart member"
         );
-        let applied = machine.applied().as_ref().map(entry::log_id_from);
+        let applied = self.state.machine.read().applied();
+        let applied = applied.as_ref().map(entry::log_id_from);
         let at = self.log.next_after(applied);
         self.log.force_membership(at, own, peer)
     }
