@@ -215,6 +215,9 @@ async fn member_with_a_full_disk_purges_the_entries_that_no_running_member_needs
     for _ in 0..30 {
         put_at(&nodes[0], "k", "v").await;
     }
+    // Only entries in a snapshot can be purged, and a full disk has no space for one.
+    let metrics = nodes[0].raft().data_metrics();
+    until("a snapshot", || metrics.borrow_watched().snapshot.is_some()).await;
     assert_eq!(nodes[0].log_bounds().1, None);
     leave_free(&disks[0], 0);
     until("the log is purged", || nodes[0].log_bounds().1.is_some()).await;
