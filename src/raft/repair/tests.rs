@@ -61,7 +61,7 @@ impl Others {
 
     fn identity(&self) -> Identity {
         Identity {
-            cluster_id: 7,
+            cluster_id: founders().plan().expect("valid flags").identity.cluster_id,
             member_id: self.registered.lock().id,
         }
     }
@@ -145,6 +145,15 @@ impl Connect for Others {
     }
 }
 
+/// The flags with which the cluster was founded.
+fn founders() -> Initial {
+    Initial {
+        name: "m".into(),
+        cluster: InitialCluster::parse("m=http://m:1,a=http://a:1,b=http://b:1"),
+        ..Initial::default()
+    }
+}
+
 fn options() -> Options {
     Options {
         data_dir: "/data".into(),
@@ -204,10 +213,8 @@ async fn identify<'a>(
     find: &'a Find<'a>,
 ) -> Result<Identity, Fault> {
     let initial = Initial {
-        name: "m".into(),
-        cluster: InitialCluster::parse("m=http://m:1,a=http://a:1,b=http://b:1"),
         state,
-        ..Initial::default()
+        ..founders()
     };
     let connect: Arc<dyn Connect> = Arc::new(others.clone());
     let receive: &Receive<'_> = &|_, decision| decision;
