@@ -40,6 +40,7 @@ use crate::support::TempDir;
 use crate::support::eventually;
 use crate::support::initial_cluster;
 use crate::support::inject_delay;
+use crate::support::process_state;
 use crate::support::wait_until;
 
 pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
@@ -433,10 +434,8 @@ async fn removal_right_after_a_failure_is_rejected_if_it_would_cost_the_quorum()
         let mut cluster = ClusterClient::new(leader.channel());
         failed.signal(signal);
         // The signal may take effect only after `kill` has returned.
-        let stat = format!("/proc/{}/stat", failed.pid());
-        let state = || fs::read_to_string(&stat).expect("a child process");
         wait_until("it has failed", || {
-            [") T ", ") Z "].iter().any(|it| state().contains(it))
+            "TZ".contains(process_state(failed.pid()))
         });
         let removed = cluster.member_remove(MemberRemoveRequest { id }).await;
         let error = removed.expect_err("the quorum needs the member");

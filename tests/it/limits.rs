@@ -56,6 +56,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
 use crate::support::eventually_within;
+use crate::support::process_state;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
@@ -1248,13 +1249,18 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
             let mut unread = TcpStream::connect(&proxy.address).expect("a connection");
             // The proxy forwards no further calls of a client with many unread responses. So the member must not
-            // respond until the proxy has received all calls.
+            // respond until the proxy has started all calls.
             server.signal("-STOP");
             let sent = unread.write_all(&[PREFACE, &window, &calls].concat());
             sent.expect("an open connection");
             // Ping twice, because the first response can overtake the last calls.
             ping(&mut unread);
             ping(&mut unread);
+            // The proxy has now read all calls. It starts them in batches, and has nothing else to do.
+            eventually("the proxy is idle", async || {
+                process_state(proxy.pid()) == 'S'
+            })
+            .await;
             server.signal("-CONT");
             eventually("all have begun", async || {
                 metric(&server, begun).await >= before + f64::from(CALLS)

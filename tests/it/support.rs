@@ -207,6 +207,13 @@ pub async fn inject_delay_async(delay: Duration) {
     tokio::time::sleep(delay).await;
 }
 
+/// Returns the state of the main thread of a process: `S` while it waits, `T` if it is stopped, and `Z` if it has ended.
+pub fn process_state(pid: u32) -> char {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process");
+    let (_, after_name) = stat.rsplit_once(") ").expect("a name in parentheses");
+    after_name.chars().next().expect("a state")
+}
+
 /// Ends this process with a failure if it still runs after `limit`.
 pub fn exit_after(limit: Duration) {
     std::thread::spawn(move || {
