@@ -79,9 +79,13 @@ impl Purger {
     /// A cluster of one has no followers, so all entries are purged. In a larger cluster, the oldest entries are purged
     /// until the log fits its size limit. Entries after the last snapshot always stay.
     async fn purge(&self) -> Result<(), Ended<Types>> {
-        let upto = self.surplus().max(self.unneeded()).min(self.snapshot());
+        let snapshot = self.snapshot();
+        let upto = self.surplus().max(self.unneeded()).min(snapshot);
         let (_, purged) = self.log.bounds();
         match upto.filter(|upto| *upto > purged.map_or(0, |id| id.index())) {
+            // openraft ignores a repeated index, even if it postponed that purge as the leader and leads no more. It
+            // accepts an index after the snapshot, and purges up to the snapshot.
+            Some(upto) if Some(upto) == snapshot => self.raft.trigger().purge_log(upto + 1).await,
             Some(upto) => self.raft.trigger().purge_log(upto).await,
             None => Ok(()),
         }

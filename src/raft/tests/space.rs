@@ -212,15 +212,18 @@ async fn member_with_a_full_disk_purges_the_entries_that_no_running_member_needs
         (options.engine, options.snapshot_count) = (Kind::Sled, 10);
         nodes.push(start_on(disk, &net, options).await);
     }
+    // The leader is the harder case: it postpones the purge for the third member, and then gives up its leadership.
+    let full = leader(&nodes).await;
+    let (node, disk) = (&nodes[full], &disks[full]);
     for _ in 0..30 {
-        put_at(&nodes[0], "k", "v").await;
+        put_at(node, "k", "v").await;
     }
     // Only entries in a snapshot can be purged, and a full disk has no space for one.
-    let metrics = nodes[0].raft().data_metrics();
+    let metrics = node.raft().data_metrics();
     until("a snapshot", || metrics.borrow_watched().snapshot.is_some()).await;
-    assert_eq!(nodes[0].log_bounds().1, None);
-    leave_free(&disks[0], 0);
-    until("the log is purged", || nodes[0].log_bounds().1.is_some()).await;
+    assert_eq!(node.log_bounds().1, None);
+    leave_free(disk, 0);
+    until("the log is purged", || node.log_bounds().1.is_some()).await;
     for node in nodes {
         net.stop(node).await;
     }
