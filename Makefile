@@ -107,9 +107,8 @@ mistakes:
 threads:
 	for threads in 2 8; do ETCD_THREADS=$$threads $(MAKE) conformance chaos crash || exit; done
 
-# `cargo fmt` does not find the modules that `commands!` declares, so their files are named here.
 format:
-	$(CARGO) fmt -- $(FORMAT_FLAGS) src/etcdctl/*.rs src/etcdctl/*/mod.rs
+	$(CARGO) fmt --all -- $(FORMAT_FLAGS)
 
 lint: FORMAT_FLAGS = --check
 lint: format

@@ -4,14 +4,13 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
-use kv::cli;
-use kv::cli::complete::shells;
-use kv::cli::examples;
-use kv::cli::failure::Failure;
-use kv::cli::help;
-use kv::cli::parse;
-use kv::cli::redis;
-use kv::cli::voice::Voice;
+use kv_cli::complete::shells;
+use kv_cli::examples;
+use kv_cli::failure::Failure;
+use kv_cli::help;
+use kv_cli::parse;
+use kv_cli::redis;
+use kv_cli::voice::Voice;
 
 use crate::manual;
 use crate::programs;
@@ -156,5 +155,5 @@ fn print(bytes: &[u8]) -> ExitCode {
 
 fn usage_error(message: &str) -> ExitCode {
     let advice = "Run 'kv --help' for usage.\n".into();
-    cli::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
+    kv_cli::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
 }

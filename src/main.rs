@@ -4,15 +4,12 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use kv::adopt;
-use kv::bench;
-use kv::cli::complete::shells;
-use kv::etcdctl;
-use kv::etcdutl;
-use kv::local;
-use kv::proxy;
-use kv::server;
-use kv::server::discovery;
+use kv_cli::complete::shells;
+use kv_server::discovery;
+use kv_tools::adopt;
+use kv_tools::bench;
+use kv_tools::etcdutl;
+use kv_tools::local;
 
 mod about;
 mod manual;
@@ -48,10 +45,10 @@ fn main() -> ExitCode {
         args.push("--help".into());
     }
     match program.to_string_lossy().as_ref() {
-        "server" if is_for_proxy(&args) => proxy::main_of_etcd(args),
-        "server" => server::main(args),
-        "proxy" => proxy::main(args),
-        "ctl" => etcdctl::main(args),
+        "server" if is_for_proxy(&args) => kv_proxy::main_of_etcd(args),
+        "server" => kv_server::main(args),
+        "proxy" => kv_proxy::main(args),
+        "ctl" => kv_ctl::main(args),
         "utl" => etcdutl::main(args),
         "adopt" => adopt::main(args),
         "restore" => {
@@ -62,9 +59,9 @@ fn main() -> ExitCode {
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
-        word if etcdctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
+        word if kv_ctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
             args.insert(1, word.into());
-            etcdctl::main(args)
+            kv_ctl::main(args)
         }
         "completion" => about::main("completions", &args[1..]),
         question => about::main(question, &args[1..]),
@@ -74,7 +71,7 @@ fn main() -> ExitCode {
 /// Returns true for `etcd gateway` and `etcd grpc-proxy`, which start a proxy instead of a member.
 fn is_for_proxy(args: &[OsString]) -> bool {
     let word = args.get(1).and_then(|word| word.to_str());
-    word.is_some_and(|word| proxy::ETCD_NAMES.contains(&word))
+    word.is_some_and(|word| kv_proxy::ETCD_NAMES.contains(&word))
 }
 
 /// Returns true if the line starts with a client flag, as in `kv --endpoints=… get key`.

@@ -6,20 +6,18 @@ use clap::Arg;
 use clap::Command;
 use clap::CommandFactory;
 
-use kv::adopt;
-use kv::bench;
-use kv::cli::help;
-use kv::cli::parse::Kind;
-use kv::cli::voice::OWN;
-use kv::cli::voice::Voice;
-use kv::etcdctl;
-use kv::etcdctl::Ctl;
-use kv::etcdutl::Utl;
-use kv::local;
-use kv::proxy;
-use kv::server::discovery::serve;
-use kv::server::flags;
-use kv::server::flags::Support;
+use kv_cli::help;
+use kv_cli::parse::Kind;
+use kv_cli::voice::OWN;
+use kv_cli::voice::Voice;
+use kv_ctl::Ctl;
+use kv_server::discovery::serve;
+use kv_server::flags;
+use kv_server::flags::Support;
+use kv_tools::adopt;
+use kv_tools::bench;
+use kv_tools::etcdutl::Utl;
+use kv_tools::local;
 
 use crate::programs;
 
@@ -395,7 +393,7 @@ impl Page {
             ),
         ];
         pages.iter().for_each(|(name, text)| self.entry(name, text));
-        let client = etcdctl::program(Voice::Own);
+        let client = kv_ctl::program(Voice::Own);
         self.section("CLIENT COMMANDS THAT ETCDCTL DOES NOT HAVE");
         let own = client.get_subcommands();
         own.filter(|it| it.get_next_help_heading() == Some(OWN))
@@ -428,8 +426,8 @@ impl Page {
         self.section("KV DISCOVERY");
         self.commands(&serve::command(), "kv discovery", Voice::Own);
         self.section("KV PROXY");
-        self.flags(&proxy::command(), Voice::Own);
-        self.commands(&proxy::command(), "kv proxy", Voice::Own);
+        self.flags(&kv_proxy::command(), Voice::Own);
+        self.commands(&kv_proxy::command(), "kv proxy", Voice::Own);
     }
 
     fn of_etcd(&mut self) {

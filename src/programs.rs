@@ -9,24 +9,21 @@ use clap::ArgAction;
 use clap::Command;
 use clap::CommandFactory;
 
-use kv::adopt;
-use kv::bench;
-use kv::cli;
-use kv::cli::complete::Candidate;
-use kv::cli::complete::Cursor;
-use kv::cli::complete::shells;
-use kv::cli::complete::shells::PartialLine;
-use kv::cli::voice::Voice;
-use kv::etcdctl;
-use kv::etcdctl::Ctl;
-use kv::etcdutl::Utl;
-use kv::local;
-use kv::proxy;
-use kv::server::discovery::serve;
-use kv::server::flags;
-use kv::server::flags::Flag;
-use kv::server::flags::Kind;
-use kv::server::flags::Support;
+use kv_cli::complete::Candidate;
+use kv_cli::complete::Cursor;
+use kv_cli::complete::shells;
+use kv_cli::complete::shells::PartialLine;
+use kv_cli::voice::Voice;
+use kv_ctl::Ctl;
+use kv_server::discovery::serve;
+use kv_server::flags;
+use kv_server::flags::Flag;
+use kv_server::flags::Kind;
+use kv_server::flags::Support;
+use kv_tools::adopt;
+use kv_tools::bench;
+use kv_tools::etcdutl::Utl;
+use kv_tools::local;
 
 /// The names under which the executable can be invoked.
 pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
@@ -37,10 +34,10 @@ pub fn family() -> [(&'static str, Command); 8] {
     let port = port.help("Port for clients on localhost; other members use the next one");
     [
         ("server", server().arg(port)),
-        ("ctl", etcdctl::program(Voice::Own)),
+        ("ctl", kv_ctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
         ("adopt", adopt::command()),
-        ("proxy", proxy::command()),
+        ("proxy", kv_proxy::command()),
         ("bench", bench::command()),
         ("local", local::command()),
         ("discovery", serve::command()),
@@ -81,7 +78,7 @@ const ABOUT: &[(&str, &str)] = &[
 /// Returns the definitions for the executable `name`. `kv` accepts its programs, and client commands without `ctl`.
 pub fn definitions(name: &str) -> Command {
     match name {
-        "etcd" => server().subcommands(proxy::command_of_etcd().get_subcommands().cloned()),
+        "etcd" => server().subcommands(kv_proxy::command_of_etcd().get_subcommands().cloned()),
         "etcdctl" => Ctl::command(),
         "etcdutl" => Utl::command(),
         "benchmark" => bench::program(Voice::Etcd),
@@ -97,7 +94,7 @@ pub fn definitions(name: &str) -> Command {
                     .override_usage("man [kv|etcd|etcdctl|etcdutl|benchmark]"),
             ];
             let client =
-                etcdctl::program(Voice::Own).mut_subcommand("completion", |it| it.hide(true));
+                kv_ctl::program(Voice::Own).mut_subcommand("completion", |it| it.hide(true));
             client.subcommands(programs).subcommands(questions)
         }
     }
@@ -128,7 +125,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     };
     let cursor = Cursor::find(&root, words);
     let candidates = cursor.candidates(|what| ask(name, what, &cursor));
-    match cli::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
+    match kv_cli::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
@@ -142,7 +139,7 @@ pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let cursor = Cursor::find(&root, &words);
     let candidates = cursor.candidates(|what| ask(name, what, &cursor));
     let typed = words.last().map_or("", String::as_str);
-    match cli::write(shells::for_cobra(typed, &candidates).as_bytes()) {
+    match kv_cli::write(shells::for_cobra(typed, &candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
@@ -156,7 +153,7 @@ fn ask(name: &str, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         .iter()
         .any(|command| command.get_name() == "local");
     match (is_local, what) {
-        (false, _) => return etcdctl::complete::live(voice, what, cursor),
+        (false, _) => return kv_ctl::complete::live(voice, what, cursor),
         (true, "NAME") => {}
         (true, _) => return Vec::new(),
     }

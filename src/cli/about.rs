@@ -9,10 +9,10 @@ use super::failure::Failure;
 use super::help;
 use super::parse;
 use super::parse::Line;
-use crate::text::go;
+use kv_base::text::go;
 
-pub use crate::release::CLUSTER_VERSION as API_VERSION;
-pub use crate::release::VERSION;
+pub use kv_base::release::CLUSTER_VERSION as API_VERSION;
+pub use kv_base::release::VERSION;
 
 /// Returns the help of the command in `words`. For an unknown command, prints the usage on standard error and returns
 /// an empty string.

@@ -3,9 +3,9 @@
 //! Servers, clients and file tools of all versions use etcd's fixed error texts, so the text identifies the cause. Only
 //! `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
-use crate::cli::diagnostics::Diagnostics;
-use crate::error::ApiError;
-use crate::error::Unlisted;
+use crate::diagnostics::Diagnostics;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
 
 /// A substring of an error message, and the advice for that error. The advice is an explanation, followed by commands
 /// to run.
@@ -42,7 +42,7 @@ const TLS: &[Tls] = &[
         fix: "Check --cert and --key. The server's log has the reason.",
     },
     Tls {
-        words: crate::net::tls::REISSUE,
+        words: kv_net::tls::REISSUE,
         problem: "kv does not support this kind of certificate, although etcd does",
         fix: "Create a new one:  docs/guides/certificates.md",
     },
@@ -348,7 +348,7 @@ mod tests {
     fn all_advice_fits_80_columns() {
         let causes = TLS.iter().map(|row| row.words);
         for words in causes.chain(TABLE.iter().map(|Row(words, _)| *words)) {
-            let text = crate::cli::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
+            let text = crate::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
             assert!(text.lines().all(|it| it.chars().count() <= 80), "{text}");
         }
     }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-use crate::text::human_size;
+use kv_base::text::human_size;
 
 /// Facts that explain why a command failed, such as the process that holds a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

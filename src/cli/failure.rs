@@ -2,9 +2,8 @@
 
 use std::fmt;
 
-use crate::cli::diagnostics::Diagnostics;
-use crate::client;
-use crate::client::history;
+use crate::diagnostics::Diagnostics;
+use kv_client::history;
 
 /// The exit codes of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,8 +97,8 @@ impl Failure {
     }
 }
 
-impl From<client::Error> for Failure {
-    fn from(error: client::Error) -> Failure {
+impl From<kv_client::Error> for Failure {
+    fn from(error: kv_client::Error) -> Failure {
         Failure::error(error)
     }
 }

@@ -10,16 +10,15 @@ use clap::Arg;
 use clap::Command;
 use clap::Parser;
 
-use crate::cli;
-use crate::cli::examples;
-use crate::cli::failure::Failure;
-use crate::cli::parse::Kind;
-use crate::cli::parse::flags;
-use crate::cli::terminal;
-use crate::cli::terminal::Colour;
-use crate::cli::terminal::Terminal;
-use crate::cli::voice;
-use crate::cli::voice::Voice;
+use crate::examples;
+use crate::failure::Failure;
+use crate::parse::Kind;
+use crate::parse::flags;
+use crate::terminal;
+use crate::terminal::Colour;
+use crate::terminal::Terminal;
+use crate::voice;
+use crate::voice::Voice;
 
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
@@ -125,10 +124,10 @@ pub fn parse_own<T: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<
     };
     let text = error.render().to_string();
     match text.strip_prefix("error: ") {
-        Some(message) => cli::print_error(Voice::Own, &Failure::error(message.trim_end())),
+        Some(message) => crate::print_error(Voice::Own, &Failure::error(message.trim_end())),
         None => {
             let text = text.replace("\nCommands:", "\nAvailable Commands:");
-            cli::show(&present(&text.replace("\nOptions:", "\nFlags:")));
+            crate::show(&present(&text.replace("\nOptions:", "\nFlags:")));
         }
     }
     Err(ExitCode::from(error.exit_code() as u8))

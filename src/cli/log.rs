@@ -14,7 +14,7 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::proto::json::Json;
+use kv_api::json::Json;
 
 /// The `tracing` target of the client library.
 const CLIENT: &str = "etcd-client";
@@ -55,7 +55,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let meta = event.metadata();
         let is_client = meta.target() == CLIENT;
-        let ours = meta.target().starts_with("kv::") || is_client;
+        let ours = meta.target().starts_with("kv") || is_client;
         if *meta.level() > self.level || !ours {
             return;
         }

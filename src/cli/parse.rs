@@ -16,11 +16,11 @@ use clap::Arg;
 use clap::ArgAction;
 use clap::Command;
 
-use crate::cli::failure::Failure;
-use crate::cli::help;
-use crate::cli::redis;
-use crate::cli::voice::Voice;
-use crate::text::go;
+use crate::failure::Failure;
+use crate::help;
+use crate::redis;
+use crate::voice::Voice;
+use kv_base::text::go;
 
 /// A parsed command line.
 #[derive(Debug)]

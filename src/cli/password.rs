@@ -3,17 +3,16 @@
 use std::io;
 use std::io::BufRead;
 
-use crate::cli;
-use crate::cli::failure::Failure;
+use crate::failure::Failure;
 
 /// Prints `prompt` on standard output and reads a line. Disables echo if standard input is a terminal.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
-    cli::write(prompt.as_bytes())?;
+    crate::write(prompt.as_bytes())?;
     let hidden = EchoOff::start();
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_until(b'\n', &mut bytes);
     drop(hidden);
-    cli::write(b"\n")?;
+    crate::write(b"\n")?;
     read.map_err(|error| Failure::args(format!("failed to ask password: {error}")))?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.trim_end_matches(['\n', '\r']).to_string())

@@ -7,9 +7,9 @@ use indicatif::ProgressBar;
 use indicatif::ProgressState;
 use indicatif::ProgressStyle;
 
-use crate::cli::terminal::Terminal;
-use crate::cli::voice::Voice;
-use crate::text::human_size;
+use crate::terminal::Terminal;
+use crate::voice::Voice;
+use kv_base::text::human_size;
 
 /// Interval at which the time and the rate are redrawn.
 const TICK: Duration = Duration::from_millis(200);

@@ -1,6 +1,6 @@
 //! Advice for users who type the commands and patterns of Redis.
 
-use crate::cli::parse::Line;
+use crate::parse::Line;
 
 /// Redis commands, and the `kv` command that does the same. The table includes names that `kv` also has, such as `get`,
 /// because a Redis user may type `GET`, which `kv` does not accept.

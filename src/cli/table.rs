@@ -1,11 +1,11 @@
 //! The tables of `kv`: columns without borders, text on the left, and numbers on the right.
 //!
 //! At a terminal, the heading is bold, states have colours, and the table fits the width. In a pipe, it is plain text
-//! with all columns. etcd's format for `-w table` is in [`crate::text::table`].
+//! with all columns. etcd's format for `-w table` is in [`kv_base::text::table`].
 
-use crate::cli::terminal::Colour;
-use crate::cli::terminal::Terminal;
-use crate::text::table::Grid;
+use crate::terminal::Colour;
+use crate::terminal::Terminal;
+use kv_base::text::table::Grid;
 
 const GAP: &str = "  ";
 

@@ -1,14 +1,14 @@
 //! Clients for the Cluster, Maintenance, Auth and Lock services. All calls except `snapshot` are unary.
 
-use crate::client::Client;
-use crate::client::Responses;
-use crate::client::Result;
-use crate::client::channel::Method;
-use crate::proto::etcdserverpb::*;
-use crate::proto::kvpb::FollowRequest;
-use crate::proto::kvpb::FollowResponse;
-use crate::proto::v3lockpb::*;
-use crate::rpc;
+use crate::Client;
+use crate::Responses;
+use crate::Result;
+use crate::channel::Method;
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb::FollowRequest;
+use kv_api::kvpb::FollowResponse;
+use kv_api::v3lockpb::*;
+use kv_net::rpc;
 
 macro_rules! calls {
     ($(#[$doc:meta])* $group:ident: $($call:ident = $rpc:ident ($request:ty) -> $response:ty;)*) => {

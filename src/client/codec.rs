@@ -18,8 +18,8 @@ use tonic::codec::Decoder;
 use tonic::codec::EncodeBuf;
 use tonic::codec::Encoder;
 
-use crate::client::error::Error;
-use crate::error::Detailed;
+use crate::error::Error;
+use kv_api::error::Detailed;
 
 /// The responses of an open stream.
 pub struct Responses<R> {

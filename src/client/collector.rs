@@ -1,8 +1,8 @@
 //! The subset of the OpenTelemetry protocol (OTLP) that is needed to export spans to a collector.
 
-use crate::client::Client;
-use crate::client::Result;
-use crate::client::channel::Method;
+use crate::Client;
+use crate::Result;
+use crate::channel::Method;
 
 const EXPORT: Method<Export, Exported> =
     Method::foreign("/opentelemetry.proto.collector.trace.v1.TraceService/Export");

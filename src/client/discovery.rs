@@ -1,7 +1,5 @@
 //! Finds the endpoints of a cluster in the DNS `SRV` records of a domain.
 
-use crate::net;
-
 /// Returns the usable endpoints, TLS endpoints first, and the ignored endpoints. Endpoints without TLS are ignored
 /// unless `plain` is set. `name` selects one of several clusters in the domain.
 pub async fn discover(
@@ -13,7 +11,7 @@ pub async fn discover(
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         let service = format!("_{service}{suffix}{name}._tcp.{domain}");
-        match net::lookup_srv(&service).await {
+        match kv_net::lookup_srv(&service).await {
             Ok(records) => found.extend(records.into_iter().map(|place| {
                 let host = place.target.trim_end_matches('.');
                 format!("{scheme}://{host}:{}", place.port)

@@ -22,16 +22,16 @@ use tokio::io::BufReader;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::client::outgoing::Outgoing;
-use crate::client::ranking::Ranking;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::net::Address;
-use crate::net::Dialer;
-use crate::net::Page;
-use crate::net::Stream;
-use crate::net::Target;
-use crate::net::tls::Summary;
+use crate::outgoing::Outgoing;
+use crate::ranking::Ranking;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_net::Address;
+use kv_net::Dialer;
+use kv_net::Page;
+use kv_net::Stream;
+use kv_net::Target;
+use kv_net::tls::Summary;
 
 /// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;

@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::Status;
 
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::error::is_size_limit;
-use crate::error::received_status;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::error::is_size_limit;
+use kv_api::error::received_status;
 
 /// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);

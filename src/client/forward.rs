@@ -22,10 +22,10 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::client::Client;
-use crate::client::Endpoint;
-use crate::rpc::RetryPolicy;
-use crate::rpc::paths;
+use crate::Client;
+use crate::Endpoint;
+use kv_net::rpc::RetryPolicy;
+use kv_net::rpc::paths;
 
 impl Client {
     /// Returns the endpoints for plain HTTP requests, best first.

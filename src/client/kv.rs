@@ -1,24 +1,24 @@
 //! The client for the KV service. It applies the client's namespace to all keys.
 
-use crate::client::Client;
-use crate::client::Result;
-use crate::client::channel::Method;
-use crate::proto::etcdserverpb::CompactionRequest;
-use crate::proto::etcdserverpb::CompactionResponse;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::etcdserverpb::DeleteRangeResponse;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::PutResponse;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::etcdserverpb::RangeStreamResponse;
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::TxnResponse;
-use crate::proto::kvpb::OriginsRequest;
-use crate::proto::kvpb::OriginsResponse;
-use crate::proto::kvpb::RevisionAtRequest;
-use crate::proto::kvpb::RevisionAtResponse;
-use crate::rpc;
+use crate::Client;
+use crate::Result;
+use crate::channel::Method;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::CompactionResponse;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::DeleteRangeResponse;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::PutResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::RangeStreamResponse;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::kvpb::OriginsRequest;
+use kv_api::kvpb::OriginsResponse;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_api::kvpb::RevisionAtResponse;
+use kv_net::rpc;
 
 const RANGE: Method<RangeRequest, RangeResponse> = Method::of(rpc::Method::Range);
 const RANGE_STREAM: Method<RangeRequest, RangeStreamResponse> =

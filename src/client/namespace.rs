@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::TxnResponse;
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::response_op::Response;
-use crate::proto::mvccpb::KeyValue;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::response_op::Response;
+use kv_api::mvccpb::KeyValue;
 
 /// The key prefix of a client. It is usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

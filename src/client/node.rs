@@ -9,13 +9,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 
-use crate::client::Config;
-use crate::client::endpoint::Connection;
-use crate::client::endpoint::Endpoint;
-use crate::client::endpoint::Keepalive;
-use crate::client::ranking::Ranking;
-use crate::runtime::task;
-use crate::runtime::task::Task;
+use crate::Config;
+use crate::endpoint::Connection;
+use crate::endpoint::Endpoint;
+use crate::endpoint::Keepalive;
+use crate::ranking::Ranking;
+use kv_runtime::task;
+use kv_runtime::task::Task;
 
 /// Timeout for one dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(20);

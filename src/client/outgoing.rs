@@ -15,7 +15,7 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 use tokio::sync::oneshot;
 
-use crate::net::packet::Packet;
+use kv_net::packet::Packet;
 
 /// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
 /// writes.
@@ -105,7 +105,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::packet::FULL_BYTES;
+    use kv_net::packet::FULL_BYTES;
     use std::future::poll_fn;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::metadata::Ascii;
 use tonic::metadata::MetadataValue;
 
-use crate::rpc::RetryPolicy;
+use kv_net::rpc::RetryPolicy;
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -16,16 +16,16 @@ use tonic::Status;
 use tonic::body::Body;
 use tower_service::Service;
 
-use crate::client::Client;
-use crate::client::channel::RETRY_PAUSE;
-use crate::client::endpoint::Connection;
-use crate::client::endpoint::ResponseBody;
-use crate::client::ranking::Preference;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::rpc::Method;
-use crate::rpc::RetryPolicy;
+use crate::Client;
+use crate::channel::RETRY_PAUSE;
+use crate::endpoint::Connection;
+use crate::endpoint::ResponseBody;
+use crate::ranking::Preference;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_net::rpc::Method;
+use kv_net::rpc::RetryPolicy;
 
 /// A server's response, whose body may still be arriving.
 pub type Relayed = Response<ResponseBody>;

@@ -6,8 +6,8 @@
 use std::net::IpAddr;
 
 use super::Config;
-use crate::net::Address;
-use crate::net::Scheme;
+use kv_net::Address;
+use kv_net::Scheme;
 
 impl Config {
     /// Returns the configuration for a single endpoint. It has no credentials if [`Config::distrust`] rejects the

@@ -28,7 +28,7 @@ use super::tls::Options;
 use super::tls::Summary;
 use super::url::Address;
 use super::url::Target;
-use crate::runtime::task;
+use kv_runtime::task;
 
 /// The size limit in bytes for the body of an HTTP response. It is enough for all plain HTTP responses that members and
 /// tools exchange.

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::UdpSocket;
 
-use crate::runtime::blocking::blocking;
+use kv_runtime::blocking::blocking;
 
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
 const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";

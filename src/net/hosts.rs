@@ -14,8 +14,8 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::runtime::blocking::blocking;
-use crate::runtime::task::detach;
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::detach;
 
 /// After this time, a caller uses the addresses from an earlier lookup.
 const SLOW_LOOKUP: Duration = Duration::from_millis(200);
@@ -96,7 +96,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::runtime::wait::until;
+    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn result_of_an_abandoned_lookup_replaces_a_slow_one() {

@@ -45,9 +45,9 @@ use super::remote::Remote;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
-use crate::error::os_text;
-use crate::runtime::task::Tracker;
-use crate::runtime::task::boxed;
+use kv_base::os_text;
+use kv_runtime::task::Tracker;
+use kv_runtime::task::boxed;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;

@@ -28,7 +28,7 @@ use tokio::io::ReadBuf;
 use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use crate::net::packet::Packet;
+use crate::packet::Packet;
 
 /// How long the acknowledgement of an HTTP/2 PING may wait for other data, so that both are sent in one write.
 const PONG_DELAY: Duration = Duration::from_millis(10);
@@ -198,7 +198,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::packet::FULL_BYTES;
+    use crate::packet::FULL_BYTES;
     use std::pin::pin;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;

@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 
 use super::Turns;
 use super::memory::Account;
-use crate::runtime::blocking::blocking;
-use crate::runtime::task::spawn;
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::spawn;
 
 /// Permits to encode or decode large messages. Hundreds of such threads would starve all others.
 static CONVERSIONS: LazyLock<Permits> = LazyLock::new(|| Permits::new(8));
@@ -120,7 +120,7 @@ impl Permits {
         .await
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn available_permits(&self) -> usize {
         self.all.available_permits()
     }
@@ -134,8 +134,8 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::net::Remote;
-    use crate::runtime::wait::inject_delay;
+    use crate::Remote;
+    use kv_runtime::testing::wait::inject_delay;
 
     #[test]
     fn one_address_leaves_half_of_the_permits_to_the_others() {

@@ -35,8 +35,8 @@ use super::listen::Accepted;
 use super::memory::HEADERS_BYTES;
 use super::memory::Kind;
 use super::unread::RequestBody;
-use crate::runtime::task;
-use crate::runtime::threads::Entrance;
+use kv_runtime::task;
+use kv_runtime::threads::Entrance;
 
 /// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
 /// Kubernetes gives a probe one second by default.
@@ -227,9 +227,9 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
-    use crate::net::Url;
-    use crate::runtime::threads::Threads;
-    use crate::runtime::wait::inject_delay;
+    use crate::Url;
+    use kv_runtime::testing::wait::inject_delay;
+    use kv_runtime::threads::Threads;
 
     /// Responds with the name of the thread that polls the body.
     struct ThreadName;
@@ -293,7 +293,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_that_ignores_goaway_does_not_stay_on_the_accepting_thread() {
         // No thread runs this runtime.
-        let blocked = crate::runtime::threads::runtime().unwrap();
+        let blocked = kv_runtime::threads::runtime().unwrap();
         let (path, bound, settings) = bind("goaway");
         let pool = Pool::new(std::slice::from_ref(blocked.handle()));
         let stop = CancellationToken::new();

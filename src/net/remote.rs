@@ -13,7 +13,7 @@ use prometheus::IntCounter;
 use super::Turns;
 use super::memory::Account;
 use super::memory::BUDGET;
-use crate::metrics;
+use kv_base::metrics;
 
 #[derive(Clone)]
 pub struct Remote {
@@ -61,12 +61,6 @@ impl ClientKey {
     }
 }
 
-/// Returns the key of the client with this address and port.
-#[cfg(test)]
-pub fn client_key(from: &str) -> ClientKey {
-    ClientKey::new(from.parse().ok().map(|it: SocketAddr| it.ip()))
-}
-
 impl Remote {
     pub fn new(address: String) -> Arc<Remote> {
         let ip = address.parse().map(|it: SocketAddr| it.ip().to_canonical());
@@ -97,6 +91,7 @@ impl Remote {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::client_key;
 
     #[test]
     fn a_client_is_an_ipv4_address_or_an_ipv6_prefix() {

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use super::ClientKey;
 use super::memory::Account;
-use crate::runtime::task::detach;
+use kv_runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
 const TURN: Duration = Duration::from_millis(10);
@@ -164,10 +164,10 @@ impl Turn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::Permits;
-    use crate::net::Remote;
-    use crate::runtime::task::boxed;
-    use crate::runtime::wait::inject_delay;
+    use crate::Permits;
+    use crate::Remote;
+    use kv_runtime::task::boxed;
+    use kv_runtime::testing::wait::inject_delay;
 
     /// Spawns `calls` slow calls of one connection. Returns the counter of those that have finished.
     fn flood(thread: &Handle, turns: &Arc<Turns>, calls: u64) -> Arc<AtomicU64> {

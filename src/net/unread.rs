@@ -51,7 +51,7 @@ use super::memory::Charge;
 use super::memory::Kind;
 use super::memory::SMALL_BYTES;
 use super::remote::Remote;
-use crate::runtime::task;
+use kv_runtime::task;
 
 /// The timeout for receiving one gRPC message, or the body of another request.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use crate::error::os_text;
-use crate::text::go;
+use kv_base::os_text;
+use kv_base::text::go;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scheme {

@@ -25,22 +25,22 @@ use tokio::sync::mpsc;
 use tonic::Code;
 use tonic::Status;
 
-use crate::client::Forwarded;
-use crate::client::Meter;
-use crate::client::Relayed;
-use crate::client::ResponseBody;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::net::Remote;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::encoded::Encoded;
-use crate::rpc::Encoding;
-use crate::rpc::Method;
-use crate::rpc::head;
-use crate::rpc::message::PREFIX;
-use crate::rpc::message::pack;
-use crate::runtime::task;
+use kv_api::encoded::Encoded;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_client::Forwarded;
+use kv_client::Meter;
+use kv_client::Relayed;
+use kv_client::ResponseBody;
+use kv_net::Remote;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Method;
+use kv_net::rpc::head;
+use kv_net::rpc::message::PREFIX;
+use kv_net::rpc::message::pack;
+use kv_runtime::task;
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
 pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;

@@ -10,12 +10,12 @@ use tonic::Status;
 use tonic::metadata::Ascii;
 use tonic::metadata::MetadataValue;
 
-use crate::client::Client;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::memory::Charge;
-use crate::rpc::Encoding;
-use crate::rpc::Inbound;
+use kv_client::Client;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::memory::Charge;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Inbound;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Caller {

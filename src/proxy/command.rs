@@ -10,11 +10,11 @@ use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
 
-use crate::cli::failure::Failure;
-use crate::cli::help;
-use crate::cli::parse;
-use crate::cli::write;
-use crate::text::go;
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::help;
+use kv_cli::parse;
+use kv_cli::write;
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]
@@ -274,7 +274,7 @@ pub struct Start {
     pub max_concurrent_streams: u64,
 
     /// Memory limit, such as 512MiB; 0 means three quarters of the container's or the machine's memory
-    #[arg(long, value_name = "size", default_value = "0", value_parser = crate::text::parse_size)]
+    #[arg(long, value_name = "size", default_value = "0", value_parser = kv_base::text::parse_size)]
     pub memory_limit: u64,
 }
 

@@ -3,9 +3,9 @@
 use tracing::warn;
 
 use super::command::Discovery;
-use crate::error::os_text;
-use crate::net::dns;
-use crate::net::dns::SrvRecord;
+use kv_base::os_text;
+use kv_net::dns;
+use kv_net::dns::SrvRecord;
 
 /// SRV service names and their URL schemes. TLS comes first.
 const SERVICES: [(&str, &str); 2] = [("etcd-client-ssl", "https"), ("etcd-client", "http")];

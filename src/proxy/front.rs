@@ -24,21 +24,21 @@ use super::registry::Registry;
 use super::renewals::Renewals;
 use super::watch;
 use super::watch::Hub;
-use crate::cli::headers;
-use crate::client::Client;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::net::Permits;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::Service;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::txn;
-use crate::rpc::Encoding;
-use crate::rpc::Method;
-use crate::rpc::head;
-use crate::rpc::message;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::txn;
+use kv_cli::headers;
+use kv_client::Client;
+use kv_net::Permits;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Service;
+use kv_net::memory::Kind;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Method;
+use kv_net::rpc::head;
+use kv_net::rpc::message;
 
 /// The service that handles all client connections of the proxy.
 pub struct Front {
@@ -297,7 +297,7 @@ async fn within<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::blocking::SimScheduler;
+    use kv_runtime::blocking::SimScheduler;
 
     #[test]
     fn reads_of_one_key_are_recognised() {

@@ -21,12 +21,12 @@ use tracing::warn;
 
 use super::command::Gateway;
 use super::discovery;
-use crate::error::os_text;
-use crate::net::dns;
-use crate::net::dns::SrvRecord;
-use crate::runtime::systemd::notify_init;
-use crate::runtime::task;
-use crate::telemetry::raw;
+use kv_base::os_text;
+use kv_net::dns;
+use kv_net::dns::SrvRecord;
+use kv_runtime::systemd::notify_init;
+use kv_runtime::task;
+use kv_runtime::telemetry::raw;
 
 /// How long the gateway waits before it tries a failed endpoint again, if `--retry-delay` is zero.
 const DEFAULT_RETRY: Duration = Duration::from_secs(300);

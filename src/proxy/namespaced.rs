@@ -5,14 +5,14 @@
 use bytes::Bytes;
 use tonic::Status;
 
-use crate::client::Client;
-use crate::error::Detailed;
-use crate::proto::encoded::Encoded;
-use crate::proto::etcdserverpb::RangeStreamResponse;
-use crate::rpc::Method;
-use crate::rpc::message::check_origins;
-use crate::rpc::message::decode;
-use crate::rpc::message::write;
+use kv_api::encoded::Encoded;
+use kv_api::error::Detailed;
+use kv_api::etcdserverpb::RangeStreamResponse;
+use kv_client::Client;
+use kv_net::rpc::Method;
+use kv_net::rpc::message::check_origins;
+use kv_net::rpc::message::decode;
+use kv_net::rpc::message::write;
 
 /// Returns true if the prefix applies to keys in this method's request or response.
 pub fn concerns(method: Method) -> bool {

@@ -14,15 +14,14 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::body::Body;
-use crate::client;
-use crate::client::Client;
-use crate::client::Config;
-use crate::client::ForwardedBody;
-use crate::error::ApiError;
-use crate::metrics;
-use crate::net::RequestBody;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::WatchCreateRequest;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_base::metrics;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::ForwardedBody;
+use kv_net::RequestBody;
 
 /// Timeout for the read in a health check.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -146,12 +145,12 @@ async fn check(client: &Client) -> Result<(), String> {
     }
 }
 
-fn is_not_allowed(error: &client::Error) -> bool {
+fn is_not_allowed(error: &kv_client::Error) -> bool {
     let refusals = [ApiError::PermissionDenied, ApiError::UserEmpty];
     refusals.into_iter().any(|refusal| error.is(refusal))
 }
 
-fn health_error(error: client::Error) -> String {
+fn health_error(error: kv_client::Error) -> String {
     format!("GET ERROR:{error}")
 }
 

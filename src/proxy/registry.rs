@@ -10,14 +10,13 @@ use serde_json::json;
 use tracing::info;
 use tracing::warn;
 
-use crate::client;
-use crate::client::Client;
-use crate::client::prefix_end;
-use crate::proto::etcdserverpb::LeaseGrantRequest;
-use crate::proto::etcdserverpb::Member;
-use crate::proto::etcdserverpb::MemberListResponse;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::MemberListResponse;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_client::Client;
+use kv_client::prefix_end;
 
 /// Pause before registering again after the registration failed or expired.
 const REGISTER_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -65,7 +64,7 @@ impl Registry {
     }
 
     /// Registers this proxy, and returns when its lease is lost.
-    async fn register(&self) -> client::Result<()> {
+    async fn register(&self) -> kv_client::Result<()> {
         let lease = self.client.lease();
         let grant = LeaseGrantRequest {
             ttl: self.ttl,
@@ -96,7 +95,7 @@ impl Registry {
         if self.prefix.is_empty() {
             return;
         }
-        let request = crate::proto::etcdserverpb::DeleteRangeRequest {
+        let request = kv_api::etcdserverpb::DeleteRangeRequest {
             key: format!("{}/{}", self.prefix, self.address).into(),
             ..Default::default()
         };
@@ -119,7 +118,7 @@ impl Registry {
         }
     }
 
-    async fn registered(&self) -> client::Result<Vec<Member>> {
+    async fn registered(&self) -> kv_client::Result<Vec<Member>> {
         let key = format!("{}/", self.prefix).into_bytes();
         let request = RangeRequest {
             range_end: prefix_end(&key),

@@ -29,18 +29,17 @@ use super::body::Piece;
 use super::caller::Caller;
 use super::caller::Requests;
 use super::watch::Hub;
-use crate::client;
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::error::Unlisted;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
-use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
-use crate::rpc::Encoding;
-use crate::rpc::message;
-use crate::rpc::renewals;
-use crate::runtime::task;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveResponse;
+use kv_client::Client;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::message;
+use kv_net::rpc::renewals;
+use kv_runtime::task;
 
 /// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
 const MAX_IN_FLIGHT: usize = 1024;
@@ -219,7 +218,7 @@ impl Upstream {
         }
     }
 
-    async fn failed(&mut self, error: client::Error) {
+    async fn failed(&mut self, error: kv_client::Error) {
         let is_transient = error.refusal().is_none() && is_transient(&error);
         // The cluster answers in order, so its error is for the oldest pending renewal, even if that renewal's client
         // has disconnected.
@@ -233,7 +232,7 @@ impl Upstream {
     }
 
     /// Sends renewals over one stream. Returns an error if the stream breaks, and `Ok` if it is no longer needed.
-    async fn serve(&mut self) -> client::Result<()> {
+    async fn serve(&mut self) -> kv_client::Result<()> {
         if self.waiting.is_empty() && !self.wait().await {
             return Ok(());
         }
@@ -280,7 +279,7 @@ impl Upstream {
 }
 
 /// Returns true if the error means that the connection failed, and not that the cluster rejected the renewal.
-fn is_transient(error: &client::Error) -> bool {
+fn is_transient(error: &kv_client::Error) -> bool {
     use tonic::Code;
     matches!(
         error.code(),
@@ -288,14 +287,14 @@ fn is_transient(error: &client::Error) -> bool {
     )
 }
 
-fn lost() -> client::Error {
+fn lost() -> kv_client::Error {
     Unlisted::StreamClosed.into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Config;
+    use kv_client::Config;
 
     #[tokio::test]
     async fn error_of_an_abandoned_renewal_does_not_fail_the_next_one() {

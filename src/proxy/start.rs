@@ -22,25 +22,23 @@ use super::pages::Pages;
 use super::registry::Registry;
 use super::renewals::Renewals;
 use super::watch::Hub;
-use crate::cli;
-use crate::cli::failure::Failure;
-use crate::cli::voice::Voice;
-use crate::client::Client;
-use crate::client::Config;
-use crate::client::Keepalive;
-use crate::net;
-use crate::net::Bound;
-use crate::net::Dialer;
-use crate::net::Settings;
-use crate::net::Url;
-use crate::net::dns::SrvRecord;
-use crate::net::tls;
-use crate::runtime::signals::ShutdownCause;
-use crate::runtime::signals::Signals;
-use crate::runtime::systemd::notify_init;
-use crate::runtime::task;
-use crate::telemetry;
-use crate::telemetry::raw;
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::Keepalive;
+use kv_net::Bound;
+use kv_net::Dialer;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_net::dns::SrvRecord;
+use kv_net::tls;
+use kv_runtime::signals::ShutdownCause;
+use kv_runtime::signals::Signals;
+use kv_runtime::systemd::notify_init;
+use kv_runtime::task;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::raw;
 
 /// Timeout for fetching the member list during an endpoint sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,7 +55,7 @@ const MAX_LOGINS: usize = 256;
 const LOGINS_PER_ADDRESS: usize = 8;
 
 pub fn gateway(gateway: Gateway) -> ExitCode {
-    net::raise_file_limit();
+    kv_net::raise_file_limit();
     let run = async {
         let mut gateway = gateway;
         let records = discover(&gateway.discovery, &mut gateway.endpoints).await?;
@@ -67,14 +65,14 @@ pub fn gateway(gateway: Gateway) -> ExitCode {
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            crate::cli::say(reason);
+            kv_cli::say(reason);
             ExitCode::FAILURE
         }
     }
 }
 
 pub fn proxy(start: Start) -> ExitCode {
-    net::raise_file_limit();
+    kv_net::raise_file_limit();
     if let Err(reason) = check(&start) {
         return refuse(&reason);
     }
@@ -100,7 +98,7 @@ pub fn proxy(start: Start) -> ExitCode {
 /// At a terminal, prints where the proxy listens and where it forwards to.
 pub fn greet(address: &str, endpoints: &[String]) {
     if telemetry::is_plain() {
-        cli::remark(format_args!(
+        kv_cli::remark(format_args!(
             "The proxy is listening on {address}, and forwards to {}.\nPress Ctrl-C to stop.",
             endpoints.join(", ")
         ));
@@ -109,8 +107,8 @@ pub fn greet(address: &str, endpoints: &[String]) {
 
 fn refuse(reason: &str) -> ExitCode {
     match telemetry::is_plain() {
-        true => cli::print_error(Voice::Own, &Failure::error(reason)),
-        false => cli::remark(reason),
+        true => kv_cli::print_error(Voice::Own, &Failure::error(reason)),
+        false => kv_cli::remark(reason),
     }
     ExitCode::FAILURE
 }
@@ -161,9 +159,9 @@ async fn discover(
 /// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
-    net::memory::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
-    let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
-    let _guard = task::spawn("memory guard", net::memory::guard());
+    kv_net::memory::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
+    let _memory = task::spawn("memory", kv_net::memory::enforce(|_| 0));
+    let _guard = task::spawn("memory guard", kv_net::memory::guard());
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -189,7 +187,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     let mut listeners = task::Set::default();
     listeners.spawn(
         "client listener",
-        net::serve(bound, front.clone(), settings.clone(), stop.clone()),
+        kv_net::serve(bound, front.clone(), settings.clone(), stop.clone()),
     );
     if !start.metrics_addr.is_empty() {
         let bound = bind(&start.metrics_addr)?;
@@ -201,7 +199,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         };
         listeners.spawn(
             "metrics listener",
-            net::serve(bound, service, settings, stop.clone()),
+            kv_net::serve(bound, service, settings, stop.clone()),
         );
     }
     info!("started gRPC proxy");
@@ -266,7 +264,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         hub: hub.clone(),
         renewals: Renewals::new(hub),
         bulk_client,
-        logins: net::Permits::with_share(MAX_LOGINS, LOGINS_PER_ADDRESS),
+        logins: kv_net::Permits::with_share(MAX_LOGINS, LOGINS_PER_ADDRESS),
         is_ordered: start.experimental_serializable_ordering,
         logs: start.experimental_enable_grpc_logging,
         registry: Arc::new(Registry::new(
@@ -277,7 +275,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         )),
         pages: Pages {
             client: keys.clone(),
-            permits: Arc::new(Semaphore::new(net::connection_limit() / FORWARDED_SHARE)),
+            permits: Arc::new(Semaphore::new(kv_net::connection_limit() / FORWARDED_SHARE)),
             has_gateway: namespaced_client.is_none(),
             itself,
         },

@@ -6,7 +6,7 @@ use openraft::Config;
 use openraft::SnapshotPolicy;
 use openraft::StepDownPolicy;
 
-use crate::error::Fault;
+use kv_base::Fault;
 
 /// The heartbeat interval and the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

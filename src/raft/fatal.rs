@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tracing::error;
 
-use crate::error::Fault;
+use kv_base::Fault;
 
 /// The handler of fatal faults. Only the first fault is reported.
 #[derive(Clone)]

@@ -8,15 +8,15 @@ use super::config::Timing;
 use super::fatal::Fatal;
 use super::peers::wire::Connect;
 use super::start::initial::Initial;
-use crate::machine;
-use crate::runtime::clock::Clock;
-use crate::runtime::clock::RealClock;
-use crate::runtime::threads::Threads;
-use crate::storage::buffer;
-use crate::storage::disk::Disk;
-use crate::storage::disk::RealDisk;
-use crate::storage::engine;
-use crate::storage::wal;
+use kv_runtime::clock::Clock;
+use kv_runtime::clock::RealClock;
+use kv_runtime::threads::Threads;
+use kv_state::machine;
+use kv_storage::buffer;
+use kv_storage::disk::Disk;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::wal;
 
 #[derive(Clone, Debug)]
 pub struct Options {

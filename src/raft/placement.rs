@@ -19,11 +19,11 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::runtime::task::Boxed;
-use crate::runtime::task::boxed;
-use crate::runtime::task::for_openraft;
-use crate::runtime::threads::Threads;
-use crate::runtime::threads::run_on;
+use kv_runtime::task::Boxed;
+use kv_runtime::task::boxed;
+use kv_runtime::task::for_openraft;
+use kv_runtime::threads::Threads;
+use kv_runtime::threads::run_on;
 
 tokio::task_local! {
     /// The member's placement, set while openraft's code runs on the main thread. A task-local is needed because
@@ -114,7 +114,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::runtime::threads::is_consensus_thread;
+    use kv_runtime::threads::is_consensus_thread;
 
     type Queries = mpsc::UnboundedSender<oneshot::Sender<[bool; 2]>>;
 

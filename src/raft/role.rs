@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::runtime::clock::Uptime;
+use kv_base::Uptime;
 
 /// Whether this member leads, and in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 
 use super::log::entry::Entry;
 use super::log::entry::Membership;
-use crate::metrics;
+use kv_base::metrics;
 
 /// Tracks whether this member is the only voter, and which entries took the fast path.
 pub struct SoleVoter {

@@ -10,11 +10,11 @@ use super::state::State;
 use super::state::history::Behind;
 use super::state::history::Change;
 use super::state::history::Cursor;
-use crate::error::Fault;
-use crate::mvcc::Event;
-use crate::net::memory;
-use crate::proto::KeyRange;
-use crate::runtime::blocking::blocking;
+use kv_api::KeyRange;
+use kv_base::Fault;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory;
+use kv_state::mvcc::Event;
 
 /// A read from the store may always use this much memory. It is enough for a put of the default size limit.
 const MIN_MEMORY_BYTES: usize = 8 << 20;
@@ -87,7 +87,7 @@ impl Tail {
                 return Ok(Slice::Compacted(compacted));
             };
             blocking(move || {
-                let mut past = past.within(memory::spare().max(MIN_MEMORY_BYTES));
+                let mut past = past.within(process_memory::spare().max(MIN_MEMORY_BYTES));
                 Ok(match past.read(&*tables, revisions, bytes)? {
                     None => Slice::Replaced,
                     Some((_, next)) if next == from && from <= upto => past

@@ -160,7 +160,7 @@ pub async fn blocking_if<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::wait::until;
+    use crate::testing::wait::until;
 
     fn noted(list: &Arc<Mutex<Vec<u32>>>, number: u32) -> impl FnOnce() + Send + use<> {
         let list = list.clone();

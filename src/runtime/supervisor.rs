@@ -23,7 +23,7 @@ use super::task::Boxed;
 use super::task::Tracker;
 use super::task::boxed;
 use super::threads::Threads;
-use crate::error::Fault;
+use kv_base::Fault;
 
 /// Tasks that stop together. The groups are listed in the order in which they stop.
 #[derive(Clone, Copy, Debug)]

@@ -19,26 +19,26 @@ use super::hub::Hub;
 use super::logins::Logins;
 use super::tls::Tls;
 use super::traces::Traces;
-use crate::auth::Caller;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Fault;
-use crate::error::Unlisted;
-use crate::machine::Command;
-use crate::machine::Reply;
-use crate::metrics;
-use crate::mvcc::HashKv;
-use crate::mvcc::HashScan;
-use crate::mvcc::Store;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::raft::Identity;
-use crate::raft::Node;
-use crate::rpc::Method;
-use crate::runtime::blocking::Permit;
-use crate::runtime::blocking::blocking;
-use crate::runtime::task::Tracker;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_net::rpc::Method;
+use kv_raft::Identity;
+use kv_raft::Node;
+use kv_runtime::blocking::Permit;
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::Tracker;
+use kv_state::auth::Caller;
+use kv_state::machine::Command;
+use kv_state::machine::Reply;
+use kv_state::mvcc::HashKv;
+use kv_state::mvcc::HashScan;
+use kv_state::mvcc::Store;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.
@@ -65,7 +65,7 @@ pub struct Member {
     /// database, and operators expect the same here.
     pub allocated: AtomicU64,
     /// Identifies the data set whose peak size is in `allocated`. Installing a snapshot changes this ID: see
-    /// [`Tables::id`](crate::storage::buffer::Tables::id).
+    /// [`Tables::id`](kv_storage::buffer::Tables::id).
     pub allocated_by: AtomicU64,
     /// The highest revision whose compaction `--keep-history` has postponed.
     pub postponed: AtomicI64,

@@ -12,16 +12,15 @@ use super::http;
 use super::http::Http;
 use super::member::Member;
 use super::session::Credentials;
-use crate::cli::headers;
-use crate::cli::terminal;
-use crate::cli::terminal::Terminal;
-use crate::net;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::Settings;
-use crate::net::Url;
-use crate::net::memory::HEADERS_BYTES;
-use crate::telemetry;
+use kv_cli::headers;
+use kv_cli::terminal;
+use kv_cli::terminal::Terminal;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_net::memory::HEADERS_BYTES;
+use kv_runtime::telemetry;
 
 /// The services of one client address.
 pub struct Router {
@@ -30,7 +29,7 @@ pub struct Router {
     pub http: Option<Arc<Http>>,
 }
 
-impl net::Service for Router {
+impl kv_net::Service for Router {
     type Body = Body;
 
     fn is_probe(&self, request: &Request<RequestBody>) -> bool {

@@ -10,14 +10,14 @@ use tracing::info;
 use tracing::warn;
 
 use super::config::Config;
-use crate::metrics;
-use crate::net::Dialer;
-use crate::net::Url;
-use crate::net::tls::Acceptor;
-use crate::net::tls::Endpoint;
-use crate::net::tls::Options;
-use crate::net::tls::make_certificate;
-use crate::runtime::blocking::blocking;
+use kv_base::metrics;
+use kv_net::Dialer;
+use kv_net::Url;
+use kv_net::tls::Acceptor;
+use kv_net::tls::Endpoint;
+use kv_net::tls::Options;
+use kv_net::tls::make_certificate;
+use kv_runtime::blocking::blocking;
 
 const DAY: i64 = 24 * 3600;
 

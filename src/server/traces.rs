@@ -14,18 +14,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::warn;
 
-use crate::client::Client;
-use crate::client::Config;
-use crate::client::collector::Attribute;
-use crate::client::collector::Export;
-use crate::client::collector::Resource;
-use crate::client::collector::ResourceSpans;
-use crate::client::collector::Scope;
-use crate::client::collector::ScopeSpans;
-use crate::client::collector::Span;
-use crate::client::collector::SpanStatus;
-use crate::release::VERSION;
-use crate::rpc::Method;
+use kv_base::release::VERSION;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::collector::Attribute;
+use kv_client::collector::Export;
+use kv_client::collector::Resource;
+use kv_client::collector::ResourceSpans;
+use kv_client::collector::Scope;
+use kv_client::collector::ScopeSpans;
+use kv_client::collector::Span;
+use kv_client::collector::SpanStatus;
+use kv_net::rpc::Method;
 
 /// Maximum number of spans that wait to be exported: the default of OpenTelemetry's batch processor, which etcd uses.
 const MAX_QUEUED_SPANS: usize = 2048;

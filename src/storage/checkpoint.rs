@@ -1,6 +1,6 @@
 //! The checkpoint file, which lets a member start without reading every record: a header, then blocks.
 //!
-//! `mvcc/checkpoint.rs` defines the contents of the blocks. The file is written under a temporary name and renamed
+//! `state/mvcc/checkpoint.rs` defines the contents of the blocks. The file is written under a temporary name and renamed
 //! when it is complete and durable, so a crash leaves either the old or the new file. Each frame's checksum continues
 //! that of the previous frame, so a missing, duplicated or reordered frame is detected.
 //!
@@ -14,12 +14,12 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::Result;
 use super::disk::Disk;
 use super::disk::File;
 use super::disk::remove_if_there;
-use super::free_space;
-use crate::error::Fault;
+use kv_base::Fault;
+use kv_base::disk_space;
+use kv_base::tables::Result;
 
 const FILE: &str = "index";
 pub const UNFINISHED: &str = "index.tmp";
@@ -86,7 +86,7 @@ impl Writer {
         // Some network file systems always report 0.
         let free = disk.free(dir).filter(|(free, _)| *free > 0);
         if free
-            .is_some_and(|(free, size)| free < free_space::full(size) + SYNC_BYTES.min(size / 64))
+            .is_some_and(|(free, size)| free < disk_space::full(size) + SYNC_BYTES.min(size / 64))
         {
             return Err(no_space(dir));
         }
@@ -95,7 +95,7 @@ impl Writer {
         let header = header(owner, applied);
         file.write_at(&header, 0)?;
         Ok(Writer {
-            min_free: free.map_or(0, |(_, size)| free_space::low(size) / 4 * 5),
+            min_free: free.map_or(0, |(_, size)| disk_space::low(size) / 4 * 5),
             disk,
             dir: dir.to_path_buf(),
             file,
@@ -302,9 +302,9 @@ fn damaged(path: &Path, reason: &str) -> Fault {
 mod tests {
     use std::time::Duration;
 
-    use super::super::disk::sim::SimDisk;
     use super::*;
-    use crate::runtime::wait::inject_delay;
+    use crate::testing::sim_disk::SimDisk;
+    use kv_runtime::testing::wait::inject_delay;
 
     const OWNER: Owner = Owner {
         cluster_id: 1,

@@ -3,8 +3,6 @@
 //! A write, creation, rename or removal is only guaranteed to survive a power loss after a sync: [`File::sync`] for
 //! contents, [`Disk::sync_dir`] for names. Files are created with mode 0600, directories with 0700.
 
-pub mod sim;
-
 use std::any::Any;
 use std::fs;
 use std::fs::DirBuilder;
@@ -21,11 +19,11 @@ use std::sync::Arc;
 use rustix::fs::Advice;
 use rustix::fs::FallocateFlags;
 
-use super::Result;
 use super::engine;
 use super::engine::Kind;
 use super::engine::OpenEngine;
-use crate::error::Fault;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The name of the lock file that is used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";
@@ -82,7 +80,7 @@ pub trait File: Send + Sync + 'static {
 
 /// An exclusive lock on a directory. It is released when dropped or when the process exits.
 pub struct DirLock {
-    _held: Box<dyn Any + Send + Sync>,
+    pub(crate) _held: Box<dyn Any + Send + Sync>,
 }
 
 /// Locks a directory of the real file system. See [`Disk::lock`].
@@ -125,7 +123,7 @@ pub fn is_missing(fault: &Fault) -> bool {
     matches!(fault, Fault::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
-fn in_use(dir: &Path) -> Fault {
+pub(crate) fn in_use(dir: &Path) -> Fault {
     Fault::InUse(format!(
         "directory {} is in use by another process",
         dir.display()

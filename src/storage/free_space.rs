@@ -17,7 +17,10 @@ use std::sync::atomic::Ordering;
 
 use super::disk::Disk;
 use super::disk::File;
-use crate::metrics;
+use kv_base::disk_space::LOW_BYTES;
+use kv_base::disk_space::full;
+use kv_base::disk_space::low;
+use kv_base::metrics;
 
 /// The name of the reserve file. It is hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
@@ -26,10 +29,6 @@ const RESERVE: &str = ".reserve";
 /// this name.
 const PROBE: &str = ".kv-probe";
 
-/// A disk with fewer free bytes than this is low on space. They are enough for a few log segments and for one flush of
-/// the storage engine.
-const LOW_BYTES: u64 = 64 << 20;
-
 /// The [room](FreeSpace::room) on a large disk that has only the reserve left.
 pub const RESERVE_ROOM: u64 = LOW_BYTES / 4;
 
@@ -37,23 +36,10 @@ pub const RESERVE_ROOM: u64 = LOW_BYTES / 4;
 /// example after one request has deleted millions of keys.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
-/// The free bytes below which a disk of `size` bytes counts as low on space.
-pub fn low(size: u64) -> u64 {
-    LOW_BYTES.min(size / 8)
-}
-
 /// Returns the size of the reserve file on a disk of `size` bytes.
 fn reserve(size: u64) -> u64 {
     low(size) / 2
 }
-
-/// The free bytes below which a disk of `size` bytes counts as full.
-pub fn full(size: u64) -> u64 {
-    low(size) / 4
-}
-
-/// The error that a member reports in its status while its disk is low on space.
-pub const WARNING: &str = "the disk of this member is nearly full";
 
 pub struct FreeSpace {
     disk: Arc<dyn Disk>,
@@ -255,7 +241,7 @@ fn can_allocate(disk: &dyn Disk, dir: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use crate::testing::sim_disk::SimDisk;
 
     const SIZE: u64 = 1 << 30;
     const RESERVED: u64 = LOW_BYTES / 2;

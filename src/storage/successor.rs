@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::Result;
 use super::buffer;
 use super::buffer::Tables;
 use super::checkpoint;
@@ -22,7 +21,8 @@ use super::disk::is_missing;
 use super::disk::remove_if_there;
 use super::engine::Kind;
 use super::engine::OpenEngine;
-use crate::error::Fault;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "next.";
@@ -239,13 +239,13 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::runtime::blocking::SimScheduler;
-    use crate::storage::Batch;
-    use crate::storage::Table;
-    use crate::storage::View;
-    use crate::storage::disk::RealDisk;
-    use crate::storage::disk::sim::SimDisk;
-    use crate::storage::engine;
+    use crate::disk::RealDisk;
+    use crate::engine;
+    use crate::testing::sim_disk::SimDisk;
+    use kv_base::tables::Batch;
+    use kv_base::tables::Table;
+    use kv_base::tables::View;
+    use kv_runtime::blocking::SimScheduler;
 
     struct Scratch(PathBuf);
 

@@ -4,7 +4,7 @@
     guards.py KV            runs the checks; a check whose tool is missing is skipped with a message
     guards.py KV --update   writes the measured instructions and allocations into guards.json
 
-The cost of a page at 200k keys versus 2k keys is checked in src/mvcc/index/tests.rs, by counting index nodes.
+The cost of a page at 200k keys versus 2k keys is checked in src/state/mvcc/index/tests.rs, by counting index nodes.
 """
 
 import json

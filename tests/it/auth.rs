@@ -22,14 +22,14 @@ use futures_util::stream;
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
-use kv::net::Dialer;
-use kv::net::Target;
-use kv::net::Url;
-use kv::proto::authpb::Permission;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::*;
-use kv::rpc::Method;
-use kv::rpc::Shape;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::*;
+use kv_net::Dialer;
+use kv_net::Target;
+use kv_net::Url;
+use kv_net::rpc::Method;
+use kv_net::rpc::Shape;
 use prost::Message;
 use prost::bytes::Buf;
 use prost::bytes::BufMut;
@@ -139,7 +139,7 @@ struct TlsConnector {
 }
 
 impl tower_service::Service<Uri> for TlsConnector {
-    type Response = TokioIo<kv::net::Stream>;
+    type Response = TokioIo<kv_net::Stream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 

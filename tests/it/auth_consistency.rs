@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::watch_client::WatchClient;
-use kv::proto::etcdserverpb::*;
-use kv::rpc::Method;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::watch_client::WatchClient;
+use kv_api::etcdserverpb::*;
+use kv_net::rpc::Method;
 use prost::Message;
 use tonic::Status;
 use tonic::Streaming;

@@ -7,20 +7,20 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::*;
-use kv::proto::healthpb::HealthCheckRequest;
-use kv::proto::kvpb::OriginsRequest;
-use kv::proto::kvpb::RevisionAtRequest;
-use kv::proto::kvpb::origins_request::Change;
-use kv::proto::v3electionpb::CampaignRequest;
-use kv::proto::v3electionpb::LeaderKey;
-use kv::proto::v3electionpb::LeaderRequest;
-use kv::proto::v3electionpb::ProclaimRequest;
-use kv::proto::v3electionpb::ResignRequest;
-use kv::proto::v3lockpb::LockRequest;
-use kv::proto::v3lockpb::UnlockRequest;
-use kv::rpc::Method;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::*;
+use kv_api::healthpb::HealthCheckRequest;
+use kv_api::kvpb::OriginsRequest;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_api::kvpb::origins_request::Change;
+use kv_api::v3electionpb::CampaignRequest;
+use kv_api::v3electionpb::LeaderKey;
+use kv_api::v3electionpb::LeaderRequest;
+use kv_api::v3electionpb::ProclaimRequest;
+use kv_api::v3electionpb::ResignRequest;
+use kv_api::v3lockpb::LockRequest;
+use kv_api::v3lockpb::UnlockRequest;
+use kv_net::rpc::Method;
 use prost::Message;
 use request_op::Request;
 
@@ -434,7 +434,7 @@ fn rows(method: Method) -> Vec<Row> {
                 row(ask(2, ""), root()),
             ]
         }
-        Method::Follow => vec![row(kv::proto::kvpb::FollowRequest::default(), root())],
+        Method::Follow => vec![row(kv_api::kvpb::FollowRequest::default(), root())],
         Method::Origins => {
             let ask = |span: &Span| {
                 let (key, revision) = (span.0.into(), 2);

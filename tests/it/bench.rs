@@ -18,27 +18,27 @@ use http_body_util::BodyExt;
 use http_body_util::Full;
 use http_body_util::StreamBody;
 use http_body_util::combinators::UnsyncBoxBody;
-use kv::client::Client;
-use kv::client::Config;
-use kv::net::Bound;
-use kv::net::Remote;
-use kv::net::RequestBody;
-use kv::net::Service;
-use kv::net::Settings;
-use kv::net::Url;
-use kv::proto::etcdserverpb::AuthEnableRequest;
-use kv::proto::etcdserverpb::AuthUserAddRequest;
-use kv::proto::etcdserverpb::AuthUserGrantRoleRequest;
-use kv::proto::etcdserverpb::PutResponse;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RangeResponse;
-use kv::proto::etcdserverpb::WatchRequest;
-use kv::proto::etcdserverpb::WatchResponse;
-use kv::proto::etcdserverpb::watch_request::RequestUnion;
-use kv::rpc::Encoding;
-use kv::rpc::Method;
-use kv::rpc::head;
-use kv::rpc::message;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::PutResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::WatchRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_client::Client;
+use kv_client::Config;
+use kv_net::Bound;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Service;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Method;
+use kv_net::rpc::head;
+use kv_net::rpc::message;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -369,7 +369,7 @@ impl FaultyProxy {
             tls: None,
         };
         let stop = CancellationToken::new();
-        tokio::spawn(kv::net::serve(
+        tokio::spawn(kv_net::serve(
             bound,
             Arc::new(proxy),
             settings,
@@ -452,7 +452,7 @@ impl FaultyProxy {
         let mut requests =
             Streaming::new_request(decoder, request.into_body(), None, Some(MAX_MESSAGE_BYTES));
         let (answers, stream) = mpsc::unbounded_channel();
-        let (output, mut events) = kv::client::Output::new(1000, 1 << 30);
+        let (output, mut events) = kv_client::Output::new(1000, 1 << 30);
         let proxy = self.clone();
         tokio::spawn(async move {
             let watch = proxy.client.watch();

@@ -16,15 +16,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::lease_client::LeaseClient;
-use kv::proto::etcdserverpb::watch_client::WatchClient;
-use kv::proto::mvccpb::KeyValue;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::lease_client::LeaseClient;
+use kv_api::etcdserverpb::watch_client::WatchClient;
+use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 

@@ -1,34 +1,34 @@
 //! Restarting from an index checkpoint plus the later records gives the same state as reading all records. This holds
 //! for every later flush of the tables, regardless of what was compacted and reclaimed since the checkpoint.
 
-use kv::lease::LeaseId;
-use kv::machine::Command;
-use kv::machine::Context;
-use kv::machine::Machine;
-use kv::machine::Options;
-use kv::machine::command;
-use kv::mvcc::Audit;
-use kv::mvcc::Checkpoint;
-use kv::mvcc::Loaded;
-use kv::mvcc::Progress;
-use kv::mvcc::audit::Next;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseRevokeRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::proto::kvpb::Origin;
-use kv::storage::Batch;
-use kv::storage::Engine;
-use kv::storage::Pair;
-use kv::storage::Table;
-use kv::storage::View;
-use kv::storage::engine::memory::Memory;
-use kv::storage::prefetch;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::kvpb::Origin;
+use kv_base::tables::Batch;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::machine::Context;
+use kv_state::machine::Machine;
+use kv_state::machine::Options;
+use kv_state::machine::command;
+use kv_state::mvcc::Audit;
+use kv_state::mvcc::Checkpoint;
+use kv_state::mvcc::Loaded;
+use kv_state::mvcc::Progress;
+use kv_state::mvcc::audit::Next;
+use kv_storage::engine::memory::Memory;
+use kv_storage::prefetch;
 
 const LEASES: i64 = 6;
 

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use kv::client::Client;
-use kv::client::Config;
-use kv::client::QueueEntry;
-use kv::client::Session;
-use kv::client::Watcher;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use kv::proto::etcdserverpb::MemberAddRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::WatchCreateRequest;
-use kv::proto::etcdserverpb::cluster_client::ClusterClient;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::MemberAddRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::cluster_client::ClusterClient;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::QueueEntry;
+use kv_client::Session;
+use kv_client::Watcher;
 use tokio::io::AsyncReadExt;
 
 use crate::support::Server;
@@ -240,7 +240,7 @@ async fn calls_wait_for_a_server_until_their_deadline() {
         .put(request)
         .await
         .expect_err("no server");
-    assert_eq!(error, kv::client::Error::DeadlineExceeded);
+    assert_eq!(error, kv_client::Error::DeadlineExceeded);
     let starting = tokio::task::spawn_blocking(move || {
         server.restart();
         server

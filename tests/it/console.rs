@@ -14,15 +14,15 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
-use kv::net::Dialer;
-use kv::net::Page;
-use kv::net::Url;
-use kv::net::tls::Options;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::request_op;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::request_op;
+use kv_net::Dialer;
+use kv_net::Page;
+use kv_net::Url;
+use kv_net::tls::Options;
 use serde_json::Value;
 use serde_json::json;
 
@@ -74,7 +74,7 @@ impl Browser {
         for (name, value) in headers {
             request.headers_mut().insert(*name, value.parse().unwrap());
         }
-        let (runtime, target) = (kv::runtime::threads::runtime().unwrap(), url.target());
+        let (runtime, target) = (kv_runtime::threads::runtime().unwrap(), url.target());
         runtime
             .block_on(
                 self.dialer
@@ -468,7 +468,7 @@ fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
             ..Default::default()
         })),
     };
-    kv::runtime::threads::runtime().unwrap().block_on(async {
+    kv_runtime::threads::runtime().unwrap().block_on(async {
         // This channel sends no keepalive pings, which a debug build may not answer during such a transaction.
         let mut kv = KvClient::new(server.channel());
         for first in (0..100_000).step_by(20_000) {

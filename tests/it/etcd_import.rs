@@ -11,20 +11,20 @@ use std::process::Output;
 use std::time::Duration;
 use std::time::Instant;
 
-use kv::error::Fault;
-use kv::etcd_files::database::Database;
-use kv::etcd_files::directory::Directory;
-use kv::etcd_files::directory::Rules;
-use kv::machine;
-use kv::machine::Context;
-use kv::machine::Machine;
-use kv::proto::etcdserverpb::AuthRoleAddRequest;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseRevokeRequest;
-use kv::proto::kvpb::LogEntry;
-use kv::proto::kvpb::RequestHeader;
-use kv::storage::Write;
+use kv_api::etcdserverpb::AuthRoleAddRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::kvpb::LogEntry;
+use kv_api::kvpb::RequestHeader;
+use kv_base::Fault;
+use kv_base::tables::Write;
+use kv_etcd_files::database::Database;
+use kv_etcd_files::directory::Directory;
+use kv_etcd_files::directory::Rules;
+use kv_state::machine;
+use kv_state::machine::Context;
+use kv_state::machine::Machine;
 
 use crate::support::Server;
 use crate::support::TempDir;
@@ -847,7 +847,7 @@ fn cluster_continues_etcds_log(roles: [&str; 3]) {
     let state_hash = |server: &Server| {
         let path = server.log_path().with_file_name("snapshot");
         ctl(server, &["snapshot", "save", &path.to_string_lossy()]);
-        let mut import = kv::machine::snapshot::Import::new();
+        let mut import = kv_state::machine::snapshot::Import::new();
         let bytes = fs::read(path).expect("a snapshot");
         import.push(&bytes[..bytes.len() - 32]).expect("valid");
         import

@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
-use kv::etcd_files::directory::Directory;
-use kv::etcd_files::messages::ConfChange;
-use kv::etcd_files::messages::Entry;
-use kv::etcd_files::messages::Record;
-use kv::etcd_files::wal;
-use kv::machine::Command;
-use kv::machine::Machine;
-use kv::proto::authpb::Permission;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::alarm_request::AlarmAction;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::proto::etcdserverpb::*;
-use kv::proto::kvpb::InternalRaftRequest;
-use kv::proto::kvpb::RequestHeader;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb::InternalRaftRequest;
+use kv_api::kvpb::RequestHeader;
+use kv_etcd_files::directory::Directory;
+use kv_etcd_files::messages::ConfChange;
+use kv_etcd_files::messages::Entry;
+use kv_etcd_files::messages::Record;
+use kv_etcd_files::wal;
+use kv_state::machine::Command;
+use kv_state::machine::Machine;
 use prost::Message;
 
 use crate::etcd_import::Fixture;

@@ -13,21 +13,32 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use std::time::Instant;
 
-use kv::client::Client;
-use kv::client::Config;
-use kv::error::ApiError;
-use kv::error::Unlisted;
-use kv::machine::follow::Fence;
-use kv::machine::follow::Stage;
-use kv::net::Dialer;
-use kv::net::tls::Options;
-use kv::proto::etcdserverpb::alarm_request::AlarmAction;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::proto::etcdserverpb::*;
-use kv::proto::kvpb::FollowRequest;
-use kv::proto::kvpb::follow_request::Step;
-use kv::proto::mvccpb::Event;
-use kv::proto::mvccpb::KeyValue;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::HashKvRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::LeaseStatus;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::fence::Fence;
+use kv_api::fence::Stage;
+use kv_api::kvpb::FollowRequest;
+use kv_api::kvpb::follow_request::Step;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::KeyValue;
+use kv_client::Client;
+use kv_client::Config;
+use kv_net::Dialer;
+use kv_net::tls::Options;
 use tokio::task::JoinHandle;
 
 use crate::server::metric;
@@ -115,7 +126,7 @@ impl Cluster {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    async fn put(&self, key: &str, lease: i64) -> kv::client::Result<i64> {
+    async fn put(&self, key: &str, lease: i64) -> kv_client::Result<i64> {
         let response = self.client.kv().put(put(key, lease)).await?;
         Ok(response.header.unwrap().revision)
     }
@@ -526,12 +537,12 @@ async fn copy_rejects_writes_and_keeps_leases_until_the_cut_over() {
         };
         new.client.maintenance().follow(request).await.map(drop)
     };
-    let granted = vec![kv::proto::kvpb::LeaseRecord {
+    let granted = vec![kv_api::kvpb::LeaseRecord {
         id: 2,
         ttl: 4,
         ..Default::default()
     }];
-    let leases = kv::proto::kvpb::FollowLeases {
+    let leases = kv_api::kvpb::FollowLeases {
         granted,
         revoked: vec![1],
     };

@@ -8,9 +8,9 @@ use std::time::Instant;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
-use kv::net::tls::Acceptor;
-use kv::net::tls::Endpoint;
-use kv::rpc::Method;
+use kv_net::rpc::Method;
+use kv_net::tls::Acceptor;
+use kv_net::tls::Endpoint;
 use x509_parser::pem::parse_x509_pem;
 
 use crate::auth::World;

@@ -13,8 +13,8 @@ use std::time::Duration;
 use std::time::Instant;
 
 use fastrand::Rng;
-use kv::server::config::Config;
-use kv::server::file;
+use kv_server::config::Config;
+use kv_server::config::config_file;
 
 use crate::support::Server;
 use crate::support::TempDir;
@@ -242,7 +242,7 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     for _ in 0..3000 {
         let settings = mutate(&mut random, example.as_bytes());
         std::fs::write(&path, &settings).expect("a file");
-        let checked = file::load(&path).and_then(|typed| Config::check(&typed).map(|_| ()));
+        let checked = config_file::load(&path).and_then(|typed| Config::check(&typed).map(|_| ()));
         match checked {
             Ok(()) => good += 1,
             Err(reason) => {

@@ -7,12 +7,12 @@
 
 use std::time::Instant;
 
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::request_op::Request;
 use tonic::transport::Channel;
 
 use crate::disk_faults::files_below;

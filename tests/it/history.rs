@@ -1,20 +1,20 @@
 //! `history`, `blame`, `log`, `undo` and `get --at`. tests/migration/test_history.py runs them against the real etcd.
 
-use kv::client::Client;
-use kv::client::Config;
-use kv::client::history;
-use kv::client::history::Error;
-use kv::client::history::Filter;
-use kv::client::history::Keys;
-use kv::client::history::Plan;
-use kv::client::history::Target;
-use kv::client::history::Undo;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::history;
+use kv_client::history::Error;
+use kv_client::history::Filter;
+use kv_client::history::Keys;
+use kv_client::history::Plan;
+use kv_client::history::Target;
+use kv_client::history::Undo;
 
 use crate::commands::Fixture;
 use crate::support::Server;

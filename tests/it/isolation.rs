@@ -5,17 +5,17 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 use std::time::Instant;
 
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::MemberRemoveRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::StatusRequest;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::cluster_client::ClusterClient;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kv::proto::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::MemberRemoveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::cluster_client::ClusterClient;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::request_op::Request;
 
 use crate::cluster::added;
 use crate::cluster::count;

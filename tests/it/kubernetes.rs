@@ -9,15 +9,28 @@ use std::process::Command;
 use std::process::Stdio;
 use std::time::Duration;
 
-use kv::client::Client;
-use kv::client::Config;
-use kv::error::ApiError;
-use kv::net::Dialer;
-use kv::net::Url;
-use kv::net::tls::Options;
-use kv::proto::authpb::UserAddOptions;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::*;
+use kv_api::authpb::UserAddOptions;
+use kv_api::authpb::permission::Type;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthRoleAddRequest;
+use kv_api::etcdserverpb::AuthRoleGetRequest;
+use kv_api::etcdserverpb::AuthStatusRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserDeleteRequest;
+use kv_api::etcdserverpb::AuthUserGetRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::MemberAddRequest;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::MemberPromoteRequest;
+use kv_api::etcdserverpb::MemberRemoveRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_client::Client;
+use kv_client::Config;
+use kv_net::Dialer;
+use kv_net::Url;
+use kv_net::tls::Options;
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
 
@@ -368,7 +381,7 @@ async fn kamaji_tenants_are_isolated() {
         .expect("its own");
     let all = green.kv().range(range("/green/", "/green0")).await;
     assert_eq!(all.expect("its own").count, 1);
-    let is_denied = |result: kv::client::Result<RangeResponse>| {
+    let is_denied = |result: kv_client::Result<RangeResponse>| {
         result.is_err_and(|error| error.is(ApiError::PermissionDenied))
     };
     assert!(is_denied(red.kv().range(range("/green/", "/green0")).await));

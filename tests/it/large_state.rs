@@ -5,12 +5,13 @@ use std::fs;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream;
-use kv::machine::snapshot;
-use kv::proto::authpb::permission::Type;
-use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use kv::proto::etcdserverpb::*;
-use kv::rpc::Method;
-use kv::storage::Table;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::*;
+use kv_api::snapshot::DIGEST_BYTES;
+use kv_base::tables::Table;
+use kv_net::rpc::Method;
+use kv_state::machine::snapshot;
 use prost::Message;
 use tonic::transport::Channel;
 
@@ -201,7 +202,7 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
     while let Some(response) = responses.message().await.expect("no error") {
         file.extend(response.blob);
     }
-    file.truncate(file.len() - snapshot::DIGEST_BYTES as usize);
+    file.truncate(file.len() - DIGEST_BYTES as usize);
     let mut saved = Vec::new();
     let read = snapshot::read(&mut &file[..], &mut |batch| {
         let leases = batch.writes.iter().filter(|it| it.table() == Table::Leases);

@@ -17,31 +17,31 @@ use hyper::client::conn::http2;
 use hyper_util::rt::TokioExecutor;
 use hyper_util::rt::TokioIo;
 
-use kv::proto::etcdserverpb::AuthEnableRequest;
-use kv::proto::etcdserverpb::AuthUserAddRequest;
-use kv::proto::etcdserverpb::AuthUserGrantRoleRequest;
-use kv::proto::etcdserverpb::Compare;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
-use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::SnapshotRequest;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::auth_client::AuthClient;
-use kv::proto::etcdserverpb::compare::CompareResult;
-use kv::proto::etcdserverpb::compare::CompareTarget;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::lease_client::LeaseClient;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::proto::healthpb::HealthCheckRequest;
-use kv::proto::txn::MAX_DEPTH;
-use kv::proto::v3electionpb::LeaderRequest;
-use kv::proto::v3electionpb::election_client::ElectionClient;
-use kv::proto::v3lockpb::LockRequest;
-use kv::rpc::Encoding;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::SnapshotRequest;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::auth_client::AuthClient;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::lease_client::LeaseClient;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::healthpb::HealthCheckRequest;
+use kv_api::txn::MAX_DEPTH;
+use kv_api::v3electionpb::LeaderRequest;
+use kv_api::v3electionpb::election_client::ElectionClient;
+use kv_api::v3lockpb::LockRequest;
+use kv_net::rpc::Encoding;
 use prost::Message;
 use prost::encoding::encode_varint;
 use tokio_stream::wrappers::ReceiverStream;
@@ -336,7 +336,7 @@ fn malformed_calls_get_the_errors_of_grpc_go() {
 }
 
 fn gzipped(request: &impl Message) -> Vec<u8> {
-    let frame = kv::rpc::message::encode(request, Encoding::Gzip);
+    let frame = kv_net::rpc::message::encode(request, Encoding::Gzip);
     frame.expect("a frame").to_vec()
 }
 

@@ -6,73 +6,74 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv::auth::Who;
-use kv::error::Error;
-use kv::lease::LeaseId;
-use kv::lease::Renewal;
-use kv::machine::Command;
-use kv::machine::Context;
-use kv::machine::Effect;
-use kv::machine::Machine;
-use kv::machine::Options;
-use kv::machine::Outcome;
-use kv::machine::Reply;
-use kv::machine::command;
-use kv::machine::command::Quota;
-use kv::machine::founding;
-use kv::machine::snapshot;
-use kv::mvcc::Event;
-use kv::mvcc::EventType;
-use kv::mvcc::Progress;
-use kv::proto::authpb::Permission;
-use kv::proto::etcdserverpb::AlarmRequest;
-use kv::proto::etcdserverpb::AuthDisableRequest;
-use kv::proto::etcdserverpb::AuthEnableRequest;
-use kv::proto::etcdserverpb::AuthRoleAddRequest;
-use kv::proto::etcdserverpb::AuthRoleDeleteRequest;
-use kv::proto::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv::proto::etcdserverpb::AuthUserAddRequest;
-use kv::proto::etcdserverpb::AuthUserChangePasswordRequest;
-use kv::proto::etcdserverpb::AuthUserDeleteRequest;
-use kv::proto::etcdserverpb::AuthUserGrantRoleRequest;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::Compare;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseCheckpoint;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseRevokeRequest;
-use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::compare::CompareTarget;
-use kv::proto::etcdserverpb::compare::TargetUnion;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::proto::kvpb::Attributes;
-use kv::proto::kvpb::AuthenticateRequest;
-use kv::proto::kvpb::ClusterMemberAttrSetRequest;
-use kv::proto::kvpb::ClusterVersionSetRequest;
-use kv::proto::kvpb::DowngradeInfoSetRequest;
-use kv::proto::kvpb::LeaseCheckpointRequest;
-use kv::proto::kvpb::LeaseExpireRequest;
-use kv::proto::kvpb::Membership;
-use kv::proto::kvpb::Origin;
-use kv::proto::kvpb::Proposal;
-use kv::proto::kvpb::V2Action;
-use kv::proto::kvpb::V2Request;
-use kv::proto::kvpb::membership::Config;
-use kv::proto::kvpb::membership::Node;
-use kv::runtime::clock::Uptime;
-use kv::storage::Batch;
-use kv::storage::Budget;
-use kv::storage::Engine;
-use kv::storage::Pair;
-use kv::storage::Table;
-use kv::storage::View;
-use kv::storage::engine::memory::Memory;
-use kv::storage::prefetch;
-use kv::v2;
+use kv_api::authpb::Permission;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AuthDisableRequest;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthRoleAddRequest;
+use kv_api::etcdserverpb::AuthRoleDeleteRequest;
+use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserChangePasswordRequest;
+use kv_api::etcdserverpb::AuthUserDeleteRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseCheckpoint;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::kvpb::Attributes;
+use kv_api::kvpb::AuthenticateRequest;
+use kv_api::kvpb::ClusterMemberAttrSetRequest;
+use kv_api::kvpb::ClusterVersionSetRequest;
+use kv_api::kvpb::DowngradeInfoSetRequest;
+use kv_api::kvpb::LeaseCheckpointRequest;
+use kv_api::kvpb::LeaseExpireRequest;
+use kv_api::kvpb::Membership;
+use kv_api::kvpb::Origin;
+use kv_api::kvpb::Proposal;
+use kv_api::kvpb::V2Action;
+use kv_api::kvpb::V2Request;
+use kv_api::kvpb::membership::Config;
+use kv_api::kvpb::membership::Node;
+use kv_api::snapshot::BLOCK_BYTES;
+use kv_base::Uptime;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_state::auth::Who;
+use kv_state::lease::LeaseId;
+use kv_state::lease::Renewal;
+use kv_state::machine::Command;
+use kv_state::machine::Context;
+use kv_state::machine::Effect;
+use kv_state::machine::Machine;
+use kv_state::machine::Options;
+use kv_state::machine::Outcome;
+use kv_state::machine::Reply;
+use kv_state::machine::command;
+use kv_state::machine::command::Quota;
+use kv_state::machine::founding;
+use kv_state::machine::snapshot;
+use kv_state::mvcc::Event;
+use kv_state::mvcc::EventType;
+use kv_state::mvcc::Progress;
+use kv_state::v2;
+use kv_storage::engine::memory::Memory;
+use kv_storage::prefetch;
 
 use super::mvcc::read_ranges;
 use super::transcript;
@@ -249,7 +250,7 @@ fn export(machine: &Machine, view: &dyn View) -> (Vec<u8>, u64) {
         assert_eq!(export.remaining(), Some(left));
     }
     assert_eq!(bytes.len() as u64, total);
-    assert_eq!(total % snapshot::BLOCK_BYTES, 0);
+    assert_eq!(total % BLOCK_BYTES, 0);
     (bytes, total)
 }
 
@@ -389,7 +390,7 @@ impl Session {
         match name {
             "tick" => {
                 let text = words.text(0);
-                let step = kv::text::parse_duration(text).expect("a duration");
+                let step = kv_base::text::parse_duration(text).expect("a duration");
                 member.now = member.now + step;
                 member.machine.lessor.scan(member.now, Duration::ZERO);
                 String::new()
@@ -451,7 +452,7 @@ impl Session {
             }
             "members" => {
                 let members = member.machine.member_list();
-                let line = |m: &kv::proto::etcdserverpb::Member| {
+                let line = |m: &kv_api::etcdserverpb::Member| {
                     let (name, learner) = (&m.name, m.is_learner);
                     let (peers, clients) = (m.peer_ur_ls.join(","), m.client_ur_ls.join(","));
                     format!(
@@ -652,7 +653,7 @@ fn parse_txn(rest: &str) -> TxnRequest {
     let (condition, branches) = rest.split_once(" then ").expect("if KEY then ...");
     let (success, failure) = branches.split_once(" else ").unwrap_or((branches, ""));
     let exists = Compare {
-        result: kv::proto::etcdserverpb::compare::CompareResult::Greater as i32,
+        result: kv_api::etcdserverpb::compare::CompareResult::Greater as i32,
         target: CompareTarget::Version as i32,
         key: condition.trim_start_matches("if ").into(),
         range_end: Vec::new(),
@@ -726,7 +727,7 @@ fn render_range(member: &Member, words: &Words<'_>) -> String {
     match member.machine.store.range(&member.engine, &request) {
         Err(error) => format!("error: {error}\n"),
         Ok(reply) => {
-            let line = |kv: &kv::proto::mvccpb::KeyValue| {
+            let line = |kv: &kv_api::mvccpb::KeyValue| {
                 let (key, value) = (text(&kv.key), text(&kv.value));
                 let (version, modified, lease) = (kv.version, kv.mod_revision, kv.lease);
                 format!("{key}={value} mod={modified} version={version} lease={lease}\n")
@@ -800,7 +801,7 @@ fn render_reply(reply: &Reply) -> String {
     }
 }
 
-fn revision(header: &Option<kv::proto::etcdserverpb::ResponseHeader>) -> i64 {
+fn revision(header: &Option<kv_api::etcdserverpb::ResponseHeader>) -> i64 {
     let header = header.as_ref().expect("a header");
     assert_eq!(
         (header.cluster_id, header.member_id, header.raft_term),
@@ -1133,7 +1134,7 @@ fn snapshot_chunks_stay_small_when_value_sizes_jump() {
 struct WithoutTree<'a>(&'a Memory);
 
 impl View for WithoutTree<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> kv::storage::Result<Option<bytes::Bytes>> {
+    fn get(&self, table: Table, key: &[u8]) -> kv_base::tables::Result<Option<bytes::Bytes>> {
         self.0.get(table, key)
     }
 
@@ -1143,7 +1144,7 @@ impl View for WithoutTree<'_> {
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
-    ) -> kv::storage::Result<Vec<Pair>> {
+    ) -> kv_base::tables::Result<Vec<Pair>> {
         assert_ne!(table, Table::V2, "this takes as long as there are keys");
         self.0.scan_page(table, from, to, budget)
     }

@@ -38,7 +38,6 @@ mod install;
 mod isolation;
 mod kubernetes;
 mod large_state;
-mod layers;
 mod limits;
 mod local_cluster;
 mod locks;

@@ -6,10 +6,10 @@
 use std::fs;
 use std::time::Duration;
 
-use kv::net::Dialer;
-use kv::net::Url;
-use kv::proto::etcdserverpb::MemberListRequest;
-use kv::proto::etcdserverpb::cluster_client::ClusterClient;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::cluster_client::ClusterClient;
+use kv_net::Dialer;
+use kv_net::Url;
 use tokio::time::timeout;
 
 use crate::cluster::count;

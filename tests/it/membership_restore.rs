@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use kv::proto::etcdserverpb::MoveLeaderRequest;
-use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::MoveLeaderRequest;
+use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use crate::cluster::added;
 use crate::cluster::count;

@@ -7,21 +7,21 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kv::error::ApiError;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
-use kv::proto::etcdserverpb::LeaseRevokeRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::RequestOp;
-use kv::proto::etcdserverpb::TxnRequest;
-use kv::proto::etcdserverpb::kv_client::KvClient;
-use kv::proto::etcdserverpb::lease_client::LeaseClient;
-use kv::proto::etcdserverpb::request_op::Request;
-use kv::rpc::Encoding;
-use kv::rpc::message;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::lease_client::LeaseClient;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::message;
 use prost::Message;
 
 use crate::auth::create;
@@ -313,7 +313,7 @@ async fn unread_history_stays_below_the_limit() {
 /// Each connection stays within the bytes that are always granted, so only their number exhausts the memory.
 #[tokio::test]
 async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
-    kv::net::raise_file_limit();
+    kv_net::raise_file_limit();
     let mut member = Limited::start("memory-connections", &["--keep-history=1h"]).await;
     let mut kv = KvClient::new(member.server.channel());
     let stored = kv.put(put("other", 10)).await.expect("served").into_inner();
@@ -357,7 +357,7 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
 #[test]
 fn connections_are_closed_near_the_limit_while_the_member_starts() {
     const LIMIT: usize = 160 << 20;
-    kv::net::raise_file_limit();
+    kv_net::raise_file_limit();
     let (dir, elsewhere) = (
         TempDir::new("memory-start"),
         TempDir::new("memory-start-log"),

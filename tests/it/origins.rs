@@ -2,15 +2,21 @@
 
 use std::time::Duration;
 
-use kv::client::Client;
-use kv::client::Config;
-use kv::proto::etcdserverpb::*;
-use kv::proto::kvpb::Origin;
-use kv::proto::kvpb::OriginsRequest;
-use kv::proto::kvpb::RevisionAtRequest;
-use kv::proto::kvpb::RevisionAtResponse;
-use kv::proto::kvpb::origin::Kind;
-use kv::proto::kvpb::origins_request::Change;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::kvpb::Origin;
+use kv_api::kvpb::OriginsRequest;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_api::kvpb::RevisionAtResponse;
+use kv_api::kvpb::origin::Kind;
+use kv_api::kvpb::origins_request::Change;
+use kv_client::Client;
+use kv_client::Config;
 
 use crate::support::LONG_REQUESTS;
 use crate::support::Server;

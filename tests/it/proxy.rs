@@ -10,34 +10,34 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use kv::client::Client;
-use kv::client::Config;
-use kv::client::Endpoint;
-use kv::client::Output;
-use kv::client::Watcher;
-use kv::error::ApiError;
-use kv::net::Dialer;
-use kv::net::tls::Options;
-use kv::proto::authpb::Permission;
-use kv::proto::authpb::permission;
-use kv::proto::etcdserverpb::AuthEnableRequest;
-use kv::proto::etcdserverpb::AuthRoleAddRequest;
-use kv::proto::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv::proto::etcdserverpb::AuthUserAddRequest;
-use kv::proto::etcdserverpb::AuthUserGrantRoleRequest;
-use kv::proto::etcdserverpb::AuthUserRevokeRoleRequest;
-use kv::proto::etcdserverpb::AuthenticateRequest;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
-use kv::proto::etcdserverpb::LeaseKeepAliveResponse;
-use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use kv::proto::etcdserverpb::MemberListRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::StatusRequest;
-use kv::proto::etcdserverpb::WatchCreateRequest;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthRoleAddRequest;
+use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::AuthUserRevokeRoleRequest;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveResponse;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::Endpoint;
+use kv_client::Output;
+use kv_client::Watcher;
+use kv_net::Dialer;
+use kv_net::tls::Options;
 
 use crate::support::Server;
 use crate::support::TempDir;
@@ -216,7 +216,7 @@ async fn forwards_unary_and_streaming_calls() {
         while let Some(piece) = snapshot.next().await.expect("a whole snapshot") {
             file.extend(piece.blob);
         }
-        assert_eq!(kv::storage::engine::is_bbolt(&file), is_bbolt);
+        assert_eq!(kv_storage::engine::is_bbolt(&file), is_bbolt);
     }
     let refused = client.kv().put(PutRequest::default()).await;
     let refused = refused.expect_err("no key").to_string();
@@ -693,7 +693,7 @@ async fn revoked_permission_ends_reads_and_shared_watches() {
 /// One keep-alive stream, on which the test sends renewals one at a time.
 struct KeepAliveStream {
     asks: tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>,
-    answers: futures_util::stream::BoxStream<'static, kv::client::Result<LeaseKeepAliveResponse>>,
+    answers: futures_util::stream::BoxStream<'static, kv_client::Result<LeaseKeepAliveResponse>>,
 }
 
 impl KeepAliveStream {
@@ -706,7 +706,7 @@ impl KeepAliveStream {
         }
     }
 
-    async fn renew(&mut self, id: i64) -> kv::client::Result<i64> {
+    async fn renew(&mut self, id: i64) -> kv_client::Result<i64> {
         let ask = LeaseKeepAliveRequest { id };
         self.asks.send(ask).await.expect("an open stream");
         let answer = tokio::time::timeout(TIMEOUT, self.answers.next()).await;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use kv::client::Client;
-use kv::proto::etcdserverpb::LeaseGrantRequest;
-use kv::proto::etcdserverpb::MoveLeaderRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::etcdserverpb::RangeRequest;
-use kv::proto::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::MoveLeaderRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_client::Client;
 
 use crate::proxy::Proxy;
 use crate::proxy::TIMEOUT;

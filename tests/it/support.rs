@@ -1,8 +1,5 @@
 //! Test helpers that wait for conditions, and that start, kill, stop and restart real servers on loopback.
 
-#[path = "../../src/runtime/seed.rs"]
-mod seed;
-
 use std::fmt::Debug;
 use std::fmt::Display;
 use std::fs;
@@ -22,7 +19,7 @@ use std::time::Instant;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-pub use self::seed::test_seed;
+pub use kv_runtime::testing::seed::test_seed;
 
 /// The log line that shows that a server accepts requests.
 const READY: &str = "ready to serve client requests";

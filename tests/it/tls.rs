@@ -9,24 +9,24 @@ use bytes::Bytes;
 use http::Request;
 use http::Response;
 use http_body_util::Full;
-use kv::client::Client;
-use kv::client::Config;
-use kv::doctor::peer_objection;
-use kv::net::Address;
-use kv::net::Bound;
-use kv::net::Dialer;
-use kv::net::Remote;
-use kv::net::RequestBody;
-use kv::net::Service;
-use kv::net::Settings;
-use kv::net::Target;
-use kv::net::Url;
-use kv::net::tls::Acceptor;
-use kv::net::tls::Endpoint;
-use kv::net::tls::Options;
-use kv::net::tls::make_certificate;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::rpc::Method;
+use kv_api::etcdserverpb::PutRequest;
+use kv_client::Client;
+use kv_client::Config;
+use kv_ctl::doctor::peer_objection;
+use kv_net::Address;
+use kv_net::Bound;
+use kv_net::Dialer;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Service;
+use kv_net::Settings;
+use kv_net::Target;
+use kv_net::Url;
+use kv_net::rpc::Method;
+use kv_net::tls::Acceptor;
+use kv_net::tls::Endpoint;
+use kv_net::tls::Options;
+use kv_net::tls::make_certificate;
 use rcgen::BasicConstraints;
 use rcgen::CertificateParams;
 use rcgen::CertificateRevocationListParams;
@@ -177,7 +177,7 @@ pub fn greet(options: &Options) -> Target {
         )),
     };
     let stop = CancellationToken::new();
-    tokio::spawn(kv::net::serve(bound, Arc::new(Greeter), settings, stop));
+    tokio::spawn(kv_net::serve(bound, Arc::new(Greeter), settings, stop));
     url.target()
 }
 

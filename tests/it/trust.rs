@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use kv::client::Config;
+use kv_client::Config;
 
 use crate::support::Server;
 use crate::support::TempDir;

@@ -9,29 +9,29 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
-use kv::machine::Command;
-use kv::machine::Context;
-use kv::machine::Machine;
-use kv::machine::Options;
-use kv::machine::command;
-use kv::machine::snapshot::Export;
-use kv::proto::etcdserverpb::CompactionRequest;
-use kv::proto::etcdserverpb::DeleteRangeRequest;
-use kv::proto::etcdserverpb::PutRequest;
-use kv::proto::kvpb::ClusterVersionSetRequest;
-use kv::proto::kvpb::Origin;
-use kv::proto::kvpb::Vote;
-use kv::storage;
-use kv::storage::Batch;
-use kv::storage::Engine;
-use kv::storage::Table;
-use kv::storage::buffer;
-use kv::storage::buffer::Tables;
-use kv::storage::disk::RealDisk;
-use kv::storage::engine;
-use kv::storage::engine::memory::Memory;
-use kv::storage::wal;
-use kv::storage::wal::Wal;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::kvpb::ClusterVersionSetRequest;
+use kv_api::kvpb::Origin;
+use kv_api::kvpb::Vote;
+use kv_base::tables;
+use kv_base::tables::Batch;
+use kv_base::tables::Engine;
+use kv_base::tables::Table;
+use kv_state::machine::Command;
+use kv_state::machine::Context;
+use kv_state::machine::Machine;
+use kv_state::machine::Options;
+use kv_state::machine::command;
+use kv_state::machine::snapshot::Export;
+use kv_storage::buffer;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::engine::memory::Memory;
+use kv_storage::wal;
+use kv_storage::wal::Wal;
 use prost::Message;
 
 use crate::support::Server;
@@ -104,7 +104,7 @@ fn save(path: &Path, steps: &[&str]) {
 
 /// Describes a data directory: its member and cluster IDs, its log positions and the contents of its tables.
 fn describe(data_dir: &Path) -> String {
-    let nothing = |fault: &kv::error::Fault| panic!("{fault}");
+    let nothing = |fault: &kv_base::Fault| panic!("{fault}");
     let options = wal::Options::default();
     let log = Wal::open(
         Arc::new(RealDisk),
@@ -128,7 +128,7 @@ fn describe(data_dir: &Path) -> String {
     let machine = Machine::restore(&tables, &Options::default()).expect("sound tables");
     let mut sum = digest::Context::new(&digest::SHA256);
     for table in Table::ALL.into_iter().filter(|it| *it != Table::Storage) {
-        for (key, value) in storage::whole_table(&tables, table).expect("readable") {
+        for (key, value) in tables::whole_table(&tables, table).expect("readable") {
             sum.update(&[table as u8]);
             sum.update(&key);
             sum.update(&value);

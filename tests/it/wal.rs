@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::mpsc;
 
 use bytes::Bytes;
-use kv::storage::disk::sim::Failure;
-use kv::storage::disk::sim::SimDisk;
-use kv::storage::wal::Entry;
-use kv::storage::wal::Options;
-use kv::storage::wal::Position;
-use kv::storage::wal::Recovered;
-use kv::storage::wal::Wal;
+use kv_storage::testing::sim_disk::Failure;
+use kv_storage::testing::sim_disk::SimDisk;
+use kv_storage::wal::Entry;
+use kv_storage::wal::Options;
+use kv_storage::wal::Position;
+use kv_storage::wal::Recovered;
+use kv_storage::wal::Wal;
 
 use crate::transcript;
 
@@ -150,7 +150,7 @@ impl Fixture {
         self.wait(|wal, done| wal.append(Vec::new(), false, done))
     }
 
-    fn wait(&self, act: impl FnOnce(&Wal, kv::storage::wal::Done)) -> String {
+    fn wait(&self, act: impl FnOnce(&Wal, kv_storage::wal::Done)) -> String {
         let (sender, reply) = mpsc::channel();
         act(
             self.wal(),

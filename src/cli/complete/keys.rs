@@ -1,10 +1,9 @@
 //! Lists keys by path segment.
 
 use super::Candidate;
-use crate::client;
-use crate::client::Client;
-use crate::client::prefix_end;
-use crate::proto::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_client::Client;
+use kv_client::prefix_end;
 
 /// Completion stops fetching keys or leases from the cluster once it has this many candidates.
 pub const MAX_CANDIDATES: usize = 100;
@@ -12,7 +11,11 @@ pub const MAX_CANDIDATES: usize = 100;
 /// Finds the keys that start with `prefix`, each truncated after its next slash.
 ///
 /// Each page starts after the previous segment, so a segment with a million keys costs one request.
-pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Candidate>) -> client::Result<()> {
+pub async fn keys(
+    prefix: &str,
+    client: &Client,
+    found: &mut Vec<Candidate>,
+) -> kv_client::Result<()> {
     let (mut key, range_end) = match prefix.is_empty() {
         true => (vec![0], vec![0]),
         false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),

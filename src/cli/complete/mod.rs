@@ -13,10 +13,10 @@ use std::fs;
 use clap::Arg;
 use clap::Command;
 
-use crate::cli::parse;
-use crate::cli::parse::Kind;
-use crate::cli::render::Format;
-use crate::cli::voice::Voice;
+use crate::format::Format;
+use crate::parse;
+use crate::parse::Kind;
+use crate::voice::Voice;
 
 /// Allowed values of flags and arguments whose clap definitions do not list them.
 const SETS: &[(&str, &[&str])] = &[

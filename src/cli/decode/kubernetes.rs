@@ -12,7 +12,7 @@ use prost::encoding::WireType;
 use prost::encoding::decode_key;
 use prost::encoding::decode_varint;
 
-use crate::proto::json::Json;
+use kv_api::json::Json;
 
 /// Prefix of every protobuf value that Kubernetes stores.
 pub const MAGIC: &[u8] = b"k8s\0";

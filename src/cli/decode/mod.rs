@@ -7,7 +7,7 @@ use std::io::Read;
 use flate2::read::DeflateDecoder;
 use flate2::read::MultiGzDecoder;
 
-use crate::proto::json::Json;
+use kv_api::json::Json;
 
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;

@@ -21,32 +21,32 @@ use tonic::metadata::MetadataValue;
 use tracing::warn;
 
 use super::Channel;
-use crate::client::codec::Messages;
-use crate::client::codec::Responses;
-use crate::client::endpoint::Connection;
-use crate::client::endpoint::Meter;
-use crate::client::error::Error;
-use crate::client::ranking::Preference;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::net::Address;
-use crate::proto::etcdserverpb::AuthenticateRequest;
-use crate::proto::etcdserverpb::AuthenticateResponse;
-use crate::release::CLUSTER_VERSION;
-use crate::rpc;
-use crate::rpc::RetryPolicy;
+use crate::codec::Messages;
+use crate::codec::Responses;
+use crate::endpoint::Connection;
+use crate::endpoint::Meter;
+use crate::error::Error;
+use crate::ranking::Preference;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::AuthenticateResponse;
+use kv_base::release::CLUSTER_VERSION;
+use kv_net::Address;
+use kv_net::rpc;
+use kv_net::rpc::RetryPolicy;
 
 /// Maximum number of attempts for one call. The last error is then returned.
 const MAX_ATTEMPTS: usize = 100;
 
 /// Pause between retries. With several endpoints, the client first tries a majority of them without a pause.
-pub(in crate::client) const RETRY_PAUSE: Duration = Duration::from_millis(25);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
     Method::of(rpc::Method::Authenticate);
 
 /// Describes one RPC: its path, its message types, whether it can be retried, and which member should handle it.
-pub(in crate::client) struct Method<Q, R> {
+pub(crate) struct Method<Q, R> {
     path: &'static str,
     repeats: RetryPolicy,
     messages: PhantomData<fn(Q) -> R>,
@@ -54,7 +54,7 @@ pub(in crate::client) struct Method<Q, R> {
 
 impl<Q, R> Method<Q, R> {
     /// Describes a method of the etcd API, using the table in [`rpc::Method`].
-    pub(in crate::client) const fn of(method: rpc::Method) -> Method<Q, R> {
+    pub(crate) const fn of(method: rpc::Method) -> Method<Q, R> {
         Method {
             repeats: method.repeats(),
             ..Method::foreign(method.path())
@@ -62,7 +62,7 @@ impl<Q, R> Method<Q, R> {
     }
 
     /// Describes a method outside the etcd API. It is treated as not idempotent.
-    pub(in crate::client) const fn foreign(path: &'static str) -> Method<Q, R> {
+    pub(crate) const fn foreign(path: &'static str) -> Method<Q, R> {
         Method {
             path,
             repeats: RetryPolicy::Once,
@@ -81,19 +81,19 @@ impl<Q, R> Method<Q, R> {
 
 /// The deadline and metadata of a call.
 #[derive(Clone, Default)]
-pub(in crate::client) struct CallOptions {
-    pub(in crate::client) deadline: Option<Instant>,
+pub(crate) struct CallOptions {
+    pub(crate) deadline: Option<Instant>,
     /// If true, the call fails instead of waiting when the server has no leader.
-    pub(in crate::client) require_leader: bool,
+    pub(crate) require_leader: bool,
     /// An auth token to send instead of the token from the client's own login.
-    pub(in crate::client) token: Option<MetadataValue<Ascii>>,
-    pub(in crate::client) meter: Option<Meter>,
-    pub(in crate::client) snapshot_format: Option<&'static str>,
+    pub(crate) token: Option<MetadataValue<Ascii>>,
+    pub(crate) meter: Option<Meter>,
+    pub(crate) snapshot_format: Option<&'static str>,
 }
 
 impl Channel {
     /// Sends a unary call, and retries it until the deadline.
-    pub(in crate::client) async fn unary<Q, R>(
+    pub(crate) async fn unary<Q, R>(
         &self,
         method: &Method<Q, R>,
         request: &Q,
@@ -178,7 +178,7 @@ impl Channel {
     }
 
     /// Sends a unary call on the given connection, without retries.
-    pub(in crate::client) async fn send_once<Q, R>(
+    pub(crate) async fn send_once<Q, R>(
         &self,
         connection: Connection,
         method: &Method<Q, R>,
@@ -215,7 +215,7 @@ impl Channel {
     ///
     /// A server may send its headers only after the first request. So `requests` must not wait for this function to
     /// return.
-    pub(in crate::client) async fn stream<Q, R>(
+    pub(crate) async fn stream<Q, R>(
         &self,
         method: &Method<Q, R>,
         requests: impl Stream<Item = Q> + Send + 'static,
@@ -250,7 +250,7 @@ impl Channel {
     }
 
     /// Opens a server-streaming call. The client applies the deadline only to opening the stream.
-    pub(in crate::client) async fn server_stream<Q, R>(
+    pub(crate) async fn server_stream<Q, R>(
         &self,
         method: &Method<Q, R>,
         request: Q,
@@ -277,7 +277,7 @@ impl Channel {
         }
         if let Some(format) = options.snapshot_format {
             metadata.insert(
-                crate::rpc::head::SNAPSHOT_FORMAT,
+                kv_net::rpc::head::SNAPSHOT_FORMAT,
                 MetadataValue::from_static(format),
             );
         }
@@ -307,7 +307,7 @@ impl Channel {
     }
 
     /// Authenticates with the configured name and password, and stores the token. Does nothing without credentials.
-    pub(in crate::client) async fn login(&self, options: CallOptions) -> Result<(), Error> {
+    pub(crate) async fn login(&self, options: CallOptions) -> Result<(), Error> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
         };
@@ -322,7 +322,7 @@ impl Channel {
     }
 
     /// Returns true if logging in again may fix this error.
-    pub(in crate::client) fn stale_token(&self, error: &Error) -> bool {
+    pub(crate) fn stale_token(&self, error: &Error) -> bool {
         self.credentials.is_some()
             && matches!(
                 error.refusal(),

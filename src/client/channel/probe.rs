@@ -10,17 +10,17 @@ use tonic::Status;
 use super::Channel;
 use super::calls::CallOptions;
 use super::calls::Method;
-use crate::client::endpoint::Connection;
-use crate::client::ranking::Health;
-use crate::client::ranking::PROBE_INTERVAL;
-use crate::client::ranking::Probe;
-use crate::client::ranking::Ranking;
-use crate::client::ranking::Ranks;
-use crate::client::ranking::compare;
-use crate::error::ApiError;
-use crate::proto::etcdserverpb::StatusRequest;
-use crate::proto::etcdserverpb::StatusResponse;
-use crate::rpc;
+use crate::endpoint::Connection;
+use crate::ranking::Health;
+use crate::ranking::PROBE_INTERVAL;
+use crate::ranking::Probe;
+use crate::ranking::Ranking;
+use crate::ranking::Ranks;
+use crate::ranking::compare;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::StatusResponse;
+use kv_net::rpc;
 
 /// A server that does not answer a probe within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

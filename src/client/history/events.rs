@@ -13,16 +13,16 @@ use super::Error;
 use super::Keys;
 use super::Result;
 use super::has_origins;
-use crate::client::Client;
-use crate::client::Watch;
-use crate::client::Watcher;
-use crate::error::ApiError;
-use crate::proto::KeyRange;
-use crate::proto::etcdserverpb::StatusRequest;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::mvccpb::Event;
+use crate::Client;
+use crate::Watch;
+use crate::Watcher;
+use kv_api::KeyRange;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::mvccpb::Event;
 
 /// Maximum time between two watch responses. etcd reads gigabytes of history before the first one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

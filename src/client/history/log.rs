@@ -11,11 +11,11 @@ use super::Wanted;
 use super::bounds;
 use super::origins;
 use super::read;
-use crate::client::Client;
-use crate::proto::kvpb::origin::Kind;
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::KeyValue;
-use crate::proto::mvccpb::event::EventType;
+use crate::Client;
+use kv_api::kvpb::origin::Kind;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::KeyValue;
+use kv_api::mvccpb::event::EventType;
 
 /// Number of revisions in the first window that [`log`] reads; etcd sends this many in one response. A watch only reads
 /// forwards, so [`log`] goes back through the history in windows of revisions, the newest window first.

@@ -38,16 +38,15 @@ pub use undo::Target;
 pub use undo::Undo;
 pub use undo::plan;
 
-use crate::client;
-use crate::error::ApiError;
-pub use crate::proto::kvpb::Origin;
+use kv_api::error::ApiError;
+pub use kv_api::kvpb::Origin;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Client(#[from] client::Error),
+    Client(#[from] crate::Error),
     #[error("the history does not go back that far: it begins at revision {oldest}")]
     Compacted { oldest: i64 },
     #[error("this revision does not exist yet: the newest is {newest}")]

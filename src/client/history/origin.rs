@@ -12,13 +12,13 @@ use tonic::Code;
 use super::Error;
 use super::Origin;
 use super::Result;
-use crate::client::Client;
-use crate::proto::kvpb::OriginsRequest;
-use crate::proto::kvpb::RevisionAtRequest;
-use crate::proto::kvpb::origin::Kind;
-use crate::proto::kvpb::origins_request::Change;
-use crate::rpc::message::MAX_ORIGINS;
-use crate::text::go;
+use crate::Client;
+use kv_api::kvpb::OriginsRequest;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_api::kvpb::origin::Kind;
+use kv_api::kvpb::origins_request::Change;
+use kv_base::text::go;
+use kv_net::rpc::message::MAX_ORIGINS;
 
 /// Limit on the total size of the keys in one `Origins` request, to stay below the server's limit of 1.5 MiB.
 const MAX_KEY_BYTES: usize = 256 << 10;

@@ -7,14 +7,13 @@ use tonic::Code;
 
 use super::Error;
 use super::Result;
-use crate::client;
-use crate::client::Client;
-use crate::client::Kv;
-use crate::client::prefix_end;
-use crate::error::ApiError;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::mvccpb::KeyValue;
+use crate::Client;
+use crate::Kv;
+use crate::prefix_end;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::mvccpb::KeyValue;
 
 /// Target size of one page of a range read. For each page, etcd counts all remaining keys, so small pages are slow.
 const PAGE_BYTES: usize = 2 << 20;
@@ -188,7 +187,7 @@ impl Pages {
 
 /// Returns true if the error may mean that the requested page is too large. This happens if large values follow small
 /// ones. The member then waits for memory until it rejects the request or the client times out.
-fn may_be_too_large(error: &client::Error, request: &RangeRequest) -> bool {
+fn may_be_too_large(error: &crate::Error, request: &RangeRequest) -> bool {
     match error.code() {
         Code::ResourceExhausted => true,
         Code::DeadlineExceeded => !request.keys_only && request.limit > FIRST_PAGE_KEYS as i64,

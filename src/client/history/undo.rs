@@ -15,20 +15,20 @@ use super::Pages;
 use super::Result;
 use super::Wanted;
 use super::bounds;
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::proto::etcdserverpb::Compare;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RequestOp;
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::compare::CompareResult;
-use crate::proto::etcdserverpb::compare::CompareTarget;
-use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::mvccpb::KeyValue;
-use crate::proto::mvccpb::event::EventType;
+use crate::Client;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::mvccpb::KeyValue;
+use kv_api::mvccpb::event::EventType;
 
 /// Maximum number of writes per transaction. The default of `--max-txn-ops` is 128. Each write needs one comparison,
 /// and one more checks that the key range is unchanged.
@@ -499,7 +499,7 @@ impl Plan {
     }
 }
 
-fn exceeds_limit(error: &crate::client::Error) -> bool {
+fn exceeds_limit(error: &crate::Error) -> bool {
     match error.refusal() {
         Some(refusal) => matches!(refusal, ApiError::TooManyOps | ApiError::RequestTooLarge),
         None => error.code() == Code::ResourceExhausted,

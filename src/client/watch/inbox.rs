@@ -6,12 +6,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 
-use crate::client::Result;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::mvccpb::Event;
+use crate::Result;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::mvccpb::Event;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
 
 /// A response smaller than this many bytes counts only towards the queue's limit on the number of responses, not
 /// towards its byte limit.
@@ -112,7 +112,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::mvccpb::KeyValue;
 
     #[test]
     fn unread_responses_are_bounded_by_count_and_bytes() {
@@ -150,7 +150,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_response_without_memory_becomes_an_error() {
-        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let [account] = kv_net::testing::accounts(1 << 20);
         let (mut output, mut inbox) = Output::new(2, 16 << 20);
         output.charge_to(&account);
         for events in [100, 10_000] {

@@ -20,21 +20,21 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
 use super::Output;
-use crate::client::Client;
-use crate::client::Error;
-use crate::client::Result;
-use crate::client::channel::Method;
-use crate::error::ApiError;
-use crate::error::Unlisted;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::WatchCancelRequest;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchProgressRequest;
-use crate::proto::etcdserverpb::WatchRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::rpc;
+use crate::Client;
+use crate::Error;
+use crate::Result;
+use crate::channel::Method;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::WatchCancelRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchProgressRequest;
+use kv_api::etcdserverpb::WatchRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc;
 
 const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch);
 
@@ -511,9 +511,9 @@ fn closed() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb::ResponseHeader;
-    use crate::proto::mvccpb::Event;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::etcdserverpb::ResponseHeader;
+    use kv_api::mvccpb::Event;
+    use kv_api::mvccpb::KeyValue;
 
     fn watching(start_revision: i64) -> WatcherState {
         WatcherState {
@@ -568,7 +568,7 @@ mod tests {
 
     /// Returns a session whose responses the test supplies, and a receiver for the requests it sends.
     async fn session() -> (Session, mpsc::UnboundedReceiver<WatchRequest>) {
-        let client = Client::connect(crate::client::Config::new(["127.0.0.1:1"])).await;
+        let client = Client::connect(crate::Config::new(["127.0.0.1:1"])).await;
         let mut session = Session::new(client.expect("a client"));
         let (requests, sent) = mpsc::unbounded_channel();
         session.requests = Some(requests);

@@ -26,8 +26,8 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::Kind;
-use crate::net::ClientKey;
-use crate::net::Remote;
+use crate::ClientKey;
+use crate::Remote;
 
 /// The memory in bytes that one connection can use outside the memory budget: its buffers, and the small amount that
 /// every connection is always granted.
@@ -593,9 +593,9 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
-    use crate::net::memory::Charge;
-    use crate::net::memory::tests::account_without_login;
-    use crate::net::memory::tests::accounts;
+    use crate::memory::Charge;
+    use crate::testing::account_without_login;
+    use crate::testing::accounts;
 
     const LIMIT: usize = 50 * BUSY_BYTES;
     const FLOOD: &str = "10.0.0.1:1";

@@ -3,9 +3,7 @@
 //! The index, leases, the storage engine and the buffers of connections are not charged. Their size is measured
 //! instead, as the resident memory minus all charges.
 
-use std::fs::read_to_string;
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
@@ -16,8 +14,12 @@ use tracing::warn;
 use super::BUDGET;
 use super::CONNECTIONS;
 use super::TABLE;
-use crate::metrics;
-use crate::runtime::blocking::blocking;
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory::LIMIT;
+use kv_runtime::process_memory::installed;
+use kv_runtime::process_memory::resident;
+use kv_runtime::process_memory::socket_bytes;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two measurements by [`guard`] while the process has more than half of its limit.
@@ -39,71 +41,9 @@ pub fn set_limit(bytes: Option<u64>) -> usize {
         Some(bytes) => bytes,
     };
     let limit = usize::try_from(bytes).unwrap_or(usize::MAX);
-    BUDGET.limit.store(limit, SeqCst);
+    LIMIT.set(limit);
     BUDGET.capacity.store(capacity(limit, resident()), SeqCst);
     limit
-}
-
-/// Returns the available memory: the lowest limit of the process's cgroup, its parent cgroups, and the machine.
-fn installed(root: &Path) -> Option<u64> {
-    let read = |path: &Path| read_to_string(root.join(path)).unwrap_or_default();
-    let mut limits = Vec::from_iter(field(&read("proc/meminfo".as_ref()), "MemTotal:"));
-    for line in read("proc/self/cgroup".as_ref()).lines() {
-        let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
-            [_, names, group] if names.split(',').any(|it| it == "memory") => {
-                ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group)
-            }
-            _ => continue,
-        };
-        for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let limit = read(&Path::new(mount).join(group).join(file));
-            limits.extend(limit.trim().parse::<u64>());
-        }
-    }
-    limits.into_iter().min()
-}
-
-/// Returns the bytes of socket buffers in the process's cgroup, if they count against a limit of that cgroup.
-fn socket_bytes(root: &Path) -> Option<usize> {
-    let groups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let group = groups.lines().find_map(|it| it.strip_prefix("0::/"))?;
-    let read = |file| read_to_string(root.join("sys/fs/cgroup").join(group).join(file)).ok();
-    read("memory.max")?.trim().parse::<u64>().ok()?;
-    let statistics = read("memory.stat")?;
-    let bytes = statistics.lines().find_map(|it| it.strip_prefix("sock "))?;
-    bytes.parse().ok()
-}
-
-/// Reads a size from a file in `/proc`, and converts it from KiB to bytes.
-fn field(text: &str, name: &str) -> Option<u64> {
-    let kib = text.split_once(name)?.1.split_whitespace().next()?;
-    Some(kib.parse::<u64>().ok()? << 10)
-}
-
-/// Returns the resident memory in bytes. Avoids `statm`, which needs the page size: rustix crashes under valgrind when
-/// it reads the page size.
-pub fn resident() -> usize {
-    /// The result if the file cannot be read, because file descriptors have run out.
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let status = read_to_string("/proc/self/status").unwrap_or_default();
-    let bytes = field(&status, "VmRSS:").inspect(|bytes| LAST.store(*bytes, SeqCst));
-    bytes.unwrap_or_else(|| LAST.load(SeqCst)) as usize
-}
-
-/// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
-/// are closed, but at least a thirty-second of it.
-pub fn spare() -> usize {
-    spare_within(BUDGET.closing_limit())
-}
-
-/// Like [`spare`], including the memory that is reserved for deletions.
-pub fn spare_for_deletion() -> usize {
-    spare_within(BUDGET.limit())
-}
-
-fn spare_within(limit: usize) -> usize {
-    (limit / 10 * 9).saturating_sub(resident()).max(limit / 32)
 }
 
 /// Returns the memory available to clients: four fifths of `limit`, minus `data`. The last fifth is for the allocator,
@@ -121,7 +61,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
     metrics::MEMORY_LIMIT.set(i64::try_from(BUDGET.limit()).unwrap_or(i64::MAX));
     let (mut data, mut cache_percent) = (0_usize, 100);
     loop {
-        let (limit, mut size) = (BUDGET.working_limit(), resident());
+        let (limit, mut size) = (LIMIT.working_limit(), resident());
         let mut was_refused = false;
         for (pool, gauge) in BUDGET.pools.iter().zip(&gauges) {
             was_refused |= pool.was_short.swap(false, SeqCst);
@@ -163,7 +103,7 @@ pub async fn guard() {
     let (mut next_count, mut last_warning) = (Instant::now(), None);
     let (mut last_size, mut last_excess) = (usize::MAX, None);
     loop {
-        let limit = BUDGET.closing_limit();
+        let limit = LIMIT.closing_limit();
         let sockets = socket_bytes(Path::new("/")).unwrap_or(0);
         let mut size = resident() + sockets;
         if size > limit / 10 * 9 {
@@ -219,33 +159,5 @@ pub async fn guard() {
             false => INTERVAL,
         };
         tokio::time::sleep(pause).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_lowest_limit_of_cgroups_and_machine_applies() {
-        let root = std::env::temp_dir().join(format!("kv-cgroup-{}", std::process::id()));
-        let write = |path: &str, text: &str| {
-            let path = root.join(path);
-            std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
-            std::fs::write(path, text).expect("a file");
-            installed(&root)
-        };
-        assert_eq!(write("proc/self/cgroup", "4:memory:/c\n0::/a/b\n"), None);
-        assert_eq!(write("proc/meminfo", "MemTotal:   8 kB\n"), Some(8192));
-        assert_eq!(write("sys/fs/cgroup/a/b/memory.max", "max\n"), Some(8192));
-        assert_eq!(write("sys/fs/cgroup/a/memory.max", "5000\n"), Some(5000));
-        // In a container, the root of the cgroup mount is the container's own cgroup.
-        let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
-        assert_eq!(write(version_1, "4000\n"), Some(4000));
-        write("sys/fs/cgroup/a/b/memory.stat", "anon 1\nsock 70\n");
-        assert_eq!(socket_bytes(&root), None);
-        write("sys/fs/cgroup/a/b/memory.max", "9000\n");
-        assert_eq!(socket_bytes(&root), Some(70));
-        std::fs::remove_dir_all(root).expect("removed");
     }
 }

@@ -42,15 +42,15 @@ pub use self::connections::CONNECTIONS;
 pub use self::connections::Slot;
 pub use self::limit::enforce;
 pub use self::limit::guard;
-pub use self::limit::resident;
 pub use self::limit::set_limit;
-pub use self::limit::spare;
-pub use self::limit::spare_for_deletion;
 use super::ClientKey;
-use crate::error::ApiError;
-use crate::runtime::sync::AtomicUsize;
-use crate::runtime::sync::Mutex;
-use crate::runtime::sync::Notify;
+use kv_api::error::ApiError;
+use kv_runtime::process_memory::DEFAULT_LIMIT;
+use kv_runtime::process_memory::LIMIT;
+use kv_runtime::process_memory::Limit;
+use kv_runtime::sync::AtomicUsize;
+use kv_runtime::sync::Mutex;
+use kv_runtime::sync::Notify;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -141,19 +141,14 @@ fn usable(share: usize, bytes: usize) -> usize {
     }
 }
 
-/// The budget of this process. Until [`set_limit`] is called, as in simulations, it has 16 GiB.
-pub static BUDGET: Budget = Budget::new(16 << 30);
+/// The budget of this process.
+pub static BUDGET: Budget = Budget::new(&LIMIT, DEFAULT_LIMIT);
 
 pub struct Budget {
-    /// The value of `--memory-limit`, in bytes.
-    limit: AtomicUsize,
+    limit: &'static Limit,
     /// The part of the memory limit that is available to clients now, in bytes.
     capacity: AtomicUsize,
     is_full: AtomicBool,
-    /// The bytes that have to stay free for work that cannot be rejected.
-    reserved: AtomicUsize,
-    reserved_at_once: AtomicUsize,
-    second_indexes: AtomicUsize,
     /// True while clients need a user.
     needs_users: AtomicBool,
     pools: [Pool; TABLE.len()],
@@ -169,24 +164,12 @@ struct Pool {
     released: Notify,
 }
 
-/// See [`Budget::second_index`].
-pub struct SecondIndex<'a>(&'a Budget);
-
-impl Drop for SecondIndex<'_> {
-    fn drop(&mut self) {
-        self.0.second_indexes.fetch_sub(1, SeqCst);
-    }
-}
-
 impl Budget {
-    pub const fn new(capacity: usize) -> Budget {
+    pub(crate) const fn new(limit: &'static Limit, capacity: usize) -> Budget {
         Budget {
-            limit: AtomicUsize::new(capacity),
+            limit,
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
-            reserved: AtomicUsize::new(0),
-            reserved_at_once: AtomicUsize::new(0),
-            second_indexes: AtomicUsize::new(0),
             needs_users: AtomicBool::new(false),
             pools: [const {
                 Pool {
@@ -214,39 +197,6 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// Keeps memory free for work that cannot be rejected: `at_once` bytes for a single step, such as an expiry, or
-    /// `gradually` for a second index of the engine. Each must be well below the limit.
-    pub fn reserve(&self, at_once: usize, gradually: usize) {
-        self.reserved_at_once.store(at_once, SeqCst);
-        self.reserved.store(at_once.max(gradually), SeqCst);
-    }
-
-    /// The limit for data, caches and clients. It is lower than [`Budget::limit`] if the last twentieth, in which
-    /// writes are rejected, is less than the [reserve](Budget::reserve).
-    pub fn working_limit(&self) -> usize {
-        self.limit_without(&self.reserved)
-    }
-
-    /// The limit near which connections are closed and writes are rejected. A second index can use its reserve without
-    /// that.
-    fn closing_limit(&self) -> usize {
-        match self.second_indexes.load(SeqCst) {
-            0 => self.working_limit(),
-            _ => self.limit_without(&self.reserved_at_once),
-        }
-    }
-
-    /// Lets the process grow into the reserve for a second index, until the result is dropped.
-    pub fn second_index(&self) -> SecondIndex<'_> {
-        self.second_indexes.fetch_add(1, SeqCst);
-        SecondIndex(self)
-    }
-
-    fn limit_without(&self, reserved: &AtomicUsize) -> usize {
-        let limit = self.limit();
-        limit - reserved.load(SeqCst).saturating_sub(limit / 20)
-    }
-
     /// While this is set, connections without a verified user leave half of the shares for requests and responses free.
     pub fn set_needs_users(&self, needs_users: bool) {
         self.needs_users.store(needs_users, SeqCst);
@@ -254,13 +204,13 @@ impl Budget {
 
     /// Returns `--memory-limit` in bytes.
     pub fn limit(&self) -> usize {
-        self.limit.load(SeqCst)
+        self.limit.bytes()
     }
 
     /// True if `bytes` fit into the share of `kind` when no other memory is in use. If they do not, waiting for free
     /// memory cannot help.
     fn can_ever_fit(&self, kind: Kind, bytes: usize) -> bool {
-        let capacity = limit::capacity(self.limit.load(SeqCst), 0);
+        let capacity = limit::capacity(self.limit(), 0);
         bytes <= usable(capacity / 100 * TABLE[kind as usize].1, bytes)
     }
 

@@ -7,27 +7,11 @@ use tokio::time::timeout;
 
 use super::Kind::*;
 use super::*;
-use crate::runtime::sync::explore;
+use crate::testing::accounts;
+use crate::testing::fill;
+use kv_runtime::testing::schedules::explore;
 
 const MIB: usize = 1 << 20;
-
-/// Accounts of a separate budget with this capacity.
-pub fn accounts<const N: usize>(capacity: usize) -> [Arc<Account>; N] {
-    let budget = Box::leak(Box::new(Budget::new(capacity)));
-    [(); N].map(|()| Arc::new(Account::new(budget)))
-}
-
-/// Returns an account in a budget of its own, for which authentication is on.
-pub fn account_without_login(client: ClientKey) -> Arc<Account> {
-    let budget = Box::leak(Box::new(Budget::new(1000 * MIB)));
-    budget.set_needs_users(true);
-    Arc::new(Account::of(client, budget))
-}
-
-/// Takes as many charges of this size as the account gets.
-pub fn fill(account: &Arc<Account>, kind: Kind, bytes: usize) -> Vec<Charge> {
-    std::iter::from_fn(|| account.try_charge(kind, bytes).ok()).collect()
-}
 
 #[test]
 fn a_connection_leaves_as_much_memory_free_as_it_holds() {
@@ -41,7 +25,7 @@ fn a_connection_leaves_as_much_memory_free_as_it_holds() {
 #[test]
 fn connections_of_one_address_leave_memory_to_other_addresses() {
     let [any] = accounts(1000 * MIB);
-    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    let connect = |from: &str| Arc::new(Account::of(crate::testing::client_key(from), any.budget));
     for kind in [Requests, Watches, Responses] {
         let flood: Vec<_> = (0..30)
             .flat_map(|_| fill(&connect("10.0.0.1:1"), kind, MIB))
@@ -57,7 +41,7 @@ fn connections_of_one_address_leave_memory_to_other_addresses() {
 #[test]
 fn one_address_cannot_block_the_large_responses_of_another() {
     let [any] = accounts(1000 * MIB);
-    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    let connect = |from: &str| Arc::new(Account::of(crate::testing::client_key(from), any.budget));
     let _flood: Vec<_> = (0..30)
         .flat_map(|_| fill(&connect("10.0.0.1:1"), Responses, MIB))
         .collect();
@@ -69,7 +53,7 @@ fn one_address_cannot_block_the_large_responses_of_another() {
 fn a_few_addresses_cannot_lock_out_another_and_many_exceed_a_share_by_a_quarter() {
     let [any] = accounts(1000 * MIB);
     let connect = |host: usize| {
-        let client = crate::net::client_key(&format!("10.0.0.{host}:1"));
+        let client = crate::testing::client_key(&format!("10.0.0.{host}:1"));
         Arc::new(Account::of(client, any.budget))
     };
     for kind in [Requests, Responses, Watches] {
@@ -301,7 +285,7 @@ fn waiting_charges_get_released_memory_and_never_exceed_the_share_in_random_sche
 #[test]
 fn one_address_does_not_crowd_out_the_events_of_another() {
     let [any] = accounts(1000 * MIB);
-    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    let connect = |from: &str| Arc::new(Account::of(crate::testing::client_key(from), any.budget));
     let [first, second, other] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(connect);
     let mut held = [&first, &second].map(|it| it.charge(Kind::Events));
     held[0].set(200 * MIB);
@@ -316,7 +300,7 @@ fn many_addresses_without_a_user_leave_a_quarter_of_the_requests() {
     any.budget.set_needs_users(true);
     let mut charges = Vec::new();
     for number in 0..=255 {
-        let key = crate::net::client_key(&format!("10.0.0.{number}:1"));
+        let key = crate::testing::client_key(&format!("10.0.0.{number}:1"));
         let client = Arc::new(Account::of(key, any.budget));
         charges.extend(std::iter::from_fn(|| {
             client.try_charge(Kind::Requests, MIB).ok()
@@ -330,24 +314,11 @@ fn connections_without_a_user_leave_half_of_the_requests() {
     let [any] = accounts(1000 * MIB);
     any.budget.set_needs_users(true);
     let client = Arc::new(Account::of(
-        crate::net::client_key("10.0.0.1:1"),
+        crate::testing::client_key("10.0.0.1:1"),
         any.budget,
     ));
     assert!(client.try_charge(Kind::Requests, 90 * MIB).is_ok());
     assert!(client.try_charge(Kind::Requests, 110 * MIB).is_err());
     client.note_user();
     assert!(client.try_charge(Kind::Requests, 110 * MIB).is_ok());
-}
-
-#[test]
-fn only_a_second_index_may_use_its_reserve() {
-    let budget = Budget::new(MIB);
-    budget.limit.store(1000, SeqCst);
-    budget.reserve(100, 300);
-    let limits = || (budget.working_limit(), budget.closing_limit());
-    assert_eq!(limits(), (750, 750));
-    let index = budget.second_index();
-    assert_eq!(limits(), (750, 950));
-    drop(index);
-    assert_eq!(limits(), (750, 750));
 }

@@ -34,8 +34,8 @@ use super::threads;
 use super::verify;
 use super::verify::ClientVerifier;
 use super::verify::Trusted;
-use crate::net::Remote;
-use crate::net::stream::Stream;
+use crate::Remote;
+use crate::stream::Stream;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);

@@ -9,9 +9,9 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use super::files;
-use crate::error::os_text;
-use crate::net::dns;
-use crate::net::hosts;
+use crate::dns;
+use crate::hosts;
+use kv_base::os_text;
 
 /// The hosts that a certificate is for.
 #[derive(Debug, Default, PartialEq, Eq)]

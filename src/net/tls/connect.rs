@@ -24,7 +24,7 @@ use super::threads;
 use super::verify;
 use super::verify::ServerVerifier;
 use super::verify::Trusted;
-use crate::net::stream::Stream;
+use crate::stream::Stream;
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.
 #[derive(Debug, Default)]

@@ -37,7 +37,7 @@ pub fn of(error: &io::Error) -> String {
     match inner {
         Some(error) => reason(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => "EOF".into(),
-        None => crate::error::os_text(error),
+        None => kv_base::os_text(error),
     }
 }
 

@@ -20,7 +20,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::prelude::X509Certificate;
 
 use super::errors;
-use crate::error::os_text;
+use kv_base::os_text;
 
 /// The size limit for a file with certificates, a key or a revocation list. It is enough even for a large revocation
 /// list.
@@ -145,7 +145,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::net::tls::settings::Settings;
+    use crate::tls::settings::Settings;
 
     /// An X.509 v1 certificate, created by `openssl x509 -req` without extensions.
     const OLD_CERT: &str = "-----BEGIN CERTIFICATE-----

@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::telemetry::raw;
+use kv_runtime::telemetry::raw;
 
 /// File timestamps are coarse, so a second write within this time may leave them unchanged. A file that is younger than
 /// this is therefore reloaded on every access.
@@ -128,7 +128,7 @@ fn stamp(path: &str) -> Option<Stamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::wait::block_until;
+    use kv_runtime::testing::wait::block_until;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering;
 

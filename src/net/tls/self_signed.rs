@@ -34,7 +34,7 @@ use rcgen::SerialNumber;
 use tracing::info;
 use tracing::warn;
 
-use crate::error::os_text;
+use kv_base::os_text;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 

@@ -20,9 +20,9 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
 use super::accept::Endpoint;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::runtime::task;
+use crate::Permits;
+use crate::memory::Account;
+use kv_runtime::task;
 
 /// The niceness of the handshake threads, so that threads with established connections have priority.
 const NICENESS: i32 = 5;
@@ -120,7 +120,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::net::Remote;
+    use crate::Remote;
 
     fn client(from: &str) -> Arc<Account> {
         Remote::new(from.into()).memory.clone()

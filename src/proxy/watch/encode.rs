@@ -8,14 +8,14 @@ use prost::Message;
 
 use super::history::Batch;
 use super::history::revision;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::event::EventType;
-use crate::proxy::body::Piece;
-use crate::proxy::body::piece;
-use crate::rpc::message::PREFIX;
+use crate::body::Piece;
+use crate::body::piece;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::event::EventType;
+use kv_net::rpc::message::PREFIX;
 
 /// Larger responses are split if the watcher asked for fragments. The size is etcd's: its 1.5 MiB request limit plus
 /// 512 KiB of gRPC overhead.
@@ -113,8 +113,8 @@ fn is_wanted(watcher: &WatchCreateRequest, event: &Event) -> bool {
 mod tests {
     use super::super::history::History;
     use super::*;
-    use crate::proto::etcdserverpb::ResponseHeader;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::etcdserverpb::ResponseHeader;
+    use kv_api::mvccpb::KeyValue;
 
     fn event(kind: EventType, mod_revision: i64, size: usize) -> Event {
         Event {

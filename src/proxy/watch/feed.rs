@@ -16,15 +16,14 @@ use parking_lot::Mutex;
 use super::history::Batch;
 use super::history::History;
 use super::notifier::Notifier;
-use crate::client;
-use crate::client::Client;
-use crate::metrics;
-use crate::net::memory::Account;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::runtime::task;
-use crate::runtime::task::Task;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_base::metrics;
+use kv_client::Client;
+use kv_net::memory::Account;
+use kv_runtime::task;
+use kv_runtime::task::Task;
 
 /// Maximum number of watch responses from the cluster that wait to be passed to their shared watches (feeds). Passing
 /// them on never blocks, so a short queue is enough.
@@ -37,8 +36,8 @@ const MAX_PROGRESS_REQUESTS: usize = 256;
 
 /// One watch stream to the cluster. It carries all shared watches (feeds) of the clients with the same token.
 pub struct Upstream {
-    watch: client::Watch,
-    output: client::Output,
+    watch: kv_client::Watch,
+    output: kv_client::Output,
     /// The recipients of the cluster's responses. Never drop a [`Feed`] while holding this lock: its `drop` takes it.
     routes: Mutex<Routes>,
     /// The task that passes each response from the cluster to its shared watch (feed).
@@ -58,7 +57,7 @@ struct Routes {
 
 impl Upstream {
     pub fn open(client: &Client, ticket: Arc<()>) -> Arc<Upstream> {
-        let (output, responses) = client::Output::new(MAX_UNROUTED, MAX_UNROUTED_BYTES);
+        let (output, responses) = kv_client::Output::new(MAX_UNROUTED, MAX_UNROUTED_BYTES);
         let upstream = Arc::new(Upstream {
             watch: client.watch(),
             output,
@@ -136,7 +135,7 @@ impl Upstream {
     }
 }
 
-async fn route(upstream: Weak<Upstream>, mut responses: client::Inbox) {
+async fn route(upstream: Weak<Upstream>, mut responses: kv_client::Inbox) {
     while let Some(response) = responses.recv().await {
         let Some(upstream) = upstream.upgrade() else {
             return;

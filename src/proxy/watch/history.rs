@@ -9,12 +9,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::mvccpb::Event;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::mvccpb::Event;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
 
 /// Bytes of events to keep for slow readers. The newest batch may be larger, if the budget has memory for it.
 const KEPT_BYTES: usize = 1 << 20;
@@ -149,7 +149,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::mvccpb::KeyValue;
 
     fn response(header: i64, revisions: &[i64], size: usize) -> WatchResponse {
         let event = |&mod_revision: &i64| Event {
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn histories_stay_within_the_budget_for_events() {
-        let [account] = crate::net::memory::tests::accounts(100 << 20);
+        let [account] = kv_net::testing::accounts(100 << 20);
         let mut histories: Vec<_> = (0..100).map(|_| History::new(1, &account)).collect();
         for history in &mut histories {
             history.push(response(1, &[1], KEPT_BYTES));

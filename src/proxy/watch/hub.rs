@@ -16,13 +16,12 @@ use super::feed::Reader;
 use super::feed::Upstream;
 use super::lanes::Lanes;
 use super::notifier::Notifier;
-use crate::client;
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proxy::caller::Caller;
-use crate::rpc::Method;
-use crate::rpc::message::PREFIX;
+use crate::caller::Caller;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_client::Client;
+use kv_net::rpc::Method;
+use kv_net::rpc::message::PREFIX;
 
 /// Watchers can share a feed only if they have the same caller, range and `prev_kv` option.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -89,7 +88,7 @@ impl Hub {
 
     /// Opens a watch stream to the cluster for a single client. Also returns a ticket that reserves one of the
     /// connection's HTTP/2 streams until it is dropped.
-    pub fn dedicated_stream(&self, caller: &Caller) -> (client::Watch, Arc<()>) {
+    pub fn dedicated_stream(&self, caller: &Caller) -> (kv_client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::client::Client;
+use kv_client::Client;
 
 /// Maximum number of streams on one lane (set of connections). A member stops sending history on a connection with 512
 /// MiB unread. Even if all streams of a lane stall, they leave only half of that unread, so they cannot block other
@@ -71,7 +71,7 @@ impl Lanes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Config;
+    use kv_client::Config;
 
     #[tokio::test]
     async fn lanes_open_when_full_and_close_when_unused() {

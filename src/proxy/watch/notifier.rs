@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::proto::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::ResponseHeader;
 
 #[derive(Default)]
 pub struct Notifier {

@@ -12,15 +12,15 @@ use tonic::Status;
 use super::hub::Hub;
 use super::notifier::Notifier;
 use super::watchers::Watchers;
-use crate::error::ApiError;
-use crate::net::memory::Charge;
-use crate::proto::etcdserverpb::WatchRequest;
-use crate::proxy::body;
-use crate::proxy::body::Body;
-use crate::proxy::body::Piece;
-use crate::proxy::caller::Caller;
-use crate::proxy::caller::Requests;
-use crate::runtime::task;
+use crate::body;
+use crate::body::Body;
+use crate::body::Piece;
+use crate::caller::Caller;
+use crate::caller::Requests;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::WatchRequest;
+use kv_net::memory::Charge;
+use kv_runtime::task;
 
 /// Maximum number of responses queued for the connection: enough to batch writes, and little memory for a client that
 /// does not read. A response of `LARGE_BYTES` or more waits for an empty queue.

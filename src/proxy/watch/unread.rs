@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Buf;
 
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proxy::body::Piece;
-use crate::rpc::message::BUFFERED_FRAME_BYTES;
+use crate::body::Piece;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
@@ -62,7 +62,7 @@ impl Unread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::body::piece;
+    use crate::body::piece;
 
     #[test]
     fn queue_is_bounded_by_count_and_bytes() {
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn responses_are_charged_until_they_are_sent() {
-        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let [account] = kv_net::testing::accounts(1 << 20);
         let mut unread = Unread::new(&account);
         unread.push(piece(vec![7; 1 << 20].into()));
         let unsent = unread.pop();

@@ -27,12 +27,12 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use crate::error::Error;
-use crate::machine::Unfilled;
-use crate::machine::command;
-use crate::proto::kvpb;
-use crate::raft::runtime::Runtime;
-use crate::storage::wal;
+use crate::runtime::Runtime;
+use kv_api::error::Error;
+use kv_api::kvpb;
+use kv_state::machine::Unfilled;
+use kv_state::machine::command;
+use kv_storage::wal;
 
 /// openraft's type configuration: one leader per term, etcd's member IDs, and [`Payload`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -201,7 +201,7 @@ pub struct Payload {
     pub batch: Option<Batch>,
     pub membership: Option<Membership>,
     /// A random number in the first entry of each leader, otherwise 0. The first such number in the log becomes the
-    /// cluster's [incarnation](crate::cluster::Cluster::incarnation), before any client writes.
+    /// cluster's [incarnation](kv_state::cluster::Cluster::incarnation), before any client writes.
     pub incarnation: u64,
 }
 
@@ -404,21 +404,6 @@ pub fn log_id_record(id: &LogId) -> kvpb::LogId {
     }
 }
 
-impl kvpb::LogId {
-    /// Returns true if a log that ends with this entry cannot contain `entry`. Terms never decrease within a log.
-    pub fn lacks(self, entry: kvpb::LogId) -> bool {
-        self.term < entry.term || self.index < entry.index
-    }
-
-    /// Returns the higher term and the higher index.
-    pub fn highest(self, other: kvpb::LogId) -> kvpb::LogId {
-        kvpb::LogId {
-            term: self.term.max(other.term),
-            index: self.index.max(other.index),
-        }
-    }
-}
-
 pub fn encode_log_id(id: &LogId) -> Bytes {
     log_id_record(id).encode_to_vec().into()
 }
@@ -439,18 +424,18 @@ fn damaged(reason: String) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::Context;
-    use crate::machine::Machine;
-    use crate::machine::Options;
-    use crate::machine::Reply;
-    use crate::mvcc::txn;
-    use crate::proto::etcdserverpb::PutRequest;
-    use crate::proto::etcdserverpb::RequestOp;
-    use crate::proto::etcdserverpb::TxnRequest;
-    use crate::proto::etcdserverpb::request_op::Request;
-    use crate::proto::kvpb::internal_raft_request::Command;
-    use crate::proto::txn::MAX_DEPTH;
-    use crate::storage::engine::memory::Memory;
+    use kv_api::etcdserverpb::PutRequest;
+    use kv_api::etcdserverpb::RequestOp;
+    use kv_api::etcdserverpb::TxnRequest;
+    use kv_api::etcdserverpb::request_op::Request;
+    use kv_api::kvpb::internal_raft_request::Command;
+    use kv_api::txn::MAX_DEPTH;
+    use kv_state::machine::Context;
+    use kv_state::machine::Machine;
+    use kv_state::machine::Options;
+    use kv_state::machine::Reply;
+    use kv_state::mvcc::txn;
+    use kv_storage::engine::memory::Memory;
 
     fn put(id: u64, key: &str) -> kvpb::Proposal {
         let request = kvpb::InternalRaftRequest {

@@ -37,17 +37,17 @@ use self::entry::Payload;
 use self::entry::Peer;
 use self::entry::StoredMembership;
 use self::entry::Vote;
-use crate::error::Fault;
-use crate::machine::Command;
-use crate::machine::command;
-use crate::net::memory::BUDGET;
-use crate::proto::kvpb;
-use crate::raft::sole_voter;
-use crate::raft::sole_voter::SoleVoter;
-use crate::storage::wal::Done;
-use crate::storage::wal::Position;
-use crate::storage::wal::Recovered;
-use crate::storage::wal::Wal;
+use crate::sole_voter;
+use crate::sole_voter::SoleVoter;
+use kv_api::kvpb;
+use kv_base::Fault;
+use kv_net::memory::BUDGET;
+use kv_state::machine::Command;
+use kv_state::machine::command;
+use kv_storage::wal::Done;
+use kv_storage::wal::Position;
+use kv_storage::wal::Recovered;
+use kv_storage::wal::Wal;
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;

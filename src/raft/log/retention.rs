@@ -17,7 +17,7 @@ use openraft::metrics::RaftDataMetrics;
 use parking_lot::Mutex;
 
 use super::entry::Types;
-use crate::runtime::clock::Uptime;
+use kv_base::Uptime;
 
 /// How long purging waits for a follower that makes no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);

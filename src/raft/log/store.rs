@@ -25,10 +25,10 @@ use super::entry::LogId;
 use super::entry::Types;
 use super::entry::Vote;
 use super::until_durable;
-use crate::error::Fault;
-use crate::metrics;
-use crate::raft::sole_voter;
-use crate::runtime::blocking::blocking_if;
+use crate::sole_voter;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_runtime::blocking::blocking_if;
 
 /// The maximum number of bytes of entries in one message to a peer, and in one read of old entries for the apply loop.
 const MESSAGE_BYTES: usize = 512 * 1024;

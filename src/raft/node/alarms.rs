@@ -4,13 +4,13 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::Node;
-use crate::auth::Caller;
-use crate::error::ApiError;
-use crate::machine::Command;
-use crate::proto::etcdserverpb::AlarmRequest;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::raft::state::apply::Answer;
+use crate::state::apply::Answer;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_state::auth::Caller;
+use kv_state::machine::Command;
 
 impl Node {
     /// Raises an alarm for a member. Member ID 0 stands for the whole cluster.
@@ -26,7 +26,7 @@ impl Node {
     }
 
     /// Returns true while the alarm is active for the member.
-    pub(in crate::raft) fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
+    pub(crate) fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
         let alarms = self.cluster().alarms(kind as i32);
         alarms.iter().any(|alarm| alarm.member_id == member_id)
     }

@@ -14,37 +14,37 @@ use tokio::sync::oneshot;
 
 use super::Node;
 use super::pacing::MAX_STORED_VALUES;
-use crate::auth::Caller;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Succeeded;
-use crate::error::Unlisted;
-use crate::lease::KEYS_AT_ONCE;
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::machine::Reply;
-use crate::machine::Unfilled;
-use crate::machine::command;
-use crate::machine::follow;
-use crate::metrics;
-use crate::mvcc;
-use crate::mvcc::index::excess_bytes;
-use crate::net::Turns;
-use crate::net::memory;
-use crate::net::memory::Account;
-use crate::net::memory::BUDGET;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::kvpb::Proposal;
-use crate::proto::kvpb::V2Action;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Batch;
-use crate::raft::propose::admission;
-use crate::raft::propose::queue::Pending;
-use crate::runtime::blocking::Permit;
-use crate::v2::store::DELETED_PATH_COPIES;
+use crate::log::entry;
+use crate::log::entry::Batch;
+use crate::propose::admission;
+use crate::propose::queue::Pending;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Succeeded;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::kvpb::Proposal;
+use kv_api::kvpb::V2Action;
+use kv_base::metrics;
+use kv_net::Turns;
+use kv_net::memory::Account;
+use kv_net::memory::BUDGET;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_runtime::blocking::Permit;
+use kv_runtime::process_memory;
+use kv_state::auth::Caller;
+use kv_state::lease::KEYS_AT_ONCE;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::machine::Reply;
+use kv_state::machine::Unfilled;
+use kv_state::machine::command;
+use kv_state::machine::follow;
+use kv_state::mvcc;
+use kv_state::mvcc::index::excess_bytes;
+use kv_state::v2::store::DELETED_PATH_COPIES;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
@@ -222,11 +222,9 @@ impl Node {
         }
         // Every request takes space in the log, and a compaction needs only the login of root.
         if self.has_space_only_to_compact()
-            && match command {
-                Command::Authenticate(_) => self.machine().auth.check_root(&caller.who).is_err(),
-                command::changes_users!() => true,
-                _ => false,
-            }
+            && (command::is_about_users(command)
+                || matches!(command, Command::Authenticate(_))
+                    && self.machine().auth.check_root(&caller.who).is_err())
         {
             return Err(ApiError::NoSpace);
         }
@@ -400,7 +398,7 @@ impl Node {
             let keys = it.store.live_keys().max(1);
             (keys, it.store.deletion_bytes(keys as usize) / keys as usize)
         });
-        let left = memory::spare_for_deletion()
+        let left = process_memory::spare_for_deletion()
             .checked_sub(bytes)
             .ok_or(Unlisted::DeletionTooLarge)?;
         // Leave some room for the small deletions of other clients.
@@ -550,7 +548,7 @@ impl Node {
     /// A recent acknowledgement is not enough in two cases, which are checked too:
     /// - The leader gives up its leadership, in a transfer or after its removal.
     /// - The followers consider the leader dead and replace it at once. Their connections are then closed.
-    pub(in crate::raft) fn has_recent_quorum(&self) -> bool {
+    pub(crate) fn has_recent_quorum(&self) -> bool {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);

@@ -15,26 +15,26 @@ use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::error::Fault;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Types;
-use crate::raft::log::retention::Retention;
-use crate::raft::log::store::LogStore;
-use crate::raft::options::Environment;
-use crate::raft::options::Options;
-use crate::raft::peers::link::Links;
-use crate::raft::peers::network::Network;
-use crate::raft::placement::Placement;
-use crate::raft::start::open::Opened;
-use crate::raft::state::adapter::Adapter;
-use crate::raft::state::apply::Answer;
-use crate::raft::state::apply::Applier;
-use crate::raft::state::install::Installer;
-use crate::raft::state::schedule::SnapshotSchedule;
-use crate::raft::state::snapshot;
-use crate::raft::state::snapshot::Incoming;
-use crate::raft::state::space::Space;
-use crate::raft::state::space::Writes;
+use crate::log::entry;
+use crate::log::entry::Types;
+use crate::log::retention::Retention;
+use crate::log::store::LogStore;
+use crate::options::Environment;
+use crate::options::Options;
+use crate::peers::link::Links;
+use crate::peers::network::Network;
+use crate::placement::Placement;
+use crate::start::open::Opened;
+use crate::state::adapter::Adapter;
+use crate::state::apply::Answer;
+use crate::state::apply::Applier;
+use crate::state::install::Installer;
+use crate::state::schedule::SnapshotSchedule;
+use crate::state::snapshot;
+use crate::state::snapshot::Incoming;
+use crate::state::space::Space;
+use crate::state::space::Writes;
+use kv_base::Fault;
 
 pub struct Components {
     pub applier: Arc<Applier>,

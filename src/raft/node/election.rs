@@ -26,17 +26,17 @@ use tracing::warn;
 
 use super::Node;
 use super::leaders;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Unlisted;
-use crate::proto::kvpb::LogId;
-use crate::proto::kvpb::Ping;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire::Lane;
-use crate::raft::role::Route;
-use crate::runtime::clock::Uptime;
-use crate::text;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::wire::Lane;
+use crate::role::Route;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::kvpb::LogId;
+use kv_api::kvpb::Ping;
+use kv_base::Uptime;
+use kv_base::text;
 
 /// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one,
 /// which takes less than 100 ms.
@@ -127,7 +127,7 @@ impl Node {
 
     /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log. Its
     /// disk may be nearly full only if this member is no better as the leader.
-    pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
+    pub(crate) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
         let Ok(Answer::Pong(pong)) = asked.await else {
@@ -153,7 +153,7 @@ impl Node {
     }
 
     /// Begins a leadership transfer, without waiting for it.
-    pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
+    pub(crate) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
         // Take the permit for membership changes: if the last other voter were removed now, openraft would wait for it
         // forever and accept no writes. A stalled member continues without the permit, which may never be released.
         let no_change =
@@ -211,7 +211,7 @@ impl Node {
     /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
     /// `campaigned` is the time of the last attempt. Attempts are half an election timeout apart, or a whole timeout if
     /// this member is already a candidate.
-    pub(in crate::raft) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
+    pub(crate) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
         if self.is_given_up() {
             return;
         }
@@ -260,7 +260,7 @@ impl Node {
     }
 
     /// Called when the last connection from a member has closed.
-    pub(in crate::raft) fn on_disconnect(&self, id: u64) {
+    pub(crate) fn on_disconnect(&self, id: u64) {
         if id == self.leader() && self.has_vote(self.identity().member_id) {
             let replace = self.clone().replace(id);
             self.tasks().spawn_consensus("replace leader", replace);
@@ -310,7 +310,7 @@ impl Node {
 
     /// Counts the voters with a higher rank than this member. `None` unless a majority has lost the leader, and no voter
     /// that answers is still connected to it. An isolated member would otherwise depose a healthy leader on its return.
-    pub(in crate::raft) async fn voters_before(&self, gone: u64) -> Option<u32> {
+    pub(crate) async fn voters_before(&self, gone: u64) -> Option<u32> {
         let own = self.identity().member_id;
         let mut others: Vec<u64> = self.raft().voter_ids().collect();
         let majority = others.len() / 2 + 1;

@@ -11,10 +11,10 @@ use std::sync::atomic::Ordering;
 
 use tracing::warn;
 
-use crate::storage;
-use crate::storage::disk;
-use crate::storage::disk::Disk;
-use crate::storage::disk::remove_if_there;
+use kv_base::tables;
+use kv_storage::disk;
+use kv_storage::disk::Disk;
+use kv_storage::disk::remove_if_there;
 
 /// This file exists in the member directory if the cluster was given up.
 const NAME: &str = "given-up";
@@ -26,7 +26,7 @@ pub struct GivenUp {
 }
 
 impl GivenUp {
-    pub fn read(disk: Arc<dyn Disk>, dir: PathBuf) -> storage::Result<GivenUp> {
+    pub fn read(disk: Arc<dyn Disk>, dir: PathBuf) -> tables::Result<GivenUp> {
         let is_set = disk::read_text(&*disk, &dir.join(NAME))?.is_some();
         Ok(GivenUp {
             disk,
@@ -61,7 +61,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use kv_storage::testing::sim_disk::SimDisk;
 
     #[test]
     fn removed_file_does_not_come_back_after_a_power_cut() {

@@ -16,22 +16,22 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use tracing::warn;
 
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Fault;
-use crate::error::Unlisted;
-use crate::metrics;
-use crate::raft::fatal::Fatal;
-use crate::raft::log::Log;
-use crate::raft::log::entry::Types;
-use crate::raft::role::Report;
-use crate::raft::role::Role;
-use crate::raft::role::Transition;
-use crate::raft::state::State;
-use crate::raft::state::adapter::Adapter;
-use crate::runtime::clock::Clock;
-use crate::runtime::clock::Uptime;
-use crate::text;
+use crate::fatal::Fatal;
+use crate::log::Log;
+use crate::log::entry::Types;
+use crate::role::Report;
+use crate::role::Role;
+use crate::role::Transition;
+use crate::state::State;
+use crate::state::adapter::Adapter;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_base::Fault;
+use kv_base::Uptime;
+use kv_base::metrics;
+use kv_base::text;
+use kv_runtime::clock::Clock;
 
 /// openraft's reports of the vote, the leader and the membership.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;

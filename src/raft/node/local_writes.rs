@@ -5,13 +5,13 @@
 use std::time::Instant;
 
 use super::Node;
-use crate::lease::LeaseId;
-use crate::metrics;
-use crate::mvcc::HashKv;
-use crate::mvcc::Progress;
-use crate::proto::kvpb::LeaseCheckpointRequest;
-use crate::runtime::clock::Uptime;
-use crate::storage::buffer::deletions_per_flush;
+use kv_api::kvpb::LeaseCheckpointRequest;
+use kv_base::Uptime;
+use kv_base::metrics;
+use kv_state::lease::LeaseId;
+use kv_state::mvcc::HashKv;
+use kv_state::mvcc::Progress;
+use kv_storage::buffer::deletions_per_flush;
 
 /// This many deletions lock the store for less than a millisecond.
 const RELEASED_AT_ONCE: usize = 512;
@@ -55,7 +55,7 @@ impl Node {
         has_deleted
     }
 
-    /// See [`crate::mvcc::Store::take_flush`].
+    /// See [`kv_state::mvcc::Store::take_flush`].
     pub fn take_flush(&self) -> bool {
         self.machine_mut().store.take_flush(deletions_per_flush())
     }
@@ -82,7 +82,7 @@ impl Node {
         }
     }
 
-    /// Limits the value cache, to enforce `--memory-limit`. See [`crate::mvcc::Store::limit_cache`].
+    /// Limits the value cache, to enforce `--memory-limit`. See [`kv_state::mvcc::Store::limit_cache`].
     pub fn limit_cache(&self, percent: usize) -> usize {
         self.machine_mut().store.limit_cache(percent)
     }
@@ -93,8 +93,8 @@ impl Node {
     }
 
     /// Lets a test outside this module change the state machine under the store's lock.
-    #[cfg(test)]
-    pub fn change_local(&self, change: impl FnOnce(&mut crate::machine::Machine)) {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn change_local(&self, change: impl FnOnce(&mut kv_state::machine::Machine)) {
         change(&mut self.machine_mut());
     }
 }

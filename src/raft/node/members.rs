@@ -18,24 +18,24 @@ use tracing::warn;
 
 use super::Node;
 use super::pings;
-use crate::cluster::Cluster;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::machine::Command;
-use crate::proto::kvpb::LogId;
-use crate::proto::kvpb::MemberChange;
-use crate::proto::kvpb::member_change::Change;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Membership;
-use crate::raft::log::entry::Payload;
-use crate::raft::log::entry::Peer;
-use crate::raft::log::entry::Types;
-use crate::raft::log::retention;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire::Lane;
-use crate::raft::role::Route;
-use crate::runtime::clock::Uptime;
+use crate::log::entry;
+use crate::log::entry::Membership;
+use crate::log::entry::Payload;
+use crate::log::entry::Peer;
+use crate::log::entry::Types;
+use crate::log::retention;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::wire::Lane;
+use crate::role::Route;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::kvpb::LogId;
+use kv_api::kvpb::MemberChange;
+use kv_api::kvpb::member_change::Change;
+use kv_base::Uptime;
+use kv_state::cluster::Cluster;
+use kv_state::machine::Command;
 
 /// The pause before a membership change is retried, because another change was in progress or there was no leader. Both
 /// conditions end within a few round trips.
@@ -178,7 +178,7 @@ impl Node {
     }
 
     /// Handles a change that another member has sent. Fails unless this member leads.
-    pub(in crate::raft) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
+    pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
         if change.at_address {
             if !self.is_leader() {
                 return Err(ApiError::NoLeader.into());
@@ -268,7 +268,7 @@ impl Node {
     /// Validates a membership change in etcd's order: the checks of `--strict-reconfig-check` come first. As in etcd,
     /// the flag of the member that received the request applies. For a promotion, the leader's flag applies, because
     /// etcd forwards promotions to the leader.
-    pub(in crate::raft) fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
+    pub(crate) fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
         // Call `connected` before locking the state machine, because `connected` takes the same lock.
         let connected = self.connected();

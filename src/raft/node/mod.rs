@@ -80,21 +80,21 @@ use super::state::State;
 use super::state::adapter::Adapter;
 use super::state::checkpoint::CheckpointConfig;
 use super::state::checkpoint::Checkpointer;
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
-use crate::error::Fault;
-use crate::net::memory::BUDGET;
-use crate::proto::kvpb::Introduction;
-use crate::runtime::blocking::blocking;
-use crate::runtime::clock::Clock;
-use crate::runtime::supervisor::Group;
-use crate::runtime::supervisor::Supervisor;
-use crate::runtime::supervisor::Tasks;
-use crate::runtime::threads::Threads;
-use crate::storage::disk::DirLock;
-use crate::storage::free_space::FreeSpace;
+use kv_api::kvpb::Introduction;
+use kv_base::Fault;
+use kv_net::memory::BUDGET;
+use kv_runtime::blocking::blocking;
+use kv_runtime::clock::Clock;
+use kv_runtime::supervisor::Group;
+use kv_runtime::supervisor::Supervisor;
+use kv_runtime::supervisor::Tasks;
+use kv_runtime::threads::Threads;
+use kv_storage::disk::DirLock;
+use kv_storage::free_space::FreeSpace;
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]
@@ -425,7 +425,7 @@ impl Node {
     }
 
     /// Returns the task that maintains the index checkpoint, if the engine is persistent.
-    pub(in crate::raft) fn checkpointer(&self) -> Option<Checkpointer> {
+    pub(crate) fn checkpointer(&self) -> Option<Checkpointer> {
         let inner = &self.0;
         Some(Checkpointer {
             place: inner.checkpoint.clone()?,
@@ -436,7 +436,7 @@ impl Node {
         })
     }
 
-    pub(in crate::raft) fn tasks(&self) -> &Tasks {
+    pub(crate) fn tasks(&self) -> &Tasks {
         &self.0.tasks
     }
 
@@ -466,7 +466,7 @@ impl Node {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Node {
     pub fn history(&self) -> &History {
         &self.0.state.history
@@ -480,11 +480,7 @@ impl Node {
 
     /// Returns true while large proposals are pending.
     pub fn has_long_proposals(&self) -> bool {
-        self.0
-            .limits
-            .memory
-            .used(crate::net::memory::Kind::Proposals)
-            > 0
+        self.0.limits.memory.used(kv_net::memory::Kind::Proposals) > 0
     }
 
     /// Queues a proposal without any checks.

@@ -2,16 +2,16 @@
 //! only in the records, so each request reads from disk.
 
 use super::Node;
-use crate::auth::Who;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::machine::Machine;
-use crate::mvcc::origin::Moment;
-use crate::net::memory::Account;
-use crate::proto::kvpb::Origin;
-use crate::proto::kvpb::origins_request::Change;
-use crate::runtime::blocking::blocking;
-use crate::storage::View;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::kvpb::Origin;
+use kv_api::kvpb::origins_request::Change;
+use kv_base::tables::View;
+use kv_net::memory::Account;
+use kv_runtime::blocking::blocking;
+use kv_state::auth::Who;
+use kv_state::machine::Machine;
+use kv_state::mvcc::origin::Moment;
 
 impl Node {
     /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.

@@ -13,12 +13,12 @@ use tokio::sync::Notify;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Node;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::proto::kvpb::Ping;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire::Lane;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::wire::Lane;
+use kv_api::kvpb::Ping;
+use kv_net::Permits;
+use kv_net::memory::Account;
 
 /// A write may depend on this many stored values. Each value can need a page of 256 KiB.
 pub const MAX_STORED_VALUES: usize = 1000;
@@ -109,7 +109,7 @@ impl Node {
 
     /// Waits until a member has applied the entry at `index`, or has loaded this many more `values`. Waits only while it
     /// spends half of its time on loads that complete: a member that lags for another reason must not delay writes.
-    pub(in crate::raft) async fn wait_while_loading(&self, id: u64, index: u64, values: u64) {
+    pub(crate) async fn wait_while_loading(&self, id: u64, index: u64, values: u64) {
         let (link, mut first) = (self.links().to(id, Lane::Control), None);
         while let Ok(Answer::Pong(pong)) = link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await {
             let now = self.clock().uptime();
@@ -132,7 +132,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::net::Remote;
+    use kv_net::Remote;
 
     #[test]
     fn running_writes_block_only_their_own_address() {

@@ -15,19 +15,19 @@ use tracing::warn;
 
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
-use crate::error::Fault;
-use crate::metrics;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::proto::kvpb::Ping;
-use crate::proto::kvpb::Pong;
-use crate::proto::kvpb::StateMark;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::link::LinkError;
-use crate::raft::peers::wire::Lane;
-use crate::raft::state::hashes;
-use crate::telemetry::raw;
-use crate::text;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::link::LinkError;
+use crate::peers::wire::Lane;
+use crate::state::hashes;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::kvpb::Ping;
+use kv_api::kvpb::Pong;
+use kv_api::kvpb::StateMark;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_base::text;
+use kv_runtime::telemetry::raw;
 
 /// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
 pub const INTERVAL: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ const DUPLICATE_ELECTIONS: u32 = 5;
 
 impl Node {
     /// Pings the other members until this member stops.
-    pub(in crate::raft) async fn watch_peers(self) {
+    pub(crate) async fn watch_peers(self) {
         let mut next = Instant::now();
         let mut campaigned = None;
         // The term in which the last round of pings saw a leader.
@@ -156,7 +156,7 @@ impl Node {
 
     /// Returns true if `--force-new-cluster` on another member has replaced this member's cluster. See
     /// [`GivenUp`](super::given_up::GivenUp).
-    pub(in crate::raft) fn is_given_up(&self) -> bool {
+    pub(crate) fn is_given_up(&self) -> bool {
         self.0.given_up.is_set()
     }
 

@@ -16,41 +16,41 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use super::pacing::Pacing;
-use crate::auth::Who;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Unlisted;
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::machine::Machine;
-use crate::machine::command;
-use crate::mvcc::Chunks;
-use crate::mvcc::Found;
-use crate::mvcc::RangeScan;
-use crate::mvcc::Values;
-use crate::mvcc::txn;
-use crate::mvcc::txn::Fill;
-use crate::mvcc::values;
-use crate::net::Permits;
-use crate::net::Turns;
-use crate::net::convert;
-use crate::net::memory::Account;
-use crate::net::memory::BUDGET;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::proto::encoded::Encoded;
-use crate::proto::encoded::LONGEST_BYTES;
-use crate::proto::encoded::too_long;
-use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::TxnResponse;
-use crate::raft::propose::admission::Admission;
-use crate::runtime::blocking::Permit;
-use crate::storage::buffer::SLOW_READ_RECORDS;
+use crate::propose::admission::Admission;
+use kv_api::encoded::Encoded;
+use kv_api::encoded::LONGEST_BYTES;
+use kv_api::encoded::too_long;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_net::Permits;
+use kv_net::Turns;
+use kv_net::convert;
+use kv_net::memory::Account;
+use kv_net::memory::BUDGET;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_runtime::blocking::Permit;
+use kv_state::auth::Who;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::machine::Machine;
+use kv_state::machine::command;
+use kv_state::mvcc::Chunks;
+use kv_state::mvcc::Found;
+use kv_state::mvcc::RangeScan;
+use kv_state::mvcc::Values;
+use kv_state::mvcc::txn;
+use kv_state::mvcc::txn::Fill;
+use kv_state::mvcc::values;
+use kv_storage::buffer::SLOW_READ_RECORDS;
 
 /// If the response to a write may contain this many keys or more, its memory is reserved before the keys are read. Such
 /// a read cannot restart if memory runs out.
@@ -90,7 +90,7 @@ const VALUES_FRACTION: usize = 20;
 pub struct Limits {
     /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
     pub memory: Arc<Account>,
-    /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
+    /// Permits for [heavy](kv_state::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Permits,
     /// Limits the other expensive writes.
@@ -205,7 +205,7 @@ impl Node {
     }
 
     /// Runs a linearizable query, which sees every write that was acknowledged before the call. `query` runs under the
-    /// store's lock, so it must be short. The queries in `machine/read.rs` check permissions.
+    /// store's lock, so it must be short. The queries in `state/machine/read.rs` check permissions.
     pub async fn query<T>(&self, query: impl FnOnce(&Machine) -> T) -> Result<T, Error> {
         self.read_index().await?;
         Ok(self.query_local(query))

@@ -24,14 +24,14 @@ use tracing::warn;
 
 use super::Node;
 use super::leaders::leading_term;
-use crate::metrics;
-use crate::proto::kvpb::ReadIndex;
-use crate::proto::kvpb::SavedTerm;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire::Lane;
-use crate::raft::role::Route;
-use crate::raft::state::Applied;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::wire::Lane;
+use crate::role::Route;
+use crate::state::Applied;
+use kv_api::kvpb::ReadIndex;
+use kv_api::kvpb::SavedTerm;
+use kv_base::metrics;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.
@@ -94,10 +94,7 @@ impl Node {
     ///
     /// `reader` is the ID of the member that serves the reads, and its saved term after they arrived. It counts towards
     /// the quorum, so a read on one of three members takes one round trip.
-    pub(in crate::raft) async fn confirmed_index(
-        &self,
-        reader: Option<(u64, u64)>,
-    ) -> Result<u64, String> {
+    pub(crate) async fn confirmed_index(&self, reader: Option<(u64, u64)>) -> Result<u64, String> {
         let not_leader = || "this member is not the leader".to_string();
         // The report lacks at most one change of one voter, because `append_membership` requires the reported
         // membership. So its majorities overlap those of the newest membership.

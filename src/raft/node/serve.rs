@@ -20,48 +20,48 @@ use tracing::warn;
 
 use super::Node;
 use super::Stall;
-use crate::cluster::cluster_id;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Fault;
-use crate::error::Unlisted;
-use crate::machine::command;
-use crate::metrics;
-use crate::net::memory::CONNECTIONS;
-use crate::proto::kvpb::Append;
-use crate::proto::kvpb::Forward;
-use crate::proto::kvpb::Forwarded;
-use crate::proto::kvpb::Greeting;
-use crate::proto::kvpb::Introduction;
-use crate::proto::kvpb::LogEntry;
-use crate::proto::kvpb::LogId;
-use crate::proto::kvpb::PeerRequest;
-use crate::proto::kvpb::PeerResponse;
-use crate::proto::kvpb::Ping;
-use crate::proto::kvpb::Pong;
-use crate::proto::kvpb::Proposal;
-use crate::proto::kvpb::Refusal;
-use crate::proto::kvpb::RequestVote;
-use crate::proto::kvpb::SnapshotPart;
-use crate::proto::kvpb::TransferReply;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Snapshot;
-use crate::raft::peers::introduction::Receiver;
-use crate::raft::peers::introduction::Rejection;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::message;
-use crate::raft::peers::metered::Metered;
-use crate::raft::peers::wire::Frames;
-use crate::raft::peers::wire::Lane;
-use crate::raft::peers::wire::Wire;
-use crate::raft::peers::wire::send;
-use crate::raft::peers::wire::write_frame;
-use crate::raft::propose::queue;
-use crate::raft::state::snapshot::Content;
-use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::discard;
-use crate::runtime::threads::run_on;
+use crate::log::entry;
+use crate::log::entry::Snapshot;
+use crate::peers::introduction::Receiver;
+use crate::peers::introduction::Rejection;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::message;
+use crate::peers::metered::Metered;
+use crate::peers::wire::Frames;
+use crate::peers::wire::Lane;
+use crate::peers::wire::Wire;
+use crate::peers::wire::send;
+use crate::peers::wire::write_frame;
+use crate::propose::queue;
+use crate::state::snapshot::Content;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::kvpb::Append;
+use kv_api::kvpb::Forward;
+use kv_api::kvpb::Forwarded;
+use kv_api::kvpb::Greeting;
+use kv_api::kvpb::Introduction;
+use kv_api::kvpb::LogEntry;
+use kv_api::kvpb::LogId;
+use kv_api::kvpb::PeerRequest;
+use kv_api::kvpb::PeerResponse;
+use kv_api::kvpb::Ping;
+use kv_api::kvpb::Pong;
+use kv_api::kvpb::Proposal;
+use kv_api::kvpb::Refusal;
+use kv_api::kvpb::RequestVote;
+use kv_api::kvpb::SnapshotPart;
+use kv_api::kvpb::TransferReply;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_net::memory::CONNECTIONS;
+use kv_runtime::blocking::blocking;
+use kv_runtime::blocking::discard;
+use kv_runtime::threads::run_on;
+use kv_state::cluster::cluster_id;
+use kv_state::machine::command;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
 /// exceeds the 128 appends that a leader pipelines, so that appends never wait.
@@ -701,5 +701,5 @@ fn damaged(error: io::Error) -> Error {
 
 /// The error for a stopped openraft. The cause is logged elsewhere.
 fn stopped<E>(_: E) -> Error {
-    crate::error::ApiError::Stopped.into()
+    kv_api::error::ApiError::Stopped.into()
 }

@@ -12,13 +12,13 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use crate::proto::etcdserverpb::AlarmMember;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::proto::kvpb::LogId;
-use crate::runtime::blocking::blocking;
-use crate::storage::free_space::FreeSpace;
-use crate::storage::free_space::RESERVE_ROOM;
-use crate::telemetry::raw;
+use kv_api::etcdserverpb::AlarmMember;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::kvpb::LogId;
+use kv_runtime::blocking::blocking;
+use kv_runtime::telemetry::raw;
+use kv_storage::free_space::FreeSpace;
+use kv_storage::free_space::RESERVE_ROOM;
 
 /// A deletion of at most these bytes, or 2048 keys, is accepted even on a nearly full disk.
 const SMALL_DELETION_BYTES: usize = 1 << 20;

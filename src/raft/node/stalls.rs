@@ -14,12 +14,12 @@ use tracing::warn;
 
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
-use crate::error::Unlisted;
-use crate::metrics;
-use crate::runtime::clock::Uptime;
-use crate::runtime::supervisor::Group;
-use crate::runtime::task;
-use crate::runtime::task::Task;
+use kv_api::error::Unlisted;
+use kv_base::Uptime;
+use kv_base::metrics;
+use kv_runtime::supervisor::Group;
+use kv_runtime::task;
+use kv_runtime::task::Task;
 
 /// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
 /// count as a stall.
@@ -170,7 +170,7 @@ impl Node {
 
     /// Runs the checks of one minute without pauses, and returns the result of the last one.
     #[cfg(test)]
-    pub(in crate::raft) async fn stall_after_a_minute(&self) -> Option<Stall> {
+    pub(crate) async fn stall_after_a_minute(&self) -> Option<Stall> {
         let mut watchdog = Watchdog::default();
         for _ in 0..60_000 / CHECK_INTERVAL.as_millis() {
             watchdog.check(self);
@@ -232,7 +232,7 @@ impl Node {
     }
 
     /// Returns true while the log waits for a disk that hangs.
-    pub(in crate::raft) fn disk_hangs(&self) -> bool {
+    pub(crate) fn disk_hangs(&self) -> bool {
         self.stall() == Some(Stall::Log) && self.log().is_writing()
     }
 

@@ -17,31 +17,31 @@ use tokio::sync::watch;
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
 use super::leaders;
-use crate::cluster::Cluster;
-use crate::error::Fault;
-use crate::machine::Machine;
-use crate::proto::kvpb::LogId;
-use crate::raft::config::Timing;
-use crate::raft::identity::Identity;
-use crate::raft::log::Log;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Types;
-use crate::raft::log::entry::Vote;
-use crate::raft::options::Rules;
-use crate::raft::peers::Peers;
-use crate::raft::peers::link::Links;
-use crate::raft::role::Leadership;
-use crate::raft::role::Route;
-use crate::raft::state::Applied;
-use crate::raft::state::State;
-use crate::raft::state::adapter::Adapter;
-use crate::raft::state::install::Installer;
-use crate::raft::tail::Tail;
-use crate::runtime::blocking::blocking;
-use crate::runtime::clock::Clock;
-use crate::runtime::supervisor::Supervisor;
-use crate::runtime::threads::Threads;
-use crate::storage::buffer::Tables;
+use crate::config::Timing;
+use crate::identity::Identity;
+use crate::log::Log;
+use crate::log::entry;
+use crate::log::entry::Types;
+use crate::log::entry::Vote;
+use crate::options::Rules;
+use crate::peers::Peers;
+use crate::peers::link::Links;
+use crate::role::Leadership;
+use crate::role::Route;
+use crate::state::Applied;
+use crate::state::State;
+use crate::state::adapter::Adapter;
+use crate::state::install::Installer;
+use crate::tail::Tail;
+use kv_api::kvpb::LogId;
+use kv_base::Fault;
+use kv_runtime::blocking::blocking;
+use kv_runtime::clock::Clock;
+use kv_runtime::supervisor::Supervisor;
+use kv_runtime::threads::Threads;
+use kv_state::cluster::Cluster;
+use kv_state::machine::Machine;
+use kv_storage::buffer::Tables;
 
 /// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,12 +59,12 @@ pub struct Status {
 
 impl Node {
     /// Locks the state machine for reading. Hold the guard briefly, and never across an `await`.
-    pub(in crate::raft) fn machine(&self) -> RwLockReadGuard<'_, Machine> {
+    pub(crate) fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         self.0.state.machine.read()
     }
 
     /// Locks the state machine for changes that are not in the log: see `local_writes.rs` and `leases.rs`.
-    pub(in crate::raft) fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
+    pub(crate) fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
     }
 
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// Returns true if a majority of the voters can commit without this member.
-    pub(in crate::raft) fn has_quorum_without_self(&self) -> bool {
+    pub(crate) fn has_quorum_without_self(&self) -> bool {
         let peers = &self.0.peers;
         // A voter that waits for a snapshot is fit, but cannot commit. The last ping may be older than many entries, so
         // compare the voters with each other.
@@ -145,7 +145,7 @@ impl Node {
     }
 
     /// Returns once this member knows the incarnation of its cluster durably. Until then, the member must not publish
-    /// its URLs: see [`Cluster::has_started`](crate::cluster::Cluster::has_started).
+    /// its URLs: see [`Cluster::has_started`](kv_state::cluster::Cluster::has_started).
     pub async fn founded(&self) {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
@@ -321,28 +321,28 @@ impl Node {
         self.0.removed.cancelled().await;
     }
 
-    pub(in crate::raft) fn mark_removed(&self) {
+    pub(crate) fn mark_removed(&self) {
         self.0.removed.cancel();
     }
 
     /// Returns once shutdown begins.
-    pub(in crate::raft) fn stopped(&self) -> impl Future<Output = ()> + Send + '_ {
+    pub(crate) fn stopped(&self) -> impl Future<Output = ()> + Send + '_ {
         self.0.tasks.stop.cancelled()
     }
 
-    pub(in crate::raft) fn raft(&self) -> &Raft<Types, Adapter> {
+    pub(crate) fn raft(&self) -> &Raft<Types, Adapter> {
         &self.0.raft
     }
 
-    pub(in crate::raft) fn log(&self) -> &Arc<Log> {
+    pub(crate) fn log(&self) -> &Arc<Log> {
         &self.0.log
     }
 
-    pub(in crate::raft) fn state(&self) -> &Arc<State> {
+    pub(crate) fn state(&self) -> &Arc<State> {
         &self.0.state
     }
 
-    pub(in crate::raft) fn installer(&self) -> &Arc<Installer> {
+    pub(crate) fn installer(&self) -> &Arc<Installer> {
         &self.0.installer
     }
 
@@ -351,7 +351,7 @@ impl Node {
         self.0.fatal.stop(fault);
     }
 
-    pub(in crate::raft) fn links(&self) -> &Links {
+    pub(crate) fn links(&self) -> &Links {
         &self.0.links
     }
 
@@ -359,39 +359,39 @@ impl Node {
         &self.0.peers
     }
 
-    pub(in crate::raft) fn rules(&self) -> Rules {
+    pub(crate) fn rules(&self) -> Rules {
         self.0.rules
     }
 
-    pub(in crate::raft) fn changing(&self) -> &Semaphore {
+    pub(crate) fn changing(&self) -> &Semaphore {
         &self.0.changing
     }
 
-    pub(in crate::raft) fn leader(&self) -> u64 {
+    pub(crate) fn leader(&self) -> u64 {
         self.0.role.leader()
     }
 
-    pub(in crate::raft) fn route(&self) -> watch::Receiver<Route> {
+    pub(crate) fn route(&self) -> watch::Receiver<Route> {
         self.0.role.route()
     }
 
-    pub(in crate::raft) fn vote(&self) -> Vote {
+    pub(crate) fn vote(&self) -> Vote {
         self.0.raft.server_metrics().borrow_watched().vote
     }
 
     /// Returns the term in which this member leads according to openraft. Unlike [`Node::leads`], this is up to date
     /// while the main thread is busy.
-    pub(in crate::raft) fn leading_term(&self) -> Option<u64> {
+    pub(crate) fn leading_term(&self) -> Option<u64> {
         leaders::leading_term(&self.0.raft.server_metrics().borrow_watched())
     }
 
     /// Returns true while this member leads according to openraft, even if [`Node::is_leader`] is false.
-    pub(in crate::raft) fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.0.role.leads()
     }
 
     /// Returns the ID of the last log entry, in the form that is sent to other members.
-    pub(in crate::raft) fn log_end(&self) -> Option<LogId> {
+    pub(crate) fn log_end(&self) -> Option<LogId> {
         let (last, _) = self.0.log.bounds();
         last.as_ref().map(entry::log_id_record)
     }

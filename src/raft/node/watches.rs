@@ -21,16 +21,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::Node;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::net::Permits;
-use crate::net::Turns;
-use crate::net::memory::Account;
-use crate::proto::kvpb;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::state::Applied;
-use crate::runtime::clock::Uptime;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::state::Applied;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::kvpb;
+use kv_base::Uptime;
+use kv_net::Permits;
+use kv_net::Turns;
+use kv_net::memory::Account;
 
 /// This many responses of the leader are kept, which covers about a minute. Watch requests that have waited in their
 /// streams are handled out of order, and each would otherwise need its own round trip.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::proto::kvpb;
-use crate::raft::log::entry;
-use crate::raft::log::entry::LogId;
+use crate::log::entry;
+use crate::log::entry::LogId;
+use kv_api::kvpb;
 
 /// What each follower has acknowledged.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::runtime::clock::Uptime;
+use kv_base::Uptime;
 
 /// How long logging waits after the first member of another cluster is seen, so that one log line names all such
 /// members.

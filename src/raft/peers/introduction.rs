@@ -2,7 +2,7 @@
 //!
 //! Cluster and member IDs are derived from flags, and after a restore also from the restored data. So two clusters have
 //! the same IDs if they were founded with the same flags, or one backup was restored twice. Their members would accept
-//! each other. Each cluster therefore has a random [incarnation](crate::cluster::Cluster::incarnation), which its
+//! each other. Each cluster therefore has a random [incarnation](kv_state::cluster::Cluster::incarnation), which its
 //! members send with every request.
 //!
 //! A new member does not know the incarnation yet. It accepts any cluster that contacts it, unless that cluster knows
@@ -13,15 +13,15 @@
 //! has synced. They send these with the first request of each connection.
 //! A member that founded its cluster alone may even have lost all knowledge of the other members.
 
-use crate::proto::kvpb::Introduction;
-use crate::proto::kvpb::LogId;
-use crate::raft::start::starts;
+use crate::start::starts;
+use kv_api::kvpb::Introduction;
+use kv_api::kvpb::LogId;
 
 /// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Receiver {
     pub incarnation: u64,
-    /// See [`Log::reached`](crate::raft::log::Log::reached).
+    /// See [`Log::reached`](crate::log::Log::reached).
     pub last: LogId,
     pub term: u64,
     /// The receiver's current [start number](starts).

@@ -29,14 +29,14 @@ use super::wire::Lane;
 use super::wire::Wire;
 use super::wire::send;
 use super::wire::write_frame;
-use crate::metrics;
-use crate::proto::kvpb::Hello;
-use crate::proto::kvpb::PeerRequest;
-use crate::proto::kvpb::PeerResponse;
-pub use crate::proto::kvpb::peer_request::Ask;
-pub use crate::proto::kvpb::peer_response::Answer;
-use crate::raft::identity::Identity;
-use crate::runtime::supervisor::Tasks;
+use crate::identity::Identity;
+use kv_api::kvpb::Hello;
+use kv_api::kvpb::PeerRequest;
+use kv_api::kvpb::PeerResponse;
+pub use kv_api::kvpb::peer_request::Ask;
+pub use kv_api::kvpb::peer_response::Answer;
+use kv_base::metrics;
+use kv_runtime::supervisor::Tasks;
 
 /// Queued requests are combined into one socket write until the write has this many bytes. Combining them saves system
 /// calls.
@@ -420,12 +420,12 @@ mod tests {
     use tokio::io::DuplexStream;
 
     use super::*;
-    use crate::proto::kvpb::Append;
-    use crate::proto::kvpb::Appended;
-    use crate::proto::kvpb::EntryRecord;
-    use crate::runtime::supervisor::Group;
-    use crate::runtime::supervisor::Supervisor;
-    use crate::runtime::threads::Threads;
+    use kv_api::kvpb::Append;
+    use kv_api::kvpb::Appended;
+    use kv_api::kvpb::EntryRecord;
+    use kv_runtime::supervisor::Group;
+    use kv_runtime::supervisor::Supervisor;
+    use kv_runtime::threads::Threads;
 
     /// A `Connect` that returns one in-memory connection, whose other end the test holds.
     struct Once(Mutex<Option<DuplexStream>>);

@@ -8,13 +8,12 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::raft::VoteRequest;
 use openraft::raft::VoteResponse;
 
-use crate::error::ApiError;
-use crate::proto::kvpb;
-use crate::proto::kvpb::appended;
-use crate::raft::log::entry;
-use crate::raft::log::entry::LogId;
-use crate::raft::log::entry::Types;
-use crate::storage::wal;
+use crate::log::entry;
+use crate::log::entry::LogId;
+use crate::log::entry::Types;
+use kv_api::kvpb;
+use kv_api::kvpb::appended;
+use kv_storage::wal;
 
 fn record(id: &Option<LogId>) -> Option<kvpb::LogId> {
     id.as_ref().map(entry::log_id_record)
@@ -32,13 +31,6 @@ fn missing(what: &str) -> io::Error {
 fn vote(record: &Option<kvpb::Vote>) -> io::Result<entry::Vote> {
     let record = record.as_ref().ok_or_else(|| missing("vote"))?;
     Ok(entry::vote_from(record))
-}
-
-impl kvpb::Refusal {
-    /// Converts the reason of this refusal to the API error with the same text. `None` if no API error has that text.
-    pub fn error(&self) -> Option<ApiError> {
-        ApiError::from_text(&self.reason)
-    }
 }
 
 pub fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
@@ -162,9 +154,9 @@ pub fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLeaderRequ
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::entry::Entry;
-    use crate::raft::log::entry::Payload;
-    use crate::raft::log::entry::Vote;
+    use crate::log::entry::Entry;
+    use crate::log::entry::Payload;
+    use crate::log::entry::Vote;
 
     #[test]
     fn messages_survive_encoding_and_decoding() {

@@ -12,7 +12,7 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 
 use super::wire::Wire;
-use crate::metrics;
+use kv_base::metrics;
 
 pub struct Metered {
     wire: Box<dyn Wire>,

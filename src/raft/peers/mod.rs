@@ -23,10 +23,10 @@ use tokio::sync::Notify;
 
 use self::foreign::Foreign;
 use self::traffic::RoundTrips;
-use crate::proto::kvpb::LogId;
-use crate::proto::kvpb::Pong;
-use crate::proto::kvpb::StateMark;
-use crate::runtime::clock::Uptime;
+use kv_api::kvpb::LogId;
+use kv_api::kvpb::Pong;
+use kv_api::kvpb::StateMark;
+use kv_base::Uptime;
 
 /// A link counts as healthy after this long without a failure, as in etcd.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
@@ -83,7 +83,7 @@ struct Peer {
     holds_clients: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
-    /// The [start number](crate::raft::start::starts) of the process that last responded at the peer's address; 0 if
+    /// The [start number](crate::start::starts) of the process that last responded at the peer's address; 0 if
     /// none has.
     process: u64,
     /// The last entry that the peer has reported as applied and synced.

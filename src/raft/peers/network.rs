@@ -46,18 +46,18 @@ use super::link::Links;
 use super::message;
 use super::sender::Sender;
 use super::wire::Lane;
-use crate::proto::kvpb::Append;
-use crate::raft::log::Log;
-use crate::raft::log::decoded_bytes;
-use crate::raft::log::entry::LogId;
-use crate::raft::log::entry::Peer;
-use crate::raft::log::entry::Snapshot;
-use crate::raft::log::entry::Types;
-use crate::raft::log::entry::Vote;
-use crate::raft::log::retention::Retention;
-use crate::raft::placement::Placement;
-use crate::raft::state::State;
-use crate::raft::state::snapshot::Content;
+use crate::log::Log;
+use crate::log::decoded_bytes;
+use crate::log::entry::LogId;
+use crate::log::entry::Peer;
+use crate::log::entry::Snapshot;
+use crate::log::entry::Types;
+use crate::log::entry::Vote;
+use crate::log::retention::Retention;
+use crate::placement::Placement;
+use crate::state::State;
+use crate::state::snapshot::Content;
+use kv_api::kvpb::Append;
 
 /// Limits on the number and the bytes of unanswered appends to one follower. They are high enough to keep the
 /// connection busy during a round trip, and low enough that all appends are sent within an election timeout.

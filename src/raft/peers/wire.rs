@@ -19,7 +19,7 @@ use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use crate::raft::identity::Identity;
+use crate::identity::Identity;
 
 /// Selects one of the connections to a member. With separate connections, heartbeats and small requests never wait
 /// behind entries or proposals, and entries and proposals never wait behind a snapshot.
@@ -59,19 +59,6 @@ pub trait Connect: Send + Sync + 'static {
         to: u64,
         lane: Lane,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
-}
-
-/// A `Connect` for a cluster of one: every connection fails.
-#[cfg(test)]
-pub struct Alone;
-
-#[cfg(test)]
-impl Connect for Alone {
-    fn learn(&self, _: u64, _: &[String]) {}
-
-    fn open(&self, _: Identity, _: u64, _: Lane) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-        Box::pin(async { Err(io::ErrorKind::NotConnected.into()) })
-    }
 }
 
 /// The length of a frame's header in bytes: payload length, checksum and request number.
@@ -178,8 +165,8 @@ fn damaged(reason: &str) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::kvpb::EntryRecord;
-    use crate::proto::kvpb::LogId;
+    use kv_api::kvpb::EntryRecord;
+    use kv_api::kvpb::LogId;
 
     fn id(index: u64) -> LogId {
         LogId { term: 7, index }

@@ -10,12 +10,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::queue::ENTRY_BYTES;
 use super::queue::ENTRY_PROPOSALS;
-use crate::mvcc::txn::ENTRY_WEIGHT;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::net::memory::BUDGET;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_net::memory::BUDGET;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_state::mvcc::txn::ENTRY_WEIGHT;
 
 /// The permits that one address can hold.
 const SHARE: usize = 1 << 20;
@@ -80,7 +80,7 @@ mod tests {
     use tokio::task::coop::unconstrained;
 
     use super::*;
-    use crate::net::Remote;
+    use kv_net::Remote;
 
     fn clients<const N: usize>(addresses: [&str; N]) -> [Arc<Account>; N] {
         addresses.map(|from| Remote::new(from.into()).memory.clone())

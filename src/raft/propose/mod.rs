@@ -43,9 +43,9 @@ use super::role::Role;
 use super::role::Route;
 use super::state::adapter::Adapter;
 use super::state::waiters::Waiters;
-use crate::error::ApiError;
-use crate::proto::kvpb;
-use crate::runtime::clock::Clock;
+use kv_api::error::ApiError;
+use kv_api::kvpb;
+use kv_runtime::clock::Clock;
 
 /// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
 /// to the memory budget.
@@ -301,7 +301,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::error::Error;
+    use kv_api::error::Error;
 
     #[test]
     fn a_lost_entry_fails_with_leader_changed() {

@@ -10,12 +10,12 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::admission::Admitted;
-use crate::machine::command;
-use crate::mvcc::txn::ENTRY_WEIGHT;
-use crate::proto::kvpb;
-use crate::raft::log::entry::Batch;
-use crate::raft::log::entry::Waiter;
-use crate::raft::role::Route;
+use crate::log::entry::Batch;
+use crate::log::entry::Waiter;
+use crate::role::Route;
+use kv_api::kvpb;
+use kv_state::machine::command;
+use kv_state::mvcc::txn::ENTRY_WEIGHT;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
@@ -178,14 +178,14 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
-    use crate::machine::Unfilled;
-    use crate::proto::etcdserverpb::PutRequest;
-    use crate::proto::etcdserverpb::RangeRequest;
-    use crate::proto::etcdserverpb::RequestOp;
-    use crate::proto::etcdserverpb::TxnRequest;
-    use crate::proto::etcdserverpb::request_op::Request;
-    use crate::proto::kvpb::internal_raft_request::Command;
+    use kv_api::error::Error;
+    use kv_api::etcdserverpb::PutRequest;
+    use kv_api::etcdserverpb::RangeRequest;
+    use kv_api::etcdserverpb::RequestOp;
+    use kv_api::etcdserverpb::TxnRequest;
+    use kv_api::etcdserverpb::request_op::Request;
+    use kv_api::kvpb::internal_raft_request::Command;
+    use kv_state::machine::Unfilled;
 
     const NOW: i64 = 1_800_000_000_000;
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
-use crate::auth::Caller;
-use crate::machine::Command;
-use crate::machine::command;
-use crate::proto::kvpb::Origin;
-use crate::proto::kvpb::Proposal;
-use crate::raft::config::Timing;
-use crate::runtime::clock::Clock;
+use crate::config::Timing;
+use kv_api::kvpb::Origin;
+use kv_api::kvpb::Proposal;
+use kv_runtime::clock::Clock;
+use kv_state::auth::Caller;
+use kv_state::machine::Command;
+use kv_state::machine::command;
 
 pub struct Requests {
     /// The ID of the next proposal. The first ID is random, because IDs must be unique across all members and restarts:
@@ -55,9 +55,9 @@ impl Requests {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb::PutRequest;
-    use crate::raft::log::entry::proposal_id;
-    use crate::runtime::clock::ManualClock;
+    use crate::log::entry::proposal_id;
+    use kv_api::etcdserverpb::PutRequest;
+    use kv_runtime::testing::manual_clock::ManualClock;
 
     #[test]
     fn members_that_start_together_use_different_proposal_ids() {

@@ -10,15 +10,15 @@ use tracing::warn;
 use super::Decision;
 use super::Receive;
 use super::find_with_retries;
-use crate::error::Fault;
-use crate::raft::peers::wire::Connect;
-use crate::raft::start::initial::Initial;
-use crate::raft::start::initial::InitialState;
-use crate::raft::start::newcomer;
-use crate::raft::start::newcomer::Find;
-use crate::raft::start::newcomer::KnownMember;
-use crate::raft::start::newcomer::Newcomer;
-use crate::raft::start::newcomer::OTHER_TOKEN;
+use crate::peers::wire::Connect;
+use crate::start::initial::Initial;
+use crate::start::initial::InitialState;
+use crate::start::newcomer;
+use crate::start::newcomer::Find;
+use crate::start::newcomer::KnownMember;
+use crate::start::newcomer::Newcomer;
+use crate::start::newcomer::OTHER_TOKEN;
+use kv_base::Fault;
 
 /// How a starting member communicates with the other members. `'a` is the lifetime of a [`Decision`].
 pub struct Joining<'a, 'b> {

@@ -10,17 +10,17 @@ use std::sync::Arc;
 use tracing::info;
 use tracing::warn;
 
-use crate::error::Fault;
-use crate::raft::identity::Identity;
-use crate::raft::log::entry;
-use crate::raft::log::entry::LogId;
-use crate::storage;
-use crate::storage::disk;
-use crate::storage::disk::DirLock;
-use crate::storage::disk::Disk;
-use crate::storage::disk::is_missing;
-use crate::storage::engine;
-use crate::storage::successor;
+use crate::identity::Identity;
+use crate::log::entry;
+use crate::log::entry::LogId;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_storage::disk;
+use kv_storage::disk::DirLock;
+use kv_storage::disk::Disk;
+use kv_storage::disk::is_missing;
+use kv_storage::engine;
+use kv_storage::successor;
 
 /// A checked data directory, locked while this value lives.
 pub struct DataDir {
@@ -111,12 +111,12 @@ pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBu
     (member, wal, snap)
 }
 
-pub fn has_log(disk: &dyn Disk, wal: &Path) -> storage::Result<bool> {
+pub fn has_log(disk: &dyn Disk, wal: &Path) -> tables::Result<bool> {
     let names = names(disk, wal)?;
     Ok(names.iter().any(|name| name.ends_with(".wal")))
 }
 
-fn has_data(disk: &dyn Disk, snap: &Path) -> storage::Result<bool> {
+fn has_data(disk: &dyn Disk, snap: &Path) -> tables::Result<bool> {
     let names = names(disk, snap)?;
     // Ignore `lost+found`, because the directory may be the root of a file system.
     Ok(names.iter().any(|name| name != LOST_AND_FOUND))
@@ -130,7 +130,7 @@ pub fn is_blank(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<bool
 }
 
 /// The names in `dir`; none if there is no such directory.
-fn names(disk: &dyn Disk, dir: &Path) -> storage::Result<Vec<String>> {
+fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
     let paths = match disk.list(dir) {
         Err(fault) if is_missing(&fault) => return Ok(Vec::new()),
         paths => paths?,
@@ -264,8 +264,8 @@ pub fn check_order(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::entry::log_id;
-    use crate::storage::disk::sim::SimDisk;
+    use crate::log::entry::log_id;
+    use kv_storage::testing::sim_disk::SimDisk;
 
     #[test]
     fn only_unfinished_files_of_members_are_removed() {

@@ -7,16 +7,16 @@
 use super::data_dir::DataDir;
 use super::initial::Initial;
 use super::initial::InitialCluster;
-use crate::storage;
-use crate::storage::disk;
-use crate::storage::disk::Disk;
+use kv_base::tables;
+use kv_storage::disk;
+use kv_storage::disk::Disk;
 
 /// The name of the file with the initial members, in the member's directory.
 const NAME: &str = "founders";
 
 /// Returns the initial configuration to use. A configuration from discovery is saved if there is no log yet. If there
 /// is a log, the saved configuration is loaded.
-pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Result<Initial> {
+pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> tables::Result<Initial> {
     if !initial.is_found {
         return Ok(initial.clone());
     }

@@ -12,18 +12,18 @@ use prost::Message;
 
 use super::data_dir::DataDir;
 use super::pair;
-use crate::error::Fault;
-use crate::proto::kvpb::LogEntry;
-use crate::raft::identity::Identity;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Vote;
-use crate::storage::Batch;
-use crate::storage::buffer::Tables;
-use crate::storage::disk::RealDisk;
-use crate::storage::engine;
-use crate::storage::wal;
-use crate::storage::wal::Position;
-use crate::storage::wal::Wal;
+use crate::identity::Identity;
+use crate::log::entry;
+use crate::log::entry::Vote;
+use kv_api::kvpb::LogEntry;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::wal;
+use kv_storage::wal::Position;
+use kv_storage::wal::Wal;
 
 /// kv's terms start this far after etcd's last one. If etcd is started again by mistake, its new entries then differ
 /// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-use crate::cluster;
-use crate::error::Fault;
-use crate::net::Url;
-use crate::raft::identity::Identity;
-use crate::raft::log::entry::Peer;
+use crate::identity::Identity;
+use crate::log::entry::Peer;
+use kv_base::Fault;
+use kv_net::Url;
+use kv_state::cluster;
 
 /// The value of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,26 +16,25 @@ use super::initial::Plan;
 use super::newcomer::Newcomer;
 use super::pair;
 use super::starts;
-use crate::error::Fault;
-use crate::machine::Machine;
-use crate::raft::identity::Identity;
-use crate::raft::log::Log;
-use crate::raft::log::entry;
-use crate::raft::options::Environment;
-use crate::raft::options::Options;
-use crate::raft::peers::wire::Connect;
-use crate::raft::state::State;
-use crate::raft::state::checkpoint::CheckpointConfig;
-use crate::storage;
-use crate::storage::buffer::Tables;
-use crate::storage::disk::Disk;
-use crate::storage::engine;
-use crate::storage::free_space::FreeSpace;
-use crate::storage::prefetch;
-use crate::storage::successor;
-use crate::storage::wal;
-use crate::storage::wal::Recovered;
-use crate::storage::wal::Wal;
+use crate::identity::Identity;
+use crate::log::Log;
+use crate::log::entry;
+use crate::options::Environment;
+use crate::options::Options;
+use crate::peers::wire::Connect;
+use crate::state::State;
+use crate::state::checkpoint::CheckpointConfig;
+use kv_base::Fault;
+use kv_state::machine::Machine;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::Disk;
+use kv_storage::engine;
+use kv_storage::free_space::FreeSpace;
+use kv_storage::prefetch;
+use kv_storage::successor;
+use kv_storage::wal;
+use kv_storage::wal::Recovered;
+use kv_storage::wal::Wal;
 
 /// The storage of a member, opened and checked.
 pub struct Opened {
@@ -253,7 +252,7 @@ fn open_tables(
     // Skip the engine's own full integrity check if an index checkpoint exists. The checkpoint lists the key-value
     // pairs that must exist, and `CheckpointConfig::restore` and the background audit verify them.
     let verify_engine =
-        options.reads_all_records || !storage::checkpoint::exists(&**disk, &dir.snap)?;
+        options.reads_all_records || !kv_storage::checkpoint::exists(&**disk, &dir.snap)?;
     let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
     let tables = Tables::open(

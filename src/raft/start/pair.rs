@@ -8,12 +8,12 @@ use std::path::Path;
 
 use tracing::warn;
 
-use crate::error::Fault;
-use crate::raft::start::data_dir::DataDir;
-use crate::storage;
-use crate::storage::disk::Disk;
-use crate::storage::disk::is_missing;
-use crate::storage::wal::PAIR;
+use crate::start::data_dir::DataDir;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_storage::disk::Disk;
+use kv_storage::disk::is_missing;
+use kv_storage::wal::PAIR;
 
 /// The length of the file in bytes: the number (16 hex digits), a separator, its checksum (8 hex digits), a line break.
 const BYTES: usize = 16 + 1 + 8 + 1;
@@ -50,7 +50,7 @@ fn text(number: u64) -> String {
 }
 
 /// Reads the number in a directory. A torn or corrupt file counts as missing.
-fn read(disk: &dyn Disk, dir: &Path) -> storage::Result<Option<u64>> {
+fn read(disk: &dyn Disk, dir: &Path) -> tables::Result<Option<u64>> {
     let file = match disk.open(&dir.join(PAIR), false) {
         Err(fault) if is_missing(&fault) => return Ok(None),
         file => file?,
@@ -62,7 +62,7 @@ fn read(disk: &dyn Disk, dir: &Path) -> storage::Result<Option<u64>> {
     Ok(number.filter(|number| text(*number).as_bytes() == &found[..length]))
 }
 
-fn write(disk: &dyn Disk, dir: &Path, number: u64) -> storage::Result<()> {
+fn write(disk: &dyn Disk, dir: &Path, number: u64) -> tables::Result<()> {
     let file = disk.open(&dir.join(PAIR), true)?;
     file.write_at(text(number).as_bytes(), 0)?;
     file.sync()?;
@@ -74,7 +74,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use kv_storage::testing::sim_disk::SimDisk;
 
     #[test]
     fn mismatched_log_and_engine_are_rejected_and_a_corrupt_file_is_rewritten() {

@@ -22,22 +22,22 @@ use super::imported;
 use super::initial::Initial;
 use super::initial::Plan;
 use super::pair;
-use crate::cluster;
-use crate::error::Fault;
-use crate::machine::Context;
-use crate::machine::founding;
-use crate::machine::snapshot;
-use crate::machine::snapshot::ReadError;
-use crate::machine::snapshot::Status;
-use crate::raft::identity::Identity;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Membership;
-use crate::storage::Batch;
-use crate::storage::buffer::Tables;
-use crate::storage::disk::RealDisk;
-use crate::storage::engine;
-use crate::storage::prefetch;
-use crate::storage::wal::Position;
+use crate::identity::Identity;
+use crate::log::entry;
+use crate::log::entry::Membership;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_state::cluster;
+use kv_state::machine::Context;
+use kv_state::machine::founding;
+use kv_state::machine::snapshot;
+use kv_state::machine::snapshot::ReadError;
+use kv_state::machine::snapshot::Status;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::prefetch;
+use kv_storage::wal::Position;
 
 /// The Raft term of the first membership entries of a restored cluster.
 const TERM: u64 = 1;
@@ -145,7 +145,7 @@ impl Planned {
     }
 
     /// Locks the directory and checks it again: another process may have used it since [`Restore::plan`].
-    pub(in crate::raft) fn open(&self) -> Result<DataDir, Fault> {
+    pub(crate) fn open(&self) -> Result<DataDir, Fault> {
         let Restore {
             data_dir, wal_dir, ..
         } = &self.restore;
@@ -170,7 +170,7 @@ impl Planned {
         }
     }
 
-    pub(in crate::raft) fn fill(
+    pub(crate) fn fill(
         &self,
         dir: &DataDir,
         status: &Status,

@@ -10,14 +10,14 @@
 
 use std::path::Path;
 
-use crate::storage;
-use crate::storage::disk;
-use crate::storage::disk::Disk;
-use crate::storage::wal::STARTS;
+use kv_base::tables;
+use kv_storage::disk;
+use kv_storage::disk::Disk;
+use kv_storage::wal::STARTS;
 
 /// Counts another start durably, and returns its number. The file is overwritten in place, because a full disk has no
 /// space for a new one.
-pub fn count(disk: &dyn Disk, wal: &Path) -> storage::Result<u64> {
+pub fn count(disk: &dyn Disk, wal: &Path) -> tables::Result<u64> {
     let path = wal.join(STARTS);
     let text = disk::read_text(disk, &path)?;
     // Trim the text, because an editor may have added a line break.
@@ -38,7 +38,7 @@ pub fn is_outdated(own: u64, published: u64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use kv_storage::testing::sim_disk::SimDisk;
 
     #[test]
     fn starts_are_counted_on_a_full_disk() {

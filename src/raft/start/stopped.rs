@@ -12,27 +12,27 @@ use super::data_dir;
 use super::data_dir::DataDir;
 use super::open::check_complete_flush;
 use super::pair;
-use crate::error::Fault;
-use crate::machine::Context;
-use crate::machine::Machine;
-use crate::raft::identity::Identity;
-use crate::raft::log::entry;
-use crate::storage;
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::buffer::Tables;
-use crate::storage::disk::RealDisk;
-use crate::storage::engine;
-use crate::storage::engine::memory::Memory;
-use crate::storage::prefetch;
-use crate::storage::successor;
-use crate::storage::wal;
-use crate::storage::wal::Position;
-use crate::storage::wal::Wal;
+use crate::identity::Identity;
+use crate::log::entry;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_state::machine::Context;
+use kv_state::machine::Machine;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::engine::memory::Memory;
+use kv_storage::prefetch;
+use kv_storage::successor;
+use kv_storage::wal;
+use kv_storage::wal::Position;
+use kv_storage::wal::Wal;
 
 /// Log entries are read in batches of about this many bytes, so that a long log is never in memory at once.
 const READ_BYTES: usize = 4 << 20;
@@ -154,7 +154,7 @@ impl Overlay {
             .into_iter()
             .filter(|it| ![Table::Revisions, Table::Storage].contains(it))
         {
-            for (key, value) in storage::whole_table(&stored, table)? {
+            for (key, value) in tables::whole_table(&stored, table)? {
                 copy.put(table, key, value);
             }
         }
@@ -165,7 +165,7 @@ impl Overlay {
 }
 
 impl View for Overlay {
-    fn get(&self, table: Table, key: &[u8]) -> storage::Result<Option<Bytes>> {
+    fn get(&self, table: Table, key: &[u8]) -> tables::Result<Option<Bytes>> {
         match self.memory.get(table, key)? {
             None if table == Table::Revisions => self.stored.get(table, key),
             found => Ok(found),
@@ -178,7 +178,7 @@ impl View for Overlay {
         from: &[u8],
         to: Option<&[u8]>,
         mut budget: Budget,
-    ) -> storage::Result<Vec<Pair>> {
+    ) -> tables::Result<Vec<Pair>> {
         let mut pairs = match table {
             Table::Revisions => self.stored.scan_page(table, from, to, budget)?,
             _ => Vec::new(),

@@ -24,18 +24,18 @@ use super::apply::Pause;
 use super::install::Installer;
 use super::snapshot;
 use super::snapshot::Content;
-use crate::error::Fault;
-use crate::mvcc::Values;
-use crate::raft::log::decoded_bytes;
-use crate::raft::log::entry;
-use crate::raft::log::entry::LogId;
-use crate::raft::log::entry::Snapshot;
-use crate::raft::log::entry::SnapshotMeta;
-use crate::raft::log::entry::StoredMembership;
-use crate::raft::log::entry::Types;
-use crate::runtime::blocking::blocking;
-use crate::runtime::blocking::discard;
-use crate::storage::buffer::Tables;
+use crate::log::decoded_bytes;
+use crate::log::entry;
+use crate::log::entry::LogId;
+use crate::log::entry::Snapshot;
+use crate::log::entry::SnapshotMeta;
+use crate::log::entry::StoredMembership;
+use crate::log::entry::Types;
+use kv_base::Fault;
+use kv_runtime::blocking::blocking;
+use kv_runtime::blocking::discard;
+use kv_state::mvcc::Values;
+use kv_storage::buffer::Tables;
 
 /// How many proposals are applied before the store's lock is released, so that readers can run. The value equals two
 /// full log entries.

@@ -11,7 +11,7 @@
 //!
 //! - If only the reply needs the record, the entry is applied, and the reply is an error.
 //! - In a cluster of one, the command is rejected. Members that a later log entry removes do not count.
-//! - If the other members have a majority without this member, it stops and is replaced: see `raft/repair.rs`.
+//! - If the other members have a majority without this member, it stops and is replaced: see `raft/repair/mod.rs`.
 //! - Otherwise the member stops applying entries. It still appends them and votes, so that the cluster keeps its
 //!   quorum.
 
@@ -32,28 +32,28 @@ use super::history::Change;
 use super::history::History;
 use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
-use crate::cluster::Cluster;
-use crate::error::Error;
-use crate::error::Fault;
-use crate::machine::Command;
-use crate::machine::Context;
-use crate::machine::Machine;
-use crate::machine::Unfilled;
-use crate::metrics;
-use crate::mvcc::Values;
-use crate::raft::fatal::Fatal;
-use crate::raft::identity::Identity;
-use crate::raft::log::Log;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Batch;
-use crate::raft::log::entry::Entry;
-use crate::raft::log::entry::Types;
-use crate::raft::log::entry::Waiter;
-use crate::runtime::clock::Clock;
-use crate::storage::Batch as Writes;
-use crate::storage::View;
-use crate::telemetry::raw;
-use crate::text;
+use crate::fatal::Fatal;
+use crate::identity::Identity;
+use crate::log::Log;
+use crate::log::entry;
+use crate::log::entry::Batch;
+use crate::log::entry::Entry;
+use crate::log::entry::Types;
+use crate::log::entry::Waiter;
+use kv_api::error::Error;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_base::tables::Batch as Writes;
+use kv_base::tables::View;
+use kv_base::text;
+use kv_runtime::clock::Clock;
+use kv_runtime::telemetry::raw;
+use kv_state::cluster::Cluster;
+use kv_state::machine::Command;
+use kv_state::machine::Context;
+use kv_state::machine::Machine;
+use kv_state::machine::Unfilled;
+use kv_state::mvcc::Values;
 
 /// Applies entries to the state, and sends the results to their waiters.
 pub struct Applier {

@@ -17,27 +17,27 @@ use tracing::warn;
 use super::State;
 use super::StoreLock;
 use super::install::Installer;
-use crate::error::Fault;
-use crate::machine::Machine;
-use crate::machine::Options;
-use crate::mvcc::Audit;
-use crate::mvcc::Checkpoint;
-use crate::mvcc::Loaded;
-use crate::mvcc::Store;
-use crate::mvcc::audit::Next;
-use crate::raft::fatal::Fatal;
-use crate::runtime::blocking::blocking;
-use crate::storage;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::buffer::Tables;
-use crate::storage::checkpoint;
-use crate::storage::checkpoint::Owner;
-use crate::storage::checkpoint::Reader;
-use crate::storage::checkpoint::Writer;
-use crate::storage::disk::Disk;
-use crate::storage::prefetch;
-use crate::text;
+use crate::fatal::Fatal;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::text;
+use kv_runtime::blocking::blocking;
+use kv_state::machine::Machine;
+use kv_state::machine::Options;
+use kv_state::mvcc::Audit;
+use kv_state::mvcc::Checkpoint;
+use kv_state::mvcc::Loaded;
+use kv_state::mvcc::Store;
+use kv_state::mvcc::audit::Next;
+use kv_storage::buffer::Tables;
+use kv_storage::checkpoint;
+use kv_storage::checkpoint::Owner;
+use kv_storage::checkpoint::Reader;
+use kv_storage::checkpoint::Writer;
+use kv_storage::disk::Disk;
+use kv_storage::prefetch;
 
 // A checkpoint speeds up the next start, but costs a scan of the whole index. It is due when a third of all records are
 // new, or after a time proportional to the number of records. That time is 100 s for a million records, so that timed
@@ -78,7 +78,7 @@ pub struct CheckpointConfig {
     pub cluster_id: u64,
     pub member_id: u64,
     /// No checkpoint is written for fewer new records than this, unless it releases tombstones. See
-    /// [`Options::checkpoint_records`](crate::raft::options::Options).
+    /// [`Options::checkpoint_records`](crate::options::Options).
     pub min_records: u64,
 }
 
@@ -168,7 +168,7 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
     let mut found = 0;
     for table in Table::ALL {
         if !matches!(table, Table::Revisions | Table::Storage) {
-            for page in storage::pages(tables, table) {
+            for page in tables::pages(tables, table) {
                 found += page?.len() as u64;
             }
         }
@@ -393,11 +393,7 @@ impl Checkpointer {
 
     /// Reads the next page of stored records, and verifies them against the index. `engine` is the ID of the engine in
     /// which the audit began. After the last page, returns the revision at which the next audit starts.
-    pub(in crate::raft) fn compare(
-        &self,
-        audit: &mut Audit,
-        engine: u64,
-    ) -> Result<Option<i64>, Fault> {
+    pub(crate) fn compare(&self, audit: &mut Audit, engine: u64) -> Result<Option<i64>, Fault> {
         let read = audit.read(&*self.state.tables);
         let machine = self.machine().read();
         if !self.is_same(engine) {

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use crate::machine::Machine;
-use crate::proto::kvpb::StateMark;
+use kv_api::kvpb::StateMark;
+use kv_state::machine::Machine;
 
 /// Only the hash after every 64th entry is kept, so that busy members have indexes in common.
 const ENTRIES_PER_HASH: u64 = 64;

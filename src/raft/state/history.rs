@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::Weak;
 
-use crate::mvcc::Event;
-use crate::runtime::clock::Uptime;
-use crate::runtime::sync::Mutex;
-use crate::runtime::sync::Notify;
+use kv_base::Uptime;
+use kv_runtime::sync::Mutex;
+use kv_runtime::sync::Notify;
+use kv_state::mvcc::Event;
 
 /// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;
@@ -252,8 +252,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::proto::mvccpb;
-    use crate::runtime::sync::explore;
+    use kv_api::mvccpb;
+    use kv_runtime::testing::schedules::explore;
 
     fn change(revision: i64, value: usize) -> Change {
         let kv = mvccpb::KeyValue {

@@ -15,14 +15,14 @@ use super::snapshot::Incoming;
 use super::snapshot::Received;
 use super::snapshot::Receiver;
 use super::space::Space;
-use crate::error::Fault;
-use crate::machine;
-use crate::metrics;
-use crate::raft::log::entry;
-use crate::raft::log::entry::SnapshotMeta;
-use crate::storage::disk::DirLock;
-use crate::storage::successor;
-use crate::text;
+use crate::log::entry;
+use crate::log::entry::SnapshotMeta;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_base::text;
+use kv_state::machine;
+use kv_storage::disk::DirLock;
+use kv_storage::successor;
 
 pub struct Installer {
     pub applier: Arc<Applier>,

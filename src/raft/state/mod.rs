@@ -31,14 +31,14 @@ use self::hashes::StateHashes;
 use self::history::Change;
 use self::history::History;
 use super::fatal::Fatal;
-use crate::cluster::Cluster;
-use crate::error::Fault;
-use crate::machine::Machine;
-use crate::metrics;
-use crate::runtime::blocking::blocking;
-use crate::runtime::clock::Uptime;
-use crate::runtime::threads;
-use crate::storage::buffer::Tables;
+use kv_base::Fault;
+use kv_base::Uptime;
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::threads;
+use kv_state::cluster::Cluster;
+use kv_state::machine::Machine;
+use kv_storage::buffer::Tables;
 
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);

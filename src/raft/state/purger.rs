@@ -11,14 +11,14 @@ use tracing::info;
 use super::State;
 use super::adapter::Adapter;
 use super::schedule::SnapshotSchedule;
-use crate::raft::log::Log;
-use crate::raft::log::entry::Types;
-use crate::raft::log::retention;
-use crate::raft::log::retention::Retention;
-use crate::raft::peers::Peers;
-use crate::runtime::clock::Clock;
-use crate::storage::free_space::FreeSpace;
-use crate::storage::free_space::RESERVE_ROOM;
+use crate::log::Log;
+use crate::log::entry::Types;
+use crate::log::retention;
+use crate::log::retention::Retention;
+use crate::peers::Peers;
+use kv_runtime::clock::Clock;
+use kv_storage::free_space::FreeSpace;
+use kv_storage::free_space::RESERVE_ROOM;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

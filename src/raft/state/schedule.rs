@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use crate::raft::options::Options;
+use crate::options::Options;
 
 /// Notifies `due` after a number of applied entries, or of appended log bytes, since the last snapshot.
 pub struct SnapshotSchedule {

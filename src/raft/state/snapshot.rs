@@ -16,29 +16,29 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::space::Space;
-use crate::error::Fault;
-use crate::machine;
-use crate::machine::Machine;
-use crate::machine::snapshot::Import;
-use crate::metrics;
-use crate::net::memory;
-use crate::net::memory::SecondIndex;
-use crate::proto::kvpb::LogId;
-use crate::proto::kvpb::MembershipRecord;
-use crate::raft::log::entry;
-use crate::raft::log::entry::SnapshotMeta;
-use crate::raft::log::entry::Vote;
-use crate::runtime::blocking::discard;
-use crate::storage::Budget;
-use crate::storage::Pair;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::buffer::Tables;
-use crate::storage::disk::DirLock;
-use crate::storage::prefetch;
-use crate::storage::successor::Ready;
-use crate::storage::successor::Successor;
-use crate::text;
+use crate::log::entry;
+use crate::log::entry::SnapshotMeta;
+use crate::log::entry::Vote;
+use kv_api::kvpb::LogId;
+use kv_api::kvpb::MembershipRecord;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_base::tables::Budget;
+use kv_base::tables::Pair;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::text;
+use kv_runtime::blocking::discard;
+use kv_runtime::process_memory;
+use kv_runtime::process_memory::SecondIndex;
+use kv_state::machine;
+use kv_state::machine::Machine;
+use kv_state::machine::snapshot::Import;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::DirLock;
+use kv_storage::prefetch;
+use kv_storage::successor::Ready;
+use kv_storage::successor::Successor;
 
 /// The receiver of a snapshot syncs after this many bytes, because one large sync would delay the writes of every log
 /// on the same disk.
@@ -168,7 +168,7 @@ impl View for Limited<'_> {
     ) -> Result<Vec<Pair>, Fault> {
         if self
             .memory_bytes
-            .is_some_and(|most| memory::resident() >= most)
+            .is_some_and(|most| process_memory::resident() >= most)
         {
             return Err(Fault::NoResource(
                 "the memory limit is nearly reached".into(),
@@ -200,7 +200,7 @@ impl Receiver {
                 metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[from]),
             ),
             durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[from]),
-            memory: memory::BUDGET.second_index(),
+            memory: process_memory::LIMIT.second_index(),
             lock,
         })
     }

@@ -13,15 +13,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::error::Fault;
-use crate::raft::fatal::Fatal;
-use crate::runtime::clock::Clock;
-use crate::runtime::clock::Uptime;
-use crate::storage::disk::Disk;
-use crate::storage::engine::Kind;
-use crate::storage::free_space;
-use crate::storage::successor::Successor;
-use crate::text;
+use crate::fatal::Fatal;
+use kv_base::Fault;
+use kv_base::Uptime;
+use kv_base::disk_space;
+use kv_base::text;
+use kv_runtime::clock::Clock;
+use kv_storage::disk::Disk;
+use kv_storage::engine::Kind;
+use kv_storage::successor::Successor;
 
 /// The delay before the next snapshot is accepted, after a transfer was aborted. It doubles with each aborted transfer.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -104,7 +104,7 @@ impl Space {
                 .free(&self.dir)
                 .filter(|(free, _)| *free > 0 || self.is_space_known),
         };
-        let Some((free, _)) = free.filter(|&(free, size)| free < free_space::low(size)) else {
+        let Some((free, _)) = free.filter(|&(free, size)| free < disk_space::low(size)) else {
             return Ok(());
         };
         let reason = format!(
@@ -155,8 +155,8 @@ impl Space {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::runtime::clock::ManualClock;
-    use crate::storage::disk::sim::SimDisk;
+    use kv_runtime::testing::manual_clock::ManualClock;
+    use kv_storage::testing::sim_disk::SimDisk;
 
     fn space(disk: &SimDisk, clock: &Arc<ManualClock>, fatal: Fatal) -> Space {
         Space {

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::collections::hash_map;
 use std::sync::atomic::Ordering;
 
-use crate::error::ApiError;
-use crate::proto::kvpb;
-use crate::raft::log::entry;
-use crate::raft::log::entry::Batch;
-use crate::raft::log::entry::Waiter;
-use crate::runtime::sync::AtomicUsize;
-use crate::runtime::sync::Mutex;
+use crate::log::entry;
+use crate::log::entry::Batch;
+use crate::log::entry::Waiter;
+use kv_api::error::ApiError;
+use kv_api::kvpb;
+use kv_runtime::sync::AtomicUsize;
+use kv_runtime::sync::Mutex;
 
 /// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
 /// arrives only by applying the log.
@@ -107,8 +107,8 @@ impl Waiters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Error;
-    use crate::runtime::sync::explore;
+    use kv_api::error::Error;
+    use kv_runtime::testing::schedules::explore;
     use tokio::sync::oneshot;
 
     fn proposal(id: u64) -> kvpb::Proposal {

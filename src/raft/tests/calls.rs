@@ -1,10 +1,10 @@
 //! Proposals and reads on one member: their order, their limits, and a slow storage engine.
 
 use super::*;
-use crate::machine::command::Quota;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire;
-use crate::runtime::clock::ManualClock;
+use crate::peers::link::Ask;
+use crate::peers::wire;
+use kv_runtime::testing::manual_clock::ManualClock;
+use kv_state::machine::command::Quota;
 
 #[tokio::test]
 async fn slow_engine_blocks_writes_but_not_other_tasks() {
@@ -433,7 +433,7 @@ async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
         calls.push(call);
     }
     // One address can have four log entries of them.
-    let admitted = (4 * crate::mvcc::txn::ENTRY_WEIGHT / 20) as i64;
+    let admitted = (4 * kv_state::mvcc::txn::ENTRY_WEIGHT / 20) as i64;
     assert_eq!(put_at(&node, "k", "w").await, before + admitted + 1);
     assert!(join_all(calls).await.iter().all(Result::is_ok));
     node.shutdown().await;
@@ -528,7 +528,7 @@ async fn only_long_responses_to_writes_wait_for_memory() {
     for number in 0..KEYS {
         put_at(&node, &format!("{number:03}"), "v").await;
     }
-    let [client, other] = memory::tests::accounts(1 << 20);
+    let [client, other] = kv_net::testing::accounts(1 << 20);
     let mut others = other.charge(memory::Kind::Responses);
     others.set(1 << 20);
     let unread = client.charge(memory::Kind::Responses).unsent(64 << 10);
@@ -808,7 +808,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
             ..Default::default()
         })),
     };
-    let [client] = memory::tests::accounts(10 << 20);
+    let [client] = kv_net::testing::accounts(10 << 20);
     let update = async |value: &str, ranges: usize| {
         let mut success = vec![range.clone(); ranges];
         success.push(put_op("k", value));
@@ -819,11 +819,11 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
         let mut memory = client.charge(memory::Kind::Responses);
         node.propose_for(txn, Caller::default(), &mut memory).await
     };
-    let others = memory::tests::fill(&client, memory::Kind::Requests, 1 << 10);
+    let others = kv_net::testing::fill(&client, memory::Kind::Requests, 1 << 10);
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
-    let succeeded = crate::error::Succeeded::of(&refused.into()).expect("it has a revision");
+    let succeeded = kv_api::error::Succeeded::of(&refused.into()).expect("it has a revision");
     assert_eq!(succeeded.0, node.query_local(|it| it.store.revision()));
     assert!(update("newer", 1).await.is_ok(), "a small value fits");
     drop(others);
@@ -840,7 +840,7 @@ async fn a_light_transaction_is_rejected_if_its_values_grow_while_it_waits() {
     let txn = txn_if("k", "other", put_op("done", "yes"));
     let mut waiting = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut waiting).now_or_never().is_none());
-    let mut memory = crate::net::Remote::new("10.0.0.2:1".into())
+    let mut memory = kv_net::Remote::new("10.0.0.2:1".into())
         .memory
         .charge(memory::Kind::Responses);
     let grown = node.propose_for(

@@ -7,15 +7,15 @@ use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 
 use super::*;
-use crate::raft::log::entry::Peer;
-use crate::raft::log::retention::Retention;
-use crate::raft::peers::link::Links;
-use crate::raft::peers::network::Client;
-use crate::raft::peers::network::Network;
-use crate::raft::placement::Placement;
-use crate::storage::View;
-use crate::storage::wal;
-use crate::storage::wal::Wal;
+use crate::log::entry::Peer;
+use crate::log::retention::Retention;
+use crate::peers::link::Links;
+use crate::peers::network::Client;
+use crate::peers::network::Network;
+use crate::placement::Placement;
+use kv_base::tables::View;
+use kv_storage::wal;
+use kv_storage::wal::Wal;
 
 #[tokio::test]
 async fn three_members_agree_and_one_may_fail() {

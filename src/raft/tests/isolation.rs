@@ -6,14 +6,14 @@ use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 
 use super::*;
-use crate::lease::LeaseId;
-use crate::proto::etcdserverpb::LeaseGrantRequest;
-use crate::proto::kvpb;
-use crate::raft::log::entry::Peer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::link::Links;
-use crate::raft::peers::network::Network;
-use crate::raft::placement::Placement;
+use crate::log::entry::Peer;
+use crate::peers::link::Ask;
+use crate::peers::link::Links;
+use crate::peers::network::Network;
+use crate::placement::Placement;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::kvpb;
+use kv_state::lease::LeaseId;
 
 /// Blocks the main thread and the stores of all members, as a large deletion does. Returns when the leader has sent
 /// heartbeats for two election timeouts.

@@ -1,14 +1,14 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use super::*;
-use crate::proto::etcdserverpb::MemberUpdateRequest;
-use crate::raft::peers::link::Links;
-use crate::raft::repair::Joining;
-use crate::raft::repair::Receive;
-use crate::raft::repair::Repair;
-use crate::raft::start::newcomer::Find;
-use crate::storage::wal;
-use crate::storage::wal::Wal;
+use crate::peers::link::Links;
+use crate::repair::Joining;
+use crate::repair::Receive;
+use crate::repair::Repair;
+use crate::start::newcomer::Find;
+use kv_api::etcdserverpb::MemberUpdateRequest;
+use kv_storage::wal;
+use kv_storage::wal::Wal;
 
 impl Net {
     /// Creates a founder that has not started yet, and makes it reachable.

@@ -4,17 +4,17 @@ use tonic::Code;
 use tonic::Status;
 
 use super::*;
-use crate::machine::command::Quota;
-use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
-use crate::proto::kvpb::LeaseExpireRequest;
-use crate::proto::kvpb::Membership;
-use crate::proto::kvpb::membership::Config;
-use crate::proto::kvpb::membership::Node as Place;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::peers::link::ask_once;
-use crate::runtime::blocking::SimScheduler;
-use crate::storage::Batch;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::peers::link::ask_once;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::kvpb::LeaseExpireRequest;
+use kv_api::kvpb::Membership;
+use kv_api::kvpb::membership::Config;
+use kv_api::kvpb::membership::Node as Place;
+use kv_base::tables::Batch;
+use kv_runtime::blocking::SimScheduler;
+use kv_state::machine::command::Quota;
 
 fn id(node: &Node) -> u64 {
     node.identity().member_id

@@ -4,8 +4,8 @@ use tonic::Status;
 
 use super::restore::export;
 use super::*;
-use crate::mvcc::Audit;
-use crate::mvcc::audit::Next;
+use kv_state::mvcc::Audit;
+use kv_state::mvcc::audit::Next;
 
 #[tokio::test]
 async fn audit_does_not_report_data_replaced_by_a_snapshot_as_damage() {

@@ -1,10 +1,10 @@
 //! Restarts after a crash or a shutdown: acknowledged writes survive, and damage is detected.
 
 use super::*;
-use crate::raft::start::open::Opened;
-use crate::storage::View;
-use crate::storage::checkpoint::Owner;
-use crate::storage::checkpoint::Writer;
+use crate::start::open::Opened;
+use kv_base::tables::View;
+use kv_storage::checkpoint::Owner;
+use kv_storage::checkpoint::Writer;
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_restart() {
@@ -183,15 +183,16 @@ fn a_crash_is_followed_by_a_start_from_the_checkpoint() {
                 let node = Node::start(options.clone(), environment).await;
                 let node = node.expect("the member starts");
                 node.read_index().await.expect("a sole voter elects itself");
-                let store = |of: fn(&crate::mvcc::Store) -> Option<i64>| of(&node.machine().store);
-                let found = store(crate::mvcc::Store::last_checkpoint);
+                let store =
+                    |of: fn(&kv_state::mvcc::Store) -> Option<i64>| of(&node.machine().store);
+                let found = store(kv_state::mvcc::Store::last_checkpoint);
                 assert_eq!(found.is_some(), round > 0, "{engine}");
                 assert_eq!(node.machine().store.revision(), revision, "{engine}");
                 for number in 0..40 {
                     put_at(&node, &format!("{round}/{number}"), "v").await;
                 }
                 until("a checkpoint", || {
-                    store(crate::mvcc::Store::last_checkpoint) > found
+                    store(kv_state::mvcc::Store::last_checkpoint) > found
                 })
                 .await;
                 revision = put_at(&node, &format!("{round}/tail"), "v").await;

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::machine::snapshot;
-use crate::machine::snapshot::Export;
-use crate::machine::snapshot::Status;
-use crate::proto::kvpb::Attributes;
-use crate::proto::kvpb::ClusterMemberAttrSetRequest;
-use crate::raft::peers::link::Answer;
-use crate::raft::peers::link::Ask;
-use crate::raft::propose::request::Requests;
-use crate::runtime::clock::Uptime;
+use crate::peers::link::Answer;
+use crate::peers::link::Ask;
+use crate::propose::request::Requests;
+use kv_api::kvpb::Attributes;
+use kv_api::kvpb::ClusterMemberAttrSetRequest;
+use kv_base::Uptime;
+use kv_state::machine::snapshot;
+use kv_state::machine::snapshot::Export;
+use kv_state::machine::snapshot::Status;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
     let tables = &**node.tables();
@@ -410,7 +410,7 @@ async fn partly_restored_member_does_not_start() {
     assert!(!scratch.0.exists(), "nothing is left behind");
     let dir = planned.open().expect("the directory is usable");
     let filled = planned.fill(&dir, &status, &mut |keep| {
-        crate::machine::snapshot::read(&mut &*cut, keep)
+        kv_state::machine::snapshot::read(&mut &*cut, keep)
     });
     assert!(filled.is_err());
     assert!(planned.run(&status, &mut &*cut).is_err(), "it is in use");

@@ -1,8 +1,8 @@
 //! Members whose disks become full.
 
 use super::*;
-use crate::runtime::blocking::blocking;
-use crate::storage::disk::sim::SimDisk;
+use kv_runtime::blocking::blocking;
+use kv_storage::testing::sim_disk::SimDisk;
 
 const DISK: u64 = 1 << 30;
 

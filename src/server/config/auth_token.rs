@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::text::go;
+use kv_base::text::go;
 
 const BAD_OPTIONS: &str = "auth: invalid auth options";
 

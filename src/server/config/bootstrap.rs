@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Config;
-use crate::net::Url;
+use kv_net::Url;
 
 impl Config {
     /// Returns the initial members by name. For a new cluster, checks this member's entry against its peer URLs.

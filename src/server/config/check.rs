@@ -3,8 +3,8 @@
 use super::FlagValues;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
-use crate::cli::voice::Voice;
-use crate::net::Url;
+use kv_cli::voice::Voice;
+use kv_net::Url;
 
 /// A larger `--quota-backend-bytes` causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;

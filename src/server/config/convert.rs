@@ -16,16 +16,16 @@ use super::source::Directory;
 use super::source::Domain;
 use super::source::Service;
 use super::source::Source;
-use crate::client::Keepalive;
-use crate::machine::command::Quota;
-use crate::net::tls;
-use crate::raft::InitialCluster;
-use crate::runtime::threads;
-use crate::server::flags;
-use crate::server::flags::Value;
-use crate::server::traces;
-use crate::storage::buffer;
-use crate::text::go;
+use crate::flags;
+use crate::flags::Value;
+use crate::traces;
+use kv_base::text::go;
+use kv_client::Keepalive;
+use kv_net::tls;
+use kv_raft::InitialCluster;
+use kv_runtime::threads;
+use kv_state::machine::command::Quota;
+use kv_storage::buffer;
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;

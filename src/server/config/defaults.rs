@@ -1,8 +1,8 @@
 //! Defaults that depend on other flags.
 
 use super::FlagValues;
-use crate::net::Url;
-use crate::server::flags::Value;
+use crate::flags::Value;
+use kv_net::Url;
 
 pub const DEFAULT_NAME: &str = "default";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

@@ -1,7 +1,7 @@
 //! Resolves `--feature-gates`.
 
 use super::FlagValues;
-use crate::server::flags::GATES;
+use crate::flags::GATES;
 
 /// The feature gates that change kv's behaviour. Each field is named after etcd's gate.
 #[derive(Clone, Debug)]

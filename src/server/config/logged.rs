@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::FlagValues;
-use crate::text;
+use kv_base::text;
 
 #[derive(Clone, Debug)]
 pub struct Logged {

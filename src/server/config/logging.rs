@@ -1,8 +1,8 @@
 //! The logging flags. They are validated first, because all other errors are logged.
 
 use super::FlagValues;
-use crate::telemetry;
-use crate::telemetry::rotation::Rotation;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::rotation::Rotation;
 
 /// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]

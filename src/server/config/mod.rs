@@ -3,7 +3,7 @@
 //! [`Config::check`] is the only conversion, and it is pure. Anything that depends on the network (resolving names,
 //! this machine's address) is passed as an argument or handled by a separate method.
 //!
-//! `server/configure.rs` then adds what depends on this machine's memory and on the data directory. The configuration
+//! `server/config/load.rs` then adds what depends on this machine's memory and on the data directory. The configuration
 //! does not change after that.
 //!
 //! Three values hold a `Result`, because etcd rejects them only when it uses them, and users can see the difference.
@@ -24,9 +24,11 @@
 mod auth_token;
 mod bootstrap;
 mod check;
+pub mod config_file;
 mod convert;
 mod defaults;
 mod gates;
+pub mod load;
 mod logged;
 mod logging;
 pub mod proxy;
@@ -53,13 +55,13 @@ use self::logged::Logged;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::traces;
-use crate::etcd_files::dirs::Dirs;
-use crate::machine::command::Quota;
-use crate::net::Url;
-use crate::net::tls;
-use crate::raft::InitialCluster;
-use crate::runtime::threads;
-use crate::storage::engine;
+use kv_etcd_files::dirs::Dirs;
+use kv_net::Url;
+use kv_net::tls;
+use kv_raft::InitialCluster;
+use kv_runtime::threads;
+use kv_state::machine::command::Quota;
+use kv_storage::engine;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;

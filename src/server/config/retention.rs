@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::FlagValues;
-use crate::text;
-use crate::text::go;
+use kv_base::text;
+use kv_base::text::go;
 
 /// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::client::Keepalive;
-use crate::net::Address;
-use crate::net::Target;
-use crate::net::tls;
+use kv_client::Keepalive;
+use kv_net::Address;
+use kv_net::Target;
+use kv_net::tls;
 
 /// A discovery method and its settings.
 #[derive(Clone, Debug)]

@@ -19,10 +19,10 @@ use tracing::warn;
 
 use super::config::Config;
 use super::config::source::Source;
-use crate::cluster;
-use crate::error::Fault;
-use crate::net::Url;
-use crate::raft::InitialCluster;
+use kv_base::Fault;
+use kv_net::Url;
+use kv_raft::InitialCluster;
+use kv_state::cluster;
 
 /// The longest pause between two attempts to reach the discovery service. The pause grows exponentially up to this
 /// limit.

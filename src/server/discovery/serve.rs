@@ -13,7 +13,7 @@ use clap::Parser;
 use clap::Subcommand;
 use clap::ValueHint;
 
-use crate::cli::help;
+use kv_cli::help;
 
 /// Discovery service, through which the members of a new cluster find each other
 #[derive(Parser)]
@@ -98,7 +98,7 @@ impl Serve {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::embedded;
+    use crate::testing::embedded;
 
     #[test]
     fn discovery_service_runs_as_a_member_with_derived_flags() {

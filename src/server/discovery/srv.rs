@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use tracing::info;
 
-use crate::net;
-use crate::net::dns::resolve;
-use crate::runtime::blocking::blocking;
-use crate::server::config::Config;
-use crate::server::config::source::Domain;
+use crate::config::Config;
+use crate::config::source::Domain;
+use kv_net::dns::resolve;
+use kv_runtime::blocking::blocking;
 
 /// Builds `--initial-cluster` from the SRV records of `domain`. If `is_member` is true, fails unless the records
 /// include this member.
@@ -24,7 +23,7 @@ pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<S
     let (mut members, mut failed) = (Vec::new(), String::new());
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let name = format!("_{service}{suffix}._tcp.{}", domain.name);
-        let records = match net::lookup_srv(&name).await {
+        let records = match kv_net::lookup_srv(&name).await {
             Ok(records) => records,
             Err(error) => {
                 failed = format!("lookup {name}: {error}");

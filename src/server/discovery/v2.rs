@@ -11,9 +11,9 @@ use http::header;
 use http_body_util::Full;
 use serde_json::Value;
 
-use crate::net::Dialer;
-use crate::net::Page;
-use crate::server::config::source::Directory;
+use crate::config::source::Directory;
+use kv_net::Dialer;
+use kv_net::Page;
 
 use super::Failure;
 use super::OwnEntry;

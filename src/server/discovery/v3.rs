@@ -1,15 +1,14 @@
 //! v3 discovery: registers under `/_etcd/registry/TOKEN` in another cluster.
 
-use crate::client;
-use crate::client::Client;
-use crate::client::prefix_end;
-use crate::net::Dialer;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::range_request::SortOrder;
-use crate::proto::etcdserverpb::range_request::SortTarget;
-use crate::server::config::source::Service;
+use crate::config::source::Service;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::range_request::SortOrder;
+use kv_api::etcdserverpb::range_request::SortTarget;
+use kv_client::Client;
+use kv_client::prefix_end;
+use kv_net::Dialer;
 
 use super::Failure;
 use super::OwnEntry;
@@ -22,7 +21,7 @@ pub struct Registry {
     token: String,
 }
 
-fn transient(error: client::Error) -> Failure {
+fn transient(error: kv_client::Error) -> Failure {
     Failure::Transient(error.to_string())
 }
 
@@ -30,7 +29,7 @@ impl Registry {
     pub async fn open(service: &Service) -> Result<Registry, String> {
         let (dialer, tls) = Dialer::of_user(service.certificates.clone())?;
         let given = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
-        let client = Client::connect(client::Config {
+        let client = Client::connect(kv_client::Config {
             dial_timeout: service.dial_timeout,
             request_timeout: Some(service.request_timeout),
             keepalive: service.keepalive,
@@ -38,7 +37,7 @@ impl Registry {
             tls: tls || service.is_secure,
             user: given(&service.user),
             password: given(&service.password),
-            ..client::Config::new(&service.endpoints)
+            ..kv_client::Config::new(&service.endpoints)
         });
         Ok(Registry {
             client: client.await.map_err(|error| error.to_string())?,

@@ -6,7 +6,7 @@ use super::FLAGS;
 use super::FlagValues;
 use super::FoundFlag;
 use super::former::FORMER;
-use crate::text::go;
+use kv_base::text::go;
 
 /// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {

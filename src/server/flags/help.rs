@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 use super::FLAGS;
 use super::table::GROUPS;
-use crate::cli;
-use crate::cli::examples;
+use kv_cli::examples;
 
 /// Printed on standard error for `--help` and after a syntax error.
 pub const USAGE: &str = "\
@@ -39,7 +38,7 @@ integer nanoseconds.
 /// Returns the output of `kv server --help`.
 pub fn own_help() -> String {
     let (flags, examples) = (help(), examples::section("kv server"));
-    cli::help::present(&format!(
+    kv_cli::help::present(&format!(
         "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n\n{flags}{COMMON}{examples}"
     ))
 }

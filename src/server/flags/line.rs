@@ -4,8 +4,8 @@ use super::FLAGS;
 use super::FlagValues;
 use super::FoundFlag;
 use super::Kind;
-use crate::cli::parse::closest;
-use crate::text::go;
+use kv_base::text::go;
+use kv_cli::parse::closest;
 
 /// The action that a command line requests.
 #[derive(Debug)]

@@ -9,7 +9,7 @@
 //! | `former` | flag names from earlier releases |
 //! | `value` | flag types and their parsers |
 //! | `values` | the values of all flags |
-//! | `line`, `environment` | the sources of values; for files, see [`super::file`] |
+//! | `line`, `environment` | the sources of values; for files, see [`crate::config::config_file`] |
 //! | `port` | the shorthand `--port` |
 //! | `help` | the output of `--help` |
 

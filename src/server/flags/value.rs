@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use super::GATES;
 use super::table::LATER_GATES;
-use crate::net::Url;
-use crate::text;
-use crate::text::go;
-use crate::text::go::NumError;
+use kv_base::text;
+use kv_base::text::go;
+use kv_base::text::go::NumError;
+use kv_net::Url;
 
 /// The type of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

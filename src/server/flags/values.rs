@@ -13,7 +13,7 @@ use super::former::FORMER;
 use super::former::Former;
 use super::former::Now;
 use super::parse_value;
-use crate::net::Url;
+use kv_net::Url;
 
 /// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]

@@ -7,19 +7,19 @@ use tracing::warn;
 
 use super::Result;
 use super::expect_reply;
-use crate::auth::Caller;
-use crate::auth::Who;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Error;
-use crate::error::Unlisted;
-use crate::machine::Command;
-use crate::proto::etcdserverpb::*;
-use crate::proto::kvpb;
-use crate::server::logins::Tokens;
-use crate::server::logins::passwords;
-use crate::server::logins::random_letters;
-use crate::server::session::Session;
+use crate::logins::Tokens;
+use crate::logins::passwords;
+use crate::logins::random_letters;
+use crate::session::Session;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb;
+use kv_state::auth::Caller;
+use kv_state::auth::Who;
+use kv_state::machine::Command;
 
 /// Maximum length in bytes of a user name or a role name.
 const MAX_NAME_BYTES: usize = 4096;

@@ -1,15 +1,15 @@
 //! The Cluster service: lists and changes the members.
 
 use super::Result;
-use crate::cluster;
-use crate::error::ApiError;
-use crate::metrics;
-use crate::net::Url;
-use crate::proto::etcdserverpb::*;
-use crate::proto::kvpb::MemberChange;
-use crate::proto::kvpb::member_change::Change;
-use crate::rpc::message;
-use crate::server::session::Session;
+use crate::session::Session;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb::MemberChange;
+use kv_api::kvpb::member_change::Change;
+use kv_base::metrics;
+use kv_net::Url;
+use kv_net::rpc::message;
+use kv_state::cluster;
 
 /// Maximum size of a request that adds a member.
 pub const MAX_CHANGE_BYTES: usize = 64 << 10;

@@ -1,15 +1,15 @@
 //! The method Downgrade of the Maintenance service.
 
 use super::Result;
-use crate::error::ApiError;
-use crate::error::Unlisted;
-use crate::machine::Command;
-use crate::proto::etcdserverpb::DowngradeRequest;
-use crate::proto::etcdserverpb::DowngradeResponse;
-use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
-use crate::proto::kvpb::DowngradeInfoSetRequest;
-use crate::server::session::Session;
-use crate::server::version;
+use crate::session::Session;
+use crate::tasks::version;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::DowngradeRequest;
+use kv_api::etcdserverpb::DowngradeResponse;
+use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
+use kv_api::kvpb::DowngradeInfoSetRequest;
+use kv_state::machine::Command;
 
 pub async fn downgrade(
     session: &mut Session,

@@ -6,18 +6,18 @@ use futures_util::stream;
 use super::Result;
 use super::lock_queue::LocalClient;
 use super::lock_queue::acquire;
-use crate::client::Observer;
-use crate::client::concurrency;
-use crate::client::concurrency::Calls;
-use crate::client::concurrency::delete_if;
-use crate::client::concurrency::put_if;
-use crate::error::Unlisted;
-use crate::proto::encoded::Encoded;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::proto::v3electionpb::*;
-use crate::server::session::Session;
+use crate::session::Session;
+use kv_api::encoded::Encoded;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::v3electionpb::*;
+use kv_client::Observer;
+use kv_client::concurrency;
+use kv_client::concurrency::Calls;
+use kv_client::concurrency::delete_if;
+use kv_client::concurrency::put_if;
 
 /// Waits until the client is the leader.
 pub async fn campaign(session: &Session, request: CampaignRequest) -> Result<CampaignResponse> {
@@ -97,21 +97,21 @@ mod tests {
     use futures_util::StreamExt;
 
     use super::*;
-    use crate::net::memory::Kind;
-    use crate::runtime::wait::until;
-    use crate::server::alone;
+    use crate::testing::single_member;
+    use kv_net::memory::Kind;
+    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn unread_events_of_an_observer_are_charged_to_its_connection() {
-        alone::with_member("observer", async |node, _| {
-            let server = alone::server(node);
-            let session = alone::session(&server);
+        single_member::with_member("observer", async |node, _| {
+            let server = single_member::server(node);
+            let session = single_member::session(&server);
             let account = session.remote.memory.clone();
-            alone::put(node, b"e/1", 1).await;
+            single_member::put(node, b"e/1", 1).await;
             let request = LeaderRequest { name: "e".into() };
             let mut leaders = Box::pin(observe(session, request));
             assert!(leaders.next().await.is_some());
-            alone::put(node, b"e/1", 1 << 20).await;
+            single_member::put(node, b"e/1", 1 << 20).await;
             until("it is charged", || account.used(Kind::Events) >= 1 << 20).await;
         })
         .await;

@@ -7,13 +7,13 @@ use futures_util::Stream;
 use futures_util::stream;
 
 use super::Result;
-use crate::error::Unlisted;
-use crate::metrics;
-use crate::proto::encoded::Encoded;
-use crate::proto::healthpb::health_check_response::ServingStatus;
-use crate::proto::healthpb::*;
-use crate::rpc::message;
-use crate::server::session::Session;
+use crate::session::Session;
+use kv_api::encoded::Encoded;
+use kv_api::error::Unlisted;
+use kv_api::healthpb::health_check_response::ServingStatus;
+use kv_api::healthpb::*;
+use kv_base::metrics;
+use kv_net::rpc::message;
 
 /// How often a health watch checks the serving status, if that status can change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,11 +1,11 @@
 //! The History service, which etcd does not have: the origins of changes, and the revision at a time.
 
 use super::Result;
-use crate::proto::kvpb::OriginsRequest;
-use crate::proto::kvpb::OriginsResponse;
-use crate::proto::kvpb::RevisionAtRequest;
-use crate::proto::kvpb::RevisionAtResponse;
-use crate::server::session::Session;
+use crate::session::Session;
+use kv_api::kvpb::OriginsRequest;
+use kv_api::kvpb::OriginsResponse;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_api::kvpb::RevisionAtResponse;
 
 pub async fn origins(session: &Session, request: OriginsRequest) -> Result<OriginsResponse> {
     let (member, client) = (&session.member, &session.remote.memory);
@@ -37,13 +37,13 @@ pub async fn revision_at(
 mod tests {
     use futures_util::FutureExt;
 
-    use crate::auth::Who;
-    use crate::net::Remote;
-    use crate::server::alone;
+    use crate::testing::single_member;
+    use kv_net::Remote;
+    use kv_state::auth::Who;
 
     #[tokio::test]
     async fn history_request_does_not_wait_for_all_requests_of_another_address() {
-        alone::with_member("history-waits", async |node, _| {
+        single_member::with_member("history-waits", async |node, _| {
             let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
             let (permits, who) = (&node.limits().origins, Who::Anonymous);
             let _kept = permits.acquire_shared(&busy.memory).await;

@@ -8,27 +8,27 @@ use futures_util::stream;
 use prost::Message;
 
 use super::Result;
-use super::counted::Sizes;
-use super::counted::describe;
-use super::counted::log_stats;
-use super::counted::note_range;
 use super::expect_reply;
 use super::maintenance::wait_for_compaction;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::machine::Command;
-use crate::mvcc;
-use crate::mvcc::Found;
-use crate::net::convert;
-use crate::net::memory::Charge;
-use crate::proto::encoded::Encoded;
-use crate::proto::etcdserverpb::range_request::SortTarget;
-use crate::proto::etcdserverpb::*;
-use crate::proto::txn::decoded_bytes;
-use crate::rpc::Method;
-use crate::rpc::message::decode;
-use crate::server::keep_history;
-use crate::server::session::Session;
+use crate::grpc::call_metrics::Sizes;
+use crate::grpc::call_metrics::describe;
+use crate::grpc::call_metrics::log_stats;
+use crate::grpc::call_metrics::note_range;
+use crate::session::Session;
+use crate::tasks::keep_history;
+use kv_api::encoded::Encoded;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::range_request::SortTarget;
+use kv_api::etcdserverpb::*;
+use kv_api::txn::decoded_bytes;
+use kv_net::convert;
+use kv_net::memory::Charge;
+use kv_net::rpc::Method;
+use kv_net::rpc::message::decode;
+use kv_state::machine::Command;
+use kv_state::mvcc;
+use kv_state::mvcc::Found;
 
 /// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
 /// more. The limit exists because decoding blocks the thread.
@@ -225,19 +225,19 @@ mod tests {
 
     use futures_util::FutureExt;
 
-    use super::super::super::alone;
-    use super::super::super::alone::with_member_on;
     use super::*;
-    use crate::auth::Caller;
-    use crate::auth::Who;
-    use crate::net::Remote;
-    use crate::net::memory::Kind;
-    use crate::net::memory::tests::accounts;
-    use crate::raft::Held;
-    use crate::runtime::wait::until;
-    use crate::storage::Table;
-    use crate::storage::View;
-    use crate::storage::disk::RealDisk;
+    use crate::testing::single_member;
+    use crate::testing::single_member::with_member_on;
+    use kv_base::tables::Table;
+    use kv_base::tables::View;
+    use kv_net::Remote;
+    use kv_net::memory::Kind;
+    use kv_net::testing::accounts;
+    use kv_raft::testing::Held;
+    use kv_runtime::testing::wait::until;
+    use kv_state::auth::Caller;
+    use kv_state::auth::Who;
+    use kv_storage::disk::RealDisk;
 
     /// The test unblocks the storage engine from its own thread, so loading a value on that thread would deadlock.
     #[tokio::test]
@@ -272,7 +272,7 @@ mod tests {
                 }],
                 ..TxnRequest::default()
             };
-            alone::put(node, b"k", 100).await;
+            single_member::put(node, b"k", 100).await;
             let (limits, remote) = (node.limits(), Remote::new("10.0.0.1:1".into()));
             let mut taken = Vec::new();
             for _ in 0..limits.loads.available_permits() / 2 {
@@ -295,7 +295,7 @@ mod tests {
     #[tokio::test]
     async fn transaction_is_charged_for_single_keys_while_it_waits_for_a_range() {
         with_member_on(RealDisk, 32 << 20, "txn-memory", async |node, _| {
-            alone::put(node, b"k", 500_000).await;
+            single_member::put(node, b"k", 500_000).await;
             let read = |range_end: &str| RequestOp {
                 request: Some(request_op::Request::RequestRange(RangeRequest {
                     key: "k".into(),
@@ -320,8 +320,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_transaction_does_not_delay_compactions_without_limit() {
-        alone::with_member("txn-deadline", async |node, clock| {
-            alone::put(node, b"k", 1).await;
+        single_member::with_member("txn-deadline", async |node, clock| {
+            single_member::put(node, b"k", 1).await;
             let read = RequestOp {
                 request: Some(request_op::Request::RequestRange(RangeRequest {
                     key: "a".into(),
@@ -345,7 +345,7 @@ mod tests {
 
     #[tokio::test]
     async fn writes_do_not_wait_for_the_admission_of_another_address() {
-        alone::with_member("admission", async |node, _| {
+        single_member::with_member("admission", async |node, _| {
             let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
             let _held = node
                 .limits()
@@ -384,7 +384,7 @@ mod tests {
 
     #[tokio::test]
     async fn stream_yields_before_it_counts_keys_at_an_old_revision() {
-        alone::with_member("old-stream", async |node, _| {
+        single_member::with_member("old-stream", async |node, _| {
             let request = RangeRequest {
                 key: "a".into(),
                 range_end: "z".into(),

@@ -13,26 +13,26 @@ use tonic::codec::SingleMessageCompressionOverride;
 use tonic_prost::ProstEncoder;
 
 use super::Result;
-use super::counted::Messages;
-use super::counted::Received;
 use super::expect_reply;
-use crate::auth::Access;
-use crate::auth::Who;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::machine::command;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::*;
-use crate::rpc::Inbound;
-use crate::rpc::renewals;
-use crate::runtime::blocking::blocking_if;
-use crate::runtime::task::boxed;
-use crate::runtime::task::spawn;
-use crate::server::data::Data;
-use crate::server::logins::passwords;
-use crate::server::session::Session;
+use crate::body::shared_bytes::Data;
+use crate::grpc::call_metrics::Messages;
+use crate::grpc::call_metrics::Received;
+use crate::logins::passwords;
+use crate::session::Session;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::*;
+use kv_net::memory::Kind;
+use kv_net::rpc::Inbound;
+use kv_net::rpc::renewals;
+use kv_runtime::blocking::blocking_if;
+use kv_runtime::task::boxed;
+use kv_runtime::task::spawn;
+use kv_state::auth::Access;
+use kv_state::auth::Who;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::machine::command;
 
 /// Maximum number of concurrent renewals on one stream. Concurrency hides a follower's latency to the leader.
 const MAX_RENEWALS: usize = 64;
@@ -220,18 +220,18 @@ mod tests {
     use http_body_util::Full;
 
     use super::*;
-    use crate::net::memory::tests::accounts;
-    use crate::rpc::Encoding;
-    use crate::rpc::Method;
-    use crate::rpc::message;
-    use crate::runtime::wait::until;
-    use crate::server::alone;
+    use crate::testing::single_member;
+    use kv_net::rpc::Encoding;
+    use kv_net::rpc::Method;
+    use kv_net::rpc::message;
+    use kv_net::testing::accounts;
+    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn waiting_renewals_finish_while_their_stream_is_not_polled() {
-        alone::with_member("lease-unread-renewal", async |node, _| {
-            let server = alone::server(node);
-            let session = alone::session(&server);
+        single_member::with_member("lease-unread-renewal", async |node, _| {
+            let server = single_member::server(node);
+            let session = single_member::session(&server);
             let account = session.remote.memory.clone();
             let frame = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
@@ -249,9 +249,9 @@ mod tests {
 
     #[tokio::test]
     async fn response_to_a_renewal_is_charged_until_it_is_read() {
-        alone::with_member("renewal-memory", async |node, _| {
-            let server = alone::server(node);
-            let session = alone::session(&server);
+        single_member::with_member("renewal-memory", async |node, _| {
+            let server = single_member::server(node);
+            let session = single_member::session(&server);
             let remote = session.remote.clone();
             let request = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(request.expect("a frame")), Method::LeaseKeepAlive);
@@ -266,9 +266,9 @@ mod tests {
 
     #[tokio::test]
     async fn lists_of_leases_and_of_their_keys_yield_before_their_first_step() {
-        alone::with_member("lease-list-steps", async |node, _| {
-            let server = alone::server(node);
-            let mut session = alone::session(&server);
+        single_member::with_member("lease-list-steps", async |node, _| {
+            let server = single_member::server(node);
+            let mut session = single_member::session(&server);
             let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
             let all = LeaseLeasesRequest::default();
@@ -281,9 +281,9 @@ mod tests {
 
     #[tokio::test]
     async fn keys_that_a_lease_gets_while_a_call_waits_are_charged() {
-        alone::with_member("lease-keys-memory", async |node, _| {
-            let server = alone::server(node);
-            let mut session = alone::session(&server);
+        single_member::with_member("lease-keys-memory", async |node, _| {
+            let server = single_member::server(node);
+            let mut session = single_member::session(&server);
             let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
             let attach = |key: &[u8]| node.change_local(|it| it.lessor.attach(key, LeaseId(7)));

@@ -4,9 +4,9 @@ use super::Result;
 use super::kv;
 use super::lock_queue::acquire;
 use super::lock_queue::without_code;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::v3lockpb::*;
-use crate::server::session::Session;
+use crate::session::Session;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::v3lockpb::*;
 
 pub async fn lock(session: &Session, request: LockRequest) -> Result<LockResponse> {
     let acquired = acquire(session, request.name, request.lease, Vec::new()).await?;

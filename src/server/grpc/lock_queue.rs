@@ -26,49 +26,49 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::Status;
 
-use super::super::data::Joined;
 use super::super::hub::Requests;
 use super::super::hub::Responses;
 use super::super::hub::frame;
 use super::super::session::Session;
 use super::kv;
 use super::lease;
-use crate::auth::Access;
-use crate::client::concurrency;
-use crate::client::concurrency::Calls;
-use crate::client::concurrency::Events;
-use crate::client::concurrency::QueueEntry;
-use crate::client::concurrency::compare;
-use crate::client::concurrency::delete_if;
-use crate::client::concurrency::put_if;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Succeeded;
-use crate::error::Unlisted;
-use crate::error::plain_reason;
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::machine::Machine;
-use crate::mvcc::Event;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::encoded::Encoded;
-use crate::proto::etcdserverpb::LeaseGrantRequest;
-use crate::proto::etcdserverpb::LeaseRevokeRequest;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::TxnResponse;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::proto::mvccpb::KeyValue;
-use crate::raft::response_memory;
-use crate::rpc::message;
-use crate::runtime::task;
+use crate::body::shared_bytes::Joined;
+use kv_api::encoded::Encoded;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Succeeded;
+use kv_api::error::Unlisted;
+use kv_api::error::plain_reason;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::mvccpb::KeyValue;
+use kv_client::concurrency;
+use kv_client::concurrency::Calls;
+use kv_client::concurrency::Events;
+use kv_client::concurrency::QueueEntry;
+use kv_client::concurrency::compare;
+use kv_client::concurrency::delete_if;
+use kv_client::concurrency::put_if;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc::message;
+use kv_raft::response_memory;
+use kv_runtime::task;
+use kv_state::auth::Access;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::machine::Machine;
+use kv_state::mvcc::Event;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -573,8 +573,8 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::runtime::wait::until;
-    use crate::server::alone;
+    use crate::testing::single_member;
+    use kv_runtime::testing::wait::until;
 
     fn acquired(revision: i64) -> Acquired {
         Acquired {
@@ -630,11 +630,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_call_is_charged_for_its_name_and_holds_no_other_value() {
-        alone::with_member("lock-memory", async |node, _| {
-            let server = alone::server(node);
-            let (session, name) = (alone::session(&server), vec![b'n'; 10_000]);
+        single_member::with_member("lock-memory", async |node, _| {
+            let server = single_member::server(node);
+            let (session, name) = (single_member::session(&server), vec![b'n'; 10_000]);
             let used = |kind| session.remote.memory.used(kind);
-            alone::put(node, &concurrency::key(&name, 1), 1 << 20).await;
+            single_member::put(node, &concurrency::key(&name, 1), 1 << 20).await;
             tokio::select! {
                 _ = acquire(&session, name, 0, Vec::new()) => panic!("the lock is held"),
                 () = until("the call waits", || used(Kind::Watches) > 0) => {}
@@ -647,10 +647,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_value_of_the_holder_is_charged_while_a_call_has_it() {
-        alone::with_member("lock-holder", async |node, _| {
-            let server = alone::server(node);
-            let session = alone::session(&server);
-            alone::put(node, b"n/1", 1 << 20).await;
+        single_member::with_member("lock-holder", async |node, _| {
+            let server = single_member::server(node);
+            let session = single_member::session(&server);
+            single_member::put(node, b"n/1", 1 << 20).await;
             let taken = QueueEntry::take(LocalClient::new(&session), 0, b"n", b"").await;
             let (_, line) = taken.expect("queued");
             assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
@@ -661,9 +661,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_local_watch_decodes_only_a_deletion_or_the_newest_event() {
-        alone::with_member("lock-one-event", async |node, _| {
-            let server = alone::server(node);
-            let client = LocalClient::new(&alone::session(&server));
+        single_member::with_member("lock-one-event", async |node, _| {
+            let server = single_member::server(node);
+            let client = LocalClient::new(&single_member::session(&server));
             let put = |key: &[u8]| {
                 let put = PutRequest {
                     key: key.to_vec(),
@@ -692,12 +692,12 @@ mod tests {
 
     #[tokio::test]
     async fn calls_with_the_same_lease_do_not_make_each_other_retry() {
-        alone::with_member("lock-same-lease", async |node, _| {
-            let server = alone::server(node);
-            let (mut session, member) = (alone::session(&server), &server.member);
+        single_member::with_member("lock-same-lease", async |node, _| {
+            let server = single_member::server(node);
+            let (mut session, member) = (single_member::session(&server), &server.member);
             let granted = lease::grant(&mut session, LeaseGrantRequest { id: 7, ttl: TTL }).await;
             granted.expect("granted");
-            alone::put(node, b"n/1", 1).await;
+            single_member::put(node, b"n/1", 1).await;
             let (revision, index) = (member.header().revision, node.status().last_index);
             let calls = (0..20).map(|_| acquire(&session, b"n".to_vec(), 7, Vec::new()));
             tokio::select! {
@@ -712,9 +712,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_call_does_not_try_to_write_its_key() {
-        alone::with_member("lock-cancelled", async |node, _| {
-            let server = alone::server(node);
-            let (session, member) = (alone::session(&server), &server.member);
+        single_member::with_member("lock-cancelled", async |node, _| {
+            let server = single_member::server(node);
+            let (session, member) = (single_member::session(&server), &server.member);
             let before = member.header().revision;
             let call = acquire(&session, b"n".to_vec(), 0, Vec::new());
             assert!(call.now_or_never().is_none());

@@ -10,26 +10,26 @@ use tracing::info;
 
 use super::Result;
 use super::expect_reply;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Error;
-use crate::machine::Command;
-use crate::metrics;
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::*;
-use crate::proto::kvpb::FollowRequest;
-use crate::proto::kvpb::FollowResponse;
-use crate::release::VERSION;
-use crate::runtime::blocking::Permit;
-use crate::runtime::blocking::blocking;
-use crate::server::session::Session;
-use crate::storage;
-use crate::storage::Budget;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::buffer::Tables;
-use crate::storage::free_space;
-use crate::text;
+use crate::session::Session;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb::FollowRequest;
+use kv_api::kvpb::FollowResponse;
+use kv_base::disk_space;
+use kv_base::metrics;
+use kv_base::release::VERSION;
+use kv_base::tables;
+use kv_base::tables::Budget;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::text;
+use kv_runtime::blocking::Permit;
+use kv_runtime::blocking::blocking;
+use kv_state::machine::Command;
+use kv_storage::buffer::Tables;
 
 /// The maximum number of records, and of bytes, that the Hash method reads and hashes in one step.
 const HASH_PAGE: Budget = Budget {
@@ -45,7 +45,7 @@ pub const MAX_ENGINE_WAITS: usize = 8;
 /// `work` ends.
 pub async fn wait_for_engine(
     session: &Session,
-    work: fn(&Tables) -> storage::Result<()>,
+    work: fn(&Tables) -> tables::Result<()>,
 ) -> Result<(), Error> {
     let (member, client) = (&session.member, &session.remote.memory);
     let permit = member.services.engine_waits.acquire_shared(client).await;
@@ -103,7 +103,7 @@ pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusRespons
         .errors
         .extend(node.tables().damage().map(ToString::to_string));
     if node.is_disk_low() {
-        response.errors.push(free_space::WARNING.into());
+        response.errors.push(disk_space::WARNING.into());
     }
     Ok(StatusResponse {
         version: VERSION.to_string(),
@@ -185,7 +185,7 @@ fn hash_page(
     table: Table,
     from: &[u8],
     mut hash: u32,
-) -> storage::Result<(u32, Option<Vec<u8>>)> {
+) -> tables::Result<(u32, Option<Vec<u8>>)> {
     let page = view.scan_page(table, from, None, HASH_PAGE)?;
     for (key, value) in &page {
         hash = crc32c::crc32c_append(hash, key);
@@ -258,10 +258,10 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::server::alone;
-    use crate::storage::Batch;
-    use crate::storage::Engine;
-    use crate::storage::engine::memory::Memory;
+    use crate::testing::single_member;
+    use kv_base::tables::Batch;
+    use kv_base::tables::Engine;
+    use kv_storage::engine::memory::Memory;
 
     #[test]
     fn a_table_is_hashed_page_by_page() {
@@ -283,7 +283,7 @@ mod tests {
                 (hash, next) = hashed.expect("readable");
                 pages += 1;
             }
-            let all = storage::whole_table(&tables, Table::Leases).expect("readable");
+            let all = tables::whole_table(&tables, Table::Leases).expect("readable");
             let all = all.iter().flat_map(|(key, value)| [&key[..], value]);
             let all: Vec<u8> = all.flatten().copied().collect();
             assert_eq!((hash, pages), (crc32c::crc32c(&all), want));
@@ -293,13 +293,13 @@ mod tests {
     #[tokio::test]
     async fn cancelled_calls_that_wait_for_the_engine_occupy_few_threads() {
         static ENGINE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-        fn work(_: &Tables) -> storage::Result<()> {
+        fn work(_: &Tables) -> tables::Result<()> {
             drop(ENGINE.lock());
             Ok(())
         }
-        alone::with_member("engine-waits", async |node, _| {
-            let server = alone::server(node);
-            let session = alone::session(&server);
+        single_member::with_member("engine-waits", async |node, _| {
+            let server = single_member::server(node);
+            let session = single_member::session(&server);
             {
                 let _busy = ENGINE.lock();
                 for _ in 0..2 * MAX_ENGINE_WAITS {
@@ -314,9 +314,12 @@ mod tests {
 
     #[tokio::test]
     async fn hash_does_not_wait_for_all_hashes_of_another_connection() {
-        alone::with_member("hash-waits", async |node, _| {
-            let server = alone::server(node);
-            let (busy, other) = (alone::session(&server), alone::session(&server));
+        single_member::with_member("hash-waits", async |node, _| {
+            let server = single_member::server(node);
+            let (busy, other) = (
+                single_member::session(&server),
+                single_member::session(&server),
+            );
             let _kept = hash_permit(&busy).await.expect("a permit");
             let held = hash_permit(&busy).await.expect("a permit");
             let mut calls = [&busy, &busy, &other].map(|it| Box::pin(hash_permit(it)));

@@ -4,12 +4,13 @@
 //! Each service is a file of plain functions.
 
 mod auth;
+pub mod call_metrics;
 mod cluster;
-pub mod counted;
 mod downgrade;
 mod election;
 mod health;
 mod history;
+pub mod ids;
 mod kv;
 mod lease;
 mod lock;
@@ -33,36 +34,36 @@ use tokio::time::Instant;
 use tonic::Code;
 use tonic::Status;
 
-use self::counted::Call;
 use super::body::Body;
 use super::body::Unary;
-use super::data::Data;
 use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
 use super::session::Session;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::machine::follow;
-use crate::net::Permits;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::convert;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::net::memory::call_bytes;
-use crate::proto::Answer;
-use crate::proto::encoded::Encoded;
-use crate::proto::follow::decoded_bytes;
-use crate::raft::Node;
-use crate::rpc::Encoding;
-use crate::rpc::Method;
-use crate::rpc::RetryPolicy;
-use crate::rpc::Shape;
-use crate::rpc::head;
-use crate::rpc::message;
-use crate::server::ids::Ids;
+use crate::body::shared_bytes::Data;
+use crate::grpc::call_metrics::Call;
+use crate::grpc::ids::Ids;
+use kv_api::Answer;
+use kv_api::encoded::Encoded;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::follow::decoded_bytes;
+use kv_net::Permits;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::convert;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_net::memory::call_bytes;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Method;
+use kv_net::rpc::RetryPolicy;
+use kv_net::rpc::Shape;
+use kv_net::rpc::head;
+use kv_net::rpc::message;
+use kv_raft::Node;
+use kv_state::machine::follow;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -74,7 +75,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 macro_rules! expect_reply {
     ($reply:expr, $variant:ident) => {
         match $reply {
-            crate::machine::Reply::$variant(response) => response,
+            kv_state::machine::Reply::$variant(response) => response,
             other => unreachable!("the reply to a {} is {other:?}", stringify!($variant)),
         }
     };
@@ -112,7 +113,7 @@ pub struct Grpc(Arc<Member>);
 
 impl Grpc {
     pub fn new(member: Arc<Member>) -> Grpc {
-        counted::register();
+        call_metrics::register();
         Grpc(member)
     }
 
@@ -164,7 +165,7 @@ impl Grpc {
             let mut message = message::receive(&mut body, encoding, limit, remote).await?;
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
-            counted::note_received(method, message.len());
+            call_metrics::note_received(method, message.len());
             // Lock and Campaign calls can wait for hours. So their request message is charged to the memory budget only
             // until it is decoded.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
@@ -187,7 +188,7 @@ impl Grpc {
                 // Box the future of the compression, so that it does not enlarge the futures of uncompressed calls.
                 Encoding::Gzip => Box::pin(message::pack(response, encoding, charge)).await?,
             };
-            counted::note_sent(method, frame.len() - message::PREFIX);
+            call_metrics::note_sent(method, frame.len() - message::PREFIX);
             Ok((frame, encoding, charge))
         });
         let answered = until(deadline, answered).await;
@@ -213,7 +214,7 @@ impl Grpc {
             if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
             }
-            counted::note_version(headers, method.shape() == Shape::Unary)?;
+            call_metrics::note_version(headers, method.shape() == Shape::Unary)?;
             if needs_leader(headers) && !member.has_leader_for(method) {
                 return Err(for_other_member(method, member.leader_refusal()));
             }
@@ -412,8 +413,8 @@ mod tests {
     use http_body_util::Full;
 
     use super::*;
-    use crate::proto::etcdserverpb::PutRequest;
-    use crate::server::alone;
+    use crate::testing::single_member;
+    use kv_api::etcdserverpb::PutRequest;
 
     #[test]
     fn only_the_first_hasleader_header_counts() {
@@ -428,9 +429,9 @@ mod tests {
 
     #[tokio::test]
     async fn compressed_migration_step_has_the_size_limit_of_other_requests() {
-        alone::with_member("compressed-step", async |node, _| {
-            let server = alone::server(node);
-            let (grpc, session) = (Grpc(server.member.clone()), alone::session(&server));
+        single_member::with_member("compressed-step", async |node, _| {
+            let server = single_member::server(node);
+            let (grpc, session) = (Grpc(server.member.clone()), single_member::session(&server));
             let mut headers = HeaderMap::new();
             headers.insert("grpc-encoding", HeaderValue::from_static("gzip"));
             let large = PutRequest {
@@ -447,9 +448,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_is_charged_for_its_token() {
-        alone::with_member("long-token", async |node, _| {
-            let server = alone::server(node);
-            let (grpc, session) = (Grpc(server.member.clone()), alone::session(&server));
+        single_member::with_member("long-token", async |node, _| {
+            let server = single_member::server(node);
+            let (grpc, session) = (Grpc(server.member.clone()), single_member::session(&server));
             let mut headers = HeaderMap::new();
             let token = HeaderValue::from_bytes(&[b't'; 15_000]);
             headers.insert("token", token.expect("a header value"));

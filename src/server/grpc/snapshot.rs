@@ -15,25 +15,25 @@ use tracing::info;
 use tracing::warn;
 
 use super::Result;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::etcd_files::export::Database;
-use crate::etcd_files::export::has_v2_data;
-use crate::machine::snapshot::Export;
-use crate::metrics;
-use crate::mvcc::record::Record;
-use crate::proto::encoded::Encoded;
-use crate::proto::etcdserverpb::SnapshotRequest;
-use crate::proto::etcdserverpb::SnapshotResponse;
-use crate::release::CLUSTER_VERSION;
-use crate::rpc::head;
-use crate::rpc::message;
-use crate::runtime::blocking::blocking;
-use crate::runtime::task::Task;
-use crate::runtime::task::spawn;
-use crate::server::session::Session;
-use crate::storage::View;
-use crate::text;
+use crate::session::Session;
+use kv_api::encoded::Encoded;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::SnapshotRequest;
+use kv_api::etcdserverpb::SnapshotResponse;
+use kv_base::metrics;
+use kv_base::release::CLUSTER_VERSION;
+use kv_base::tables::View;
+use kv_base::text;
+use kv_etcd_files::export::Database;
+use kv_etcd_files::export::has_v2_data;
+use kv_net::rpc::head;
+use kv_net::rpc::message;
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::Task;
+use kv_runtime::task::spawn;
+use kv_state::machine::snapshot::Export;
+use kv_state::mvcc::record::Record;
 
 /// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -243,8 +243,8 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::machine::Machine;
-    use crate::storage::engine::memory::Memory;
+    use kv_state::machine::Machine;
+    use kv_storage::engine::memory::Memory;
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_snapshot_times_out() {

@@ -14,12 +14,12 @@ use super::TEXT;
 use super::answer;
 use super::not_found;
 use super::parameters;
-use crate::error::ApiError;
-use crate::metrics;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::raft::Stall;
-use crate::server::body::Body;
-use crate::server::member::Member;
+use crate::body::Body;
+use crate::member::Member;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmType;
+use kv_base::metrics;
+use kv_raft::Stall;
 
 const LIVE: &[&str] = &["serializable_read"];
 const READY: &[&str] = &[

@@ -15,30 +15,28 @@ use http::Version;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use crate::client;
-use crate::console;
-use crate::console::Access;
-use crate::console::Backend;
-use crate::console::Charts;
-use crate::console::Console;
-use crate::error::Detailed;
-use crate::net;
-use crate::net::Dialer;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::Url;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::net::tls;
-use crate::rpc::head;
-use crate::runtime::supervisor::Group;
-use crate::runtime::task;
-use crate::server::body::Body;
-use crate::server::body::Unary;
-use crate::server::grpc::Grpc;
-use crate::server::member::Member;
-use crate::server::router::settings;
+use crate::body::Body;
+use crate::body::Unary;
+use crate::grpc::Grpc;
+use crate::member::Member;
+use crate::router::settings;
+use kv_api::error::Detailed;
+use kv_ctl::console;
+use kv_ctl::console::Access;
+use kv_ctl::console::Backend;
+use kv_ctl::console::Charts;
+use kv_ctl::console::Console;
+use kv_net::Dialer;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Url;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_net::rpc::head;
+use kv_net::tls;
+use kv_runtime::supervisor::Group;
+use kv_runtime::task;
 
 /// Timeout for each request of the console. It is the default of `--command-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,7 +90,7 @@ impl Host {
         remote: &Arc<Remote>,
         token: Option<&str>,
         thread: Handle,
-    ) -> client::Config {
+    ) -> kv_client::Config {
         let config = &self.member.config;
         let url = config.advertise_client.first();
         // Omit the scheme from this member's URL. The client's `tls` setting then decides whether the token may be sent
@@ -111,11 +109,11 @@ impl Host {
             let member = &service.host.member;
             let settings = settings(&member.config, !http2, http2);
             // The task that serves this in-memory connection ends when the console's client closes the connection.
-            let serve = net::serve_stream(far, service.clone(), settings, member.stop.clone());
+            let serve = kv_net::serve_stream(far, service.clone(), settings, member.stop.clone());
             task::detach_on("console connection", &thread, serve);
             near
         };
-        client::Config {
+        kv_client::Config {
             dialer: self.dialer.clone().with_local(&own, connect),
             tls: remote.is_secure || url.is_some_and(Url::is_secure),
             token: token.map(String::from),
@@ -123,7 +121,7 @@ impl Host {
             request_timeout: Some(REQUEST_TIMEOUT),
             max_send_bytes: Some(config.max_receive_bytes()),
             logs_failures: false,
-            ..client::Config::new([own])
+            ..kv_client::Config::new([own])
         }
     }
 
@@ -205,7 +203,7 @@ struct Loopback {
     memory: Mutex<Charge>,
 }
 
-impl net::Service for Loopback {
+impl kv_net::Service for Loopback {
     type Body = Body;
 
     async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {

@@ -3,10 +3,10 @@
 
 mod checks;
 mod console;
+pub mod cors;
 mod gateway;
 mod keys;
 mod monitoring;
-mod origins;
 pub mod peer;
 mod v2;
 
@@ -26,9 +26,6 @@ use hyper::ext::ReasonPhrase;
 
 use self::checks::Root;
 use self::gateway::Gateway;
-use self::origins::allow_origin;
-use self::origins::host_allowed;
-use self::origins::without_port;
 pub use self::v2::MAX_FORM_BYTES;
 pub use self::v2::is_v2_root;
 use self::v2::registry;
@@ -36,16 +33,19 @@ use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
 use super::session::VIA_GATEWAY;
-use crate::console::Console;
-use crate::error::ApiError;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::Service;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::release::VERSION;
+use crate::http::cors::allow_origin;
+use crate::http::cors::host_allowed;
+use crate::http::cors::without_port;
+use kv_api::error::ApiError;
+use kv_base::release::VERSION;
+use kv_ctl::console::Console;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Service;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
 
 /// About the size of the metrics in bytes.
 const METRICS_BYTES: usize = 256 << 10;
@@ -472,7 +472,7 @@ mod tests {
 
     #[test]
     fn an_unread_redirect_is_charged() {
-        let [account] = crate::net::memory::tests::accounts(1 << 30);
+        let [account] = kv_net::testing::accounts(1 << 30);
         let request = Request::get(format!("/./?{}", "&".repeat(4000)));
         let request = request.body(()).expect("a request");
         let call = account.open_call(0).expect("memory");

@@ -16,15 +16,15 @@ use tokio::sync::Semaphore;
 
 use super::super::body::Body;
 use super::super::member::Member;
-use super::super::process;
 use super::EXPOSITION;
 use super::Http;
 use super::answer;
-use crate::machine::Machine;
-use crate::metrics;
-use crate::proto::etcdserverpb::AlarmType;
-use crate::runtime::blocking::blocking;
-use crate::runtime::threads::run_on;
+use crate::tasks::resource_usage;
+use kv_api::etcdserverpb::AlarmType;
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::threads::run_on;
+use kv_state::machine::Machine;
 
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
@@ -45,7 +45,7 @@ async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) 
         measure(member);
     }
     let render = move || {
-        process::measure();
+        resource_usage::measure();
         metrics::SCRAPES_IN_FLIGHT.inc();
         let text = metrics::text();
         metrics::SCRAPES_IN_FLIGHT.dec();
@@ -119,8 +119,8 @@ impl Http {
             "leadtransferee": "0",
         });
         let arguments = without_secrets(std::env::args());
-        let limit = process::file_limit();
-        process::measure_usage();
+        let limit = resource_usage::file_limit();
+        resource_usage::measure_usage();
         let memory = json!({
             "Alloc": metrics::PROCESS_RESIDENT.get(),
             "Sys": metrics::PROCESS_VIRTUAL.get(),

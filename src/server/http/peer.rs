@@ -24,36 +24,36 @@ use super::answer;
 use super::error;
 use super::method_not_allowed;
 use super::not_found;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::error::Fault;
-use crate::error::without_prefix;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::Url;
-use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
-use crate::proto::etcdserverpb::MemberPromoteRequest;
-use crate::proto::kvpb::MemberChange;
-use crate::proto::kvpb::Renewal;
-use crate::proto::kvpb::member_change::Change;
-use crate::raft::Identity;
-use crate::raft::KnownMember;
-use crate::raft::Node;
-use crate::raft::Wire;
-use crate::rpc::Method;
-use crate::runtime::task::Tracker;
-use crate::runtime::threads::Entrance;
-use crate::server::body::Body;
-use crate::server::dial;
-use crate::server::dial::ANY_MEMBER;
-use crate::server::dial::CLUSTER_ID;
-use crate::server::dial::FROM;
-use crate::server::dial::OTHER_CLUSTER;
-use crate::server::dial::PROTOCOL;
-use crate::server::dial::TO;
-use crate::server::member::Member;
-use crate::server::repair;
-use crate::server::session::Credentials;
+use crate::body::Body;
+use crate::member::Member;
+use crate::session::Credentials;
+use crate::startup::peer_dialer;
+use crate::startup::peer_dialer::ANY_MEMBER;
+use crate::startup::peer_dialer::CLUSTER_ID;
+use crate::startup::peer_dialer::FROM;
+use crate::startup::peer_dialer::OTHER_CLUSTER;
+use crate::startup::peer_dialer::PROTOCOL;
+use crate::startup::peer_dialer::TO;
+use crate::startup::repair;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::error::without_prefix;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::MemberPromoteRequest;
+use kv_api::kvpb::MemberChange;
+use kv_api::kvpb::Renewal;
+use kv_api::kvpb::member_change::Change;
+use kv_base::Fault;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Url;
+use kv_net::rpc::Method;
+use kv_raft::Identity;
+use kv_raft::KnownMember;
+use kv_raft::Node;
+use kv_raft::Wire;
+use kv_runtime::task::Tracker;
+use kv_runtime::threads::Entrance;
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
 /// smaller.
@@ -68,7 +68,7 @@ pub async fn serve(
     remote: Arc<Remote>,
     path: String,
 ) -> Response<Body> {
-    if path == dial::PATH {
+    if path == peer_dialer::PATH {
         return route(&member, request, &remote, &path).await;
     }
     let main = member.node.threads().main.clone();
@@ -88,7 +88,7 @@ async fn route(
         | "/members/hashkv"
         | "/downgrade/enabled"
         | "/raft/probing"
-        | dial::PATH => "GET",
+        | peer_dialer::PATH => "GET",
         "/leases" => "POST",
         _ if path.starts_with("/members/promote/") => "POST",
         _ => return not_found(),
@@ -103,7 +103,7 @@ async fn route(
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
         "/leases" => lease(member, request, remote).await,
-        dial::PATH => {
+        peer_dialer::PATH => {
             if let Some(sender) = sender(&request) {
                 stop_if_founded_again(member, sender).await;
             }
@@ -151,7 +151,7 @@ fn members(member: &Member) -> Response<Body> {
     let mut response = answer(StatusCode::OK, JSON, text);
     let removed = Vec::from_iter(member.node.cluster().removed().map(|id| format!("{id:x}")));
     let removed = HeaderValue::try_from(removed.join(",")).expect("hex digits and commas");
-    response.headers_mut().insert(dial::REMOVED, removed);
+    response.headers_mut().insert(peer_dialer::REMOVED, removed);
     with_cluster(member.identity(), response)
 }
 
@@ -209,7 +209,11 @@ pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> 
 
 /// Returns the identity and the peer URLs of the sender, if it is a member of a running cluster.
 pub fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
-    let urls = request.headers().get(dial::PEER_URLS)?.to_str().ok()?;
+    let urls = request
+        .headers()
+        .get(peer_dialer::PEER_URLS)?
+        .to_str()
+        .ok()?;
     let identity = Identity {
         cluster_id: read_id(request, CLUSTER_ID)?,
         member_id: read_id(request, FROM)?,
@@ -405,12 +409,12 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::proto::etcdserverpb::MemberAddRequest;
-    use crate::proto::etcdserverpb::MemberRemoveRequest;
-    use crate::raft::Connect;
-    use crate::raft::Lane;
-    use crate::server::alone::with_member;
-    use crate::server::dial::PeerDialer;
+    use crate::startup::peer_dialer::PeerDialer;
+    use crate::testing::single_member::with_member;
+    use kv_api::etcdserverpb::MemberAddRequest;
+    use kv_api::etcdserverpb::MemberRemoveRequest;
+    use kv_raft::Connect;
+    use kv_raft::Lane;
 
     /// Opens a port that answers each request with `respond`, one at a time.
     async fn listen(

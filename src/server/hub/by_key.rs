@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::mvcc::Event;
-use crate::proto::KeyRange;
+use kv_api::KeyRange;
+use kv_state::mvcc::Event;
 
 pub struct ByKey<'a> {
     events: &'a [Arc<Event>],
@@ -32,7 +32,7 @@ impl<'a> ByKey<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::mvccpb::KeyValue;
 
     #[test]
     fn a_search_finds_the_same_events_as_a_scan() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::Events;
-use crate::mvcc::Event;
+use kv_state::mvcc::Event;
 
 /// This many events are encoded or freed in about 2 ms.
 pub const EVENTS_PER_STEP: usize = 16_384;

@@ -6,9 +6,9 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use prost::encoding::encoded_len_varint;
 
-use super::super::data::Joined;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::WatchResponse;
+use crate::body::shared_bytes::Joined;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::WatchResponse;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
@@ -158,9 +158,9 @@ impl Frame {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::Event;
-    use crate::proto::mvccpb::KeyValue;
     use bytes::Buf;
+    use kv_api::mvccpb::KeyValue;
+    use kv_state::mvcc::Event;
 
     fn event(key: &str, value: usize) -> Bytes {
         let kv = KeyValue {

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::collections::HashMap;
 
 use super::watcher::Watcher;
-use crate::mvcc::Event;
-use crate::mvcc::EventType;
-use crate::proto::KeyRange;
+use kv_api::KeyRange;
+use kv_state::mvcc::Event;
+use kv_state::mvcc::EventType;
 
 /// The synced watchers. An event visits only the watchers whose filters accept it, and that have started.
 ///

@@ -19,13 +19,13 @@ use tonic::Status;
 use super::backlog::Client;
 use super::frame::Events;
 use super::frame::Frame;
-use crate::metrics;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::runtime::sync::Mutex;
-use crate::runtime::sync::Notify;
+use kv_base::metrics;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_runtime::sync::Mutex;
+use kv_runtime::sync::Notify;
 
 /// The response queue of a watch stream is full at this many responses, or at `MAX_BYTES` bytes. A single response is
 /// accepted whatever its size.
@@ -368,8 +368,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::net::memory::tests::accounts;
-    use crate::runtime::sync::explore;
+    use kv_net::testing::accounts;
+    use kv_runtime::testing::schedules::explore;
 
     /// Opens streams of a client, and queues one mebibyte on each.
     fn unread(drained: &Arc<Drained>, client: &Arc<Account>, streams: u64) -> Vec<Outbox> {
@@ -490,7 +490,7 @@ mod tests {
                     let event = Bytes::from_static(&[0; LIGHT_BYTES]);
                     hub.push(Frame::events(Bytes::new(), id, Events::One(event)));
                 }
-                hub.end(crate::error::ApiError::Stopped.into());
+                hub.end(kv_api::error::ApiError::Stopped.into());
             });
             let next = || block_on(std::future::poll_fn(|cx| outbox.poll(cx, 0)));
             let frames = std::iter::from_fn(|| next()?.ok()).flatten();
@@ -504,8 +504,8 @@ mod tests {
     #[test]
     fn only_the_last_event_of_a_small_response_may_be_large() {
         let client = Arc::new(Account::of(
-            crate::net::client_key("10.0.0.1:1"),
-            &crate::net::memory::BUDGET,
+            kv_net::testing::client_key("10.0.0.1:1"),
+            &kv_net::memory::BUDGET,
         ));
         let outbox = Outbox::new(1, Arc::default(), Some(client));
         let large = bytes::Bytes::from(vec![0; SMALL_RESPONSE_BYTES]);

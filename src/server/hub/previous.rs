@@ -11,14 +11,14 @@ use futures_util::future::BoxFuture;
 
 use super::SLICE_BYTES;
 use super::outbox::SMALL_RESPONSE_BYTES;
-use crate::error::Fault;
-use crate::mvcc::Event;
-use crate::mvcc::Lookup;
-use crate::mvcc::Pin;
-use crate::net::memory;
-use crate::raft::Node;
-use crate::runtime::blocking::blocking;
-use crate::storage::View;
+use kv_base::Fault;
+use kv_base::tables::View;
+use kv_raft::Node;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory;
+use kv_state::mvcc::Event;
+use kv_state::mvcc::Lookup;
+use kv_state::mvcc::Pin;
 
 /// The bytes that the hub needs to send an event, in addition to its previous value.
 const EVENT_BYTES: usize = 256;
@@ -35,7 +35,7 @@ const SYNCED_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 /// Returns the maximum bytes of previous values in one revision, if `events` remain to be sent. They may be copied once, and
 /// must fit into the largest response.
 pub fn free_bytes(events: usize) -> usize {
-    (memory::spare().saturating_sub(events * EVENT_BYTES) / 2).min(2 << 30)
+    (process_memory::spare().saturating_sub(events * EVENT_BYTES) / 2).min(2 << 30)
 }
 
 /// Events that are encoded together with the previous values of their keys.

@@ -6,29 +6,29 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::super::alone;
-use super::super::alone::with_member;
-use super::super::alone::with_member_on;
-use super::super::data::Joined;
 use super::outbox::SMALL_RESPONSE_BYTES;
 use super::*;
-use crate::auth::Caller;
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::mvcc::record;
-use crate::net::memory::tests::accounts;
-use crate::proto::etcdserverpb::CompactionRequest;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::etcdserverpb::LeaseGrantRequest;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::kvpb::LeaseExpireRequest;
-use crate::raft::Held;
-use crate::runtime::blocking::blocking;
-use crate::runtime::wait::until;
-use crate::storage::Batch;
-use crate::storage::Table;
-use crate::storage::buffer::SLOW_READ_RECORDS;
+use crate::body::shared_bytes::Joined;
+use crate::testing::single_member;
+use crate::testing::single_member::with_member;
+use crate::testing::single_member::with_member_on;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::kvpb::LeaseExpireRequest;
+use kv_base::tables::Batch;
+use kv_base::tables::Table;
+use kv_net::testing::accounts;
+use kv_raft::testing::Held;
+use kv_runtime::blocking::blocking;
+use kv_runtime::testing::wait::until;
+use kv_state::auth::Caller;
+use kv_state::lease::LeaseId;
+use kv_state::machine::Command;
+use kv_state::mvcc::record;
+use kv_storage::buffer::SLOW_READ_RECORDS;
 
 /// While another watcher exists, the test writes more changes than the hub dispatches in one step.
 #[tokio::test]
@@ -486,7 +486,7 @@ async fn new_changes_have_priority_after_a_slow_slice() {
 async fn previous_values_of_one_revision_are_bounded() {
     with_member("previous-bounded", async |node, _| {
         for key in [b"k1", b"k2", b"k3"] {
-            alone::put(node, key, SMALL_RESPONSE_BYTES).await;
+            single_member::put(node, key, SMALL_RESPONSE_BYTES).await;
         }
         let (mut tail, _) = node.tail();
         delete_names(node).await;
@@ -510,7 +510,7 @@ async fn previous_values_of_one_revision_are_bounded() {
 async fn an_exhausted_budget_delays_only_large_responses_from_history() {
     with_member("watch-exhausted", async |node, _| {
         for key in [b"k1", b"k2"] {
-            alone::put(node, key, SMALL_RESPONSE_BYTES).await;
+            single_member::put(node, key, SMALL_RESPONSE_BYTES).await;
         }
         delete_names(node).await;
         put_names(node, 1).await;
@@ -573,7 +573,7 @@ async fn large_previous_values_are_loaded_as_history() {
     const KEYS: usize = (SLICE_BYTES >> 20) + 2;
     with_member("previous-large", async |node, _| {
         for number in 0..KEYS {
-            alone::put(node, format!("k{number}").as_bytes(), 1 << 20).await;
+            single_member::put(node, format!("k{number}").as_bytes(), 1 << 20).await;
         }
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use super::frame::Events;
 use super::frame::Frame;
 use super::outbox::Outbox;
-use crate::auth::Who;
-use crate::metrics;
-use crate::mvcc::Event;
-use crate::mvcc::EventType;
-use crate::net::memory::Charge;
-use crate::proto::KeyRange;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use kv_api::KeyRange;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_base::metrics;
+use kv_net::memory::Charge;
+use kv_state::auth::Who;
+use kv_state::mvcc::Event;
+use kv_state::mvcc::EventType;
 
 /// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,14 +19,14 @@ use serde_json::json;
 use zeroize::ZeroizeOnDrop;
 
 use super::signing::Keys;
-use crate::auth::Identity;
-use crate::auth::Who;
-use crate::error::Error;
-use crate::error::Unlisted;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::runtime::blocking::blocking;
-use crate::server::config::JwtOptions;
+use crate::config::JwtOptions;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_runtime::blocking::blocking;
+use kv_state::auth::Identity;
+use kv_state::auth::Who;
 
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
@@ -204,8 +204,8 @@ impl Jwt {
 mod tests {
     use super::super::signing;
     use super::*;
-    use crate::runtime::seed::test_seed;
     use futures_util::FutureExt;
+    use kv_runtime::testing::seed::test_seed;
     use serde_json::Value;
 
     const TTL: Duration = Duration::from_secs(300);

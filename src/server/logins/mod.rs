@@ -11,7 +11,7 @@ use self::passwords::Passwords;
 use self::passwords::random;
 use super::config::AuthToken;
 use super::config::Config;
-use crate::auth::tokens;
+use kv_state::auth::tokens;
 
 /// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {

@@ -19,16 +19,15 @@ use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::auth::Secret;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Error;
-use crate::error::Unlisted;
-use crate::net::ClientKey;
-use crate::net::Permits;
-use crate::net::memory::Account;
-use crate::runtime;
-use crate::runtime::blocking::SimScheduler;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_net::ClientKey;
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_runtime::blocking::SimScheduler;
+use kv_state::auth::Secret;
 
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -236,7 +235,7 @@ fn start() -> SyncSender<Job> {
                 job();
             }
         };
-        runtime::threads::spawn("passwords", work).ok();
+        kv_runtime::threads::spawn("passwords", work).ok();
     }
     queue
 }
@@ -428,7 +427,7 @@ mod tests {
         };
         passwords.known.keep("secret", &secret);
         let remote =
-            |host: usize| crate::net::Remote::new(format!("10.0.{}.{}:1", host / 256, host % 256));
+            |host: usize| kv_net::Remote::new(format!("10.0.{}.{}:1", host / 256, host % 256));
         for host in 1..ClientKey::GROUPS {
             let guessing = remote(host);
             for _ in 0..checks_per_address(threads()) {

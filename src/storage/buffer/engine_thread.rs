@@ -26,16 +26,16 @@ use super::generation::Generation;
 use super::min_backlog_bytes;
 use super::record;
 use super::record::Live;
-use crate::error::Fault;
-use crate::metrics;
-use crate::net::memory;
-use crate::runtime::blocking::SimScheduler;
-use crate::storage::Engine;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::engine::upkeep::Upkeep;
-use crate::storage::successor::Ready;
-use crate::storage::successor::Replaced;
+use crate::engine::upkeep::Upkeep;
+use crate::successor::Ready;
+use crate::successor::Replaced;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_base::tables::Engine;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_runtime::blocking::SimScheduler;
+use kv_runtime::process_memory;
 
 /// How often the engine thread checks whether the log entries of the writes that it is about to flush are durable.
 const LOG_POLL: Duration = Duration::from_millis(1);
@@ -212,12 +212,12 @@ impl Shared {
         let mut records = generation.changes(Table::Revisions);
         let before = records
             .any(|(_, value)| value.is_none())
-            .then(memory::resident);
+            .then(process_memory::resident);
         let written = live.advance(&generation, &self.engine);
         let flushed = written.and_then(|()| self.engine.flush());
         if let Some(before) = before {
             self.engine
-                .note_growth(memory::resident().saturating_sub(before));
+                .note_growth(process_memory::resident().saturating_sub(before));
             self.check_low_disk();
         }
         self.flushes.fetch_add(1, Ordering::Relaxed);
@@ -274,7 +274,7 @@ impl Shared {
     pub(super) fn with_larger_backlog(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         // A flush holds about three copies of its bytes in memory, and they must fit on the disk.
         let disk = self.free_space.get().map_or(u64::MAX, |space| space.free());
-        let free = memory::spare().min(usize::try_from(disk).unwrap_or(usize::MAX));
+        let free = process_memory::spare().min(usize::try_from(disk).unwrap_or(usize::MAX));
         let bytes = (free / 4).clamp(min_backlog_bytes(), MAX_BACKLOG_BYTES);
         self.backlog_bytes.fetch_max(bytes, Ordering::Relaxed);
         drop(self.control.lock());

@@ -6,9 +6,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::storage::Batch;
-use crate::storage::Table;
-use crate::storage::Write;
+use kv_base::tables::Batch;
+use kv_base::tables::Table;
+use kv_base::tables::Write;
 
 /// Approximate memory overhead of a map entry, without its key and value.
 const ENTRY_BYTES: usize = 96;

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use bytes::BytesMut;
 
 use super::generation::Generation;
-use crate::error::Fault;
-use crate::storage::Batch;
-use crate::storage::Engine;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_base::tables::Engine;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
 
 /// The length of the checksum that follows each value: CRC32C, little endian.
 pub(super) const CHECKSUM_BYTES: usize = 4;

@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 
 use super::*;
-use crate::runtime::seed::test_seed;
-use crate::runtime::wait::block_until;
-use crate::storage::engine::faulty::Faulty;
-use crate::storage::engine::memory::Memory;
+use crate::engine::memory::Memory;
+use crate::testing::faulty::Faulty;
+use kv_runtime::testing::seed::test_seed;
+use kv_runtime::testing::wait::block_until;
 
 /// A fake log whose durable index the test sets.
 #[derive(Clone, Default)]

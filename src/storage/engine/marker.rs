@@ -20,8 +20,8 @@ use rustix::fs::FlockOperation;
 use rustix::fs::flock;
 
 use super::Kind;
-use crate::error::Fault;
-use crate::storage::Result;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 const FILE: &str = "db.format";
 const ENGINE: &str = "db";

@@ -8,15 +8,15 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::full_key;
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::Write;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::tables::Write;
 
 #[derive(Default)]
 pub struct Memory {

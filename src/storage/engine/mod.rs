@@ -2,8 +2,6 @@
 //!
 //! A key in an engine is `[table tag, space id 0, key...]`. Apart from that prefix, keys are opaque here.
 
-#[cfg(test)]
-pub mod faulty;
 pub mod memory;
 pub mod packed;
 pub mod plain;
@@ -26,10 +24,10 @@ pub use marker::is_bbolt;
 
 use self::packed::Packed;
 use self::upkeep::Upkeep;
-use super::Engine;
-use super::Result;
-use super::Table;
-use crate::error::Fault;
+use kv_base::Fault;
+use kv_base::tables::Engine;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
 
 /// The number of bytes in front of each key: the table's tag, and a byte that is reserved for tenants.
 const PREFIX: usize = 2;

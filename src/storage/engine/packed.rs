@@ -19,15 +19,15 @@ use bytes::BufMut;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::Write;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::tables::Write;
 
 /// The maximum number of records in one block.
 const SLOTS: usize = 16;

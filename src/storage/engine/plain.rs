@@ -13,17 +13,17 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::memory::Memory;
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::Write;
-use crate::storage::disk::Disk;
-use crate::storage::disk::File;
+use crate::disk::Disk;
+use crate::disk::File;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::tables::Write;
 
 /// The engine's file is rewritten without obsolete records once it is this many bytes larger than three times the live
 /// data.
@@ -205,7 +205,7 @@ impl Engine for Plain {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use crate::testing::sim_disk::SimDisk;
 
     /// Writes and flushes `number`, and a value of 700 bytes under one of ten keys.
     fn step(engine: &Plain, number: u32) -> Result<()> {

@@ -30,20 +30,20 @@ use super::PREFIX;
 use super::marker;
 use super::marker::EngineFiles;
 use super::marker::Flush;
-use crate::error::Fault;
-use crate::metrics;
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::View;
-use crate::storage::Write;
-use crate::storage::disk::Disk;
-use crate::storage::disk::RealDisk;
-use crate::storage::free_space;
+use crate::disk::Disk;
+use crate::disk::RealDisk;
+use kv_base::Fault;
+use kv_base::disk_space;
+use kv_base::metrics;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::tables::Write;
 
 /// The size of redb's cache, for reads and for unflushed writes.
 const CACHE_BYTES: usize = 32 << 20;
@@ -307,7 +307,7 @@ impl Engine for Redb {
 fn check_space(copy: &Path) -> std::io::Result<()> {
     match RealDisk.free(copy) {
         // Some network file systems always report 0.
-        Some((free @ 1.., size)) if free < 2 * free_space::full(size) => {
+        Some((free @ 1.., size)) if free < 2 * disk_space::full(size) => {
             Err(std::io::ErrorKind::StorageFull.into())
         }
         _ => Ok(()),

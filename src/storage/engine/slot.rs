@@ -9,15 +9,15 @@ use parking_lot::RwLock;
 use super::OpenEngine;
 use super::upkeep::Condition;
 use super::upkeep::Upkeep;
-use crate::error::Fault;
-use crate::storage::Batch;
-use crate::storage::Budget;
-use crate::storage::Engine;
-use crate::storage::Pair;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::Table;
-use crate::storage::View;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_base::tables::Budget;
+use kv_base::tables::Engine;
+use kv_base::tables::Pair;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_base::tables::Table;
+use kv_base::tables::View;
 
 pub struct EngineSlot {
     path: PathBuf,

@@ -2,8 +2,8 @@
 //!
 //! The write buffer runs the upkeep on its engine thread. The layers above only learn whether a read may be slow.
 
-use crate::error::Fault;
-use crate::storage::Result;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// Frees the memory that an engine accumulates.
 pub trait Upkeep: Send + Sync {

@@ -14,8 +14,8 @@ use fastrand::Rng;
 
 use super::record::SECTOR;
 use super::*;
-use crate::storage::disk::sim::Failure;
-use crate::storage::disk::sim::SimDisk;
+use crate::testing::sim_disk::Failure;
+use crate::testing::sim_disk::SimDisk;
 
 fn dir() -> &'static Path {
     Path::new("/data/wal")

@@ -18,8 +18,8 @@ use super::record::decode_frame;
 use super::record::span;
 use super::record::strip;
 use super::segment::damaged;
-use crate::storage::Result;
-use crate::storage::disk::Disk;
+use crate::disk::Disk;
+use kv_base::tables::Result;
 
 /// The state of the log after all records so far, without the entries themselves.
 #[derive(Clone, Debug, Default)]

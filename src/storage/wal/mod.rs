@@ -46,12 +46,12 @@ pub use self::segment::is_own;
 use self::segment::parse_name;
 pub use self::writer::Counters;
 use self::writer::Writer;
-use super::Result;
 use super::disk::DirLock;
 use super::disk::Disk;
 use super::disk::is_missing;
-use crate::error::Fault;
-use crate::runtime::worker::Worker;
+use kv_base::Fault;
+use kv_base::tables::Result;
+use kv_runtime::worker::Worker;
 
 /// One log entry. Its data is opaque to this module.
 #[derive(Clone, Debug, PartialEq, Eq)]

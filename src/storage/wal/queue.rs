@@ -12,8 +12,8 @@ use super::Done;
 use super::index::Published;
 use super::record::Record;
 use super::writer::Writer;
-use crate::error::Fault;
-use crate::runtime::worker::Worker;
+use kv_base::Fault;
+use kv_runtime::worker::Worker;
 
 /// Callers block while the queued records have more bytes than this.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;

@@ -46,10 +46,10 @@ use super::segment::PAIR;
 use super::segment::STARTS;
 use super::segment::damaged;
 use super::segment::parse_name;
-use crate::error::Fault;
-use crate::storage::Result;
-use crate::storage::disk::Disk;
-use crate::storage::disk::File;
+use crate::disk::Disk;
+use crate::disk::File;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The result of recovery.
 pub struct Found {
@@ -89,7 +89,7 @@ impl Listing {
                         path.display()
                     )));
                 }
-                // Ignore the old files that a repair of this member has renamed: see `raft/repair.rs`.
+                // Ignore the old files that a repair of this member has renamed: see `raft/repair/mod.rs`.
                 name if name.starts_with("old.") => {}
                 _ => listing.foreign.push(path),
             }

@@ -24,10 +24,10 @@ use super::record::SECTOR;
 use super::record::Sector;
 use super::record::classify;
 use super::record::seal_sector;
-use crate::error::Fault;
-use crate::storage::Result;
-use crate::storage::disk::Disk;
-use crate::storage::disk::File;
+use crate::disk::Disk;
+use crate::disk::File;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 const MAGIC: &[u8; 8] = b"kv-wal\r\n";
 /// The format version that is written. Later versions must keep the magic, the version field and the sector layout.
@@ -376,7 +376,7 @@ impl Spares {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::disk::sim::SimDisk;
+    use crate::testing::sim_disk::SimDisk;
 
     fn header() -> Header {
         Header {

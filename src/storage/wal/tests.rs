@@ -9,11 +9,11 @@ use std::thread;
 
 use super::queue::QUEUE_BYTES;
 use super::*;
-use crate::runtime::wait::holds_within;
-use crate::storage::disk::File;
-use crate::storage::disk::RealDisk;
-use crate::storage::disk::sim::Failure;
-use crate::storage::disk::sim::SimDisk;
+use crate::disk::File;
+use crate::disk::RealDisk;
+use crate::testing::sim_disk::Failure;
+use crate::testing::sim_disk::SimDisk;
+use kv_runtime::testing::wait::holds_within;
 
 /// A temporary directory, removed on drop.
 struct Scratch(PathBuf);

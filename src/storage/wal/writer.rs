@@ -27,10 +27,10 @@ use super::recover::is_droppable;
 use super::segment::Active;
 use super::segment::Header;
 use super::segment::Spares;
-use crate::metrics;
-use crate::storage::Result;
-use crate::storage::disk::Disk;
-use crate::text;
+use crate::disk::Disk;
+use kv_base::metrics;
+use kv_base::tables::Result;
+use kv_base::text;
 
 /// The collected records are written once they reach this many bytes, so that the buffer and the duration of one write
 /// stay bounded.

@@ -20,13 +20,13 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv::storage;
-use kv::storage::Batch;
-use kv::storage::Table;
-use kv::storage::buffer;
-use kv::storage::buffer::Tables;
-use kv::storage::engine;
-use kv::storage::engine::Kind;
+use kv_base::tables;
+use kv_base::tables::Batch;
+use kv_base::tables::Table;
+use kv_storage::buffer;
+use kv_storage::buffer::Tables;
+use kv_storage::engine;
+use kv_storage::engine::Kind;
 
 use crate::fuse_disk::LossyDisk;
 use crate::support::TempDir;
@@ -86,10 +86,10 @@ fn changes(generation: u64) -> Batch {
     batch
 }
 
-fn read(tables: &Tables) -> storage::Result<Contents> {
+fn read(tables: &Tables) -> tables::Result<Contents> {
     let mut contents = Contents::new();
     for table in Table::ALL.into_iter().filter(|it| *it != Table::Storage) {
-        let pairs = storage::whole_table(tables, table)?;
+        let pairs = tables::whole_table(tables, table)?;
         contents.extend(pairs.into_iter().map(|(key, value)| ((table, key), value)));
     }
     Ok(contents)

@@ -10,9 +10,9 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv::runtime::blocking::SimScheduler;
-use kv::runtime::clock::Clock;
-use kv::runtime::clock::Uptime;
+use kv_base::Uptime;
+use kv_runtime::blocking::SimScheduler;
+use kv_runtime::clock::Clock;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tracing::Span;

@@ -11,31 +11,30 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kv::error::Fault;
-use kv::mvcc::EventType;
-use kv::proto::etcdserverpb;
-use kv::raft;
-use kv::raft::Connect;
-use kv::raft::Environment;
-use kv::raft::Fatal;
-use kv::raft::Identity;
-use kv::raft::Initial;
-use kv::raft::InitialState;
-use kv::raft::KnownMember;
-use kv::raft::Lane;
-use kv::raft::Newcomer;
-use kv::raft::Node;
-use kv::raft::Slice;
-use kv::raft::Wire;
-use kv::raft::repair;
-use kv::raft::repair::Joining;
-use kv::raft::repair::Receive;
-use kv::raft::repair::Repair;
-use kv::server::embedded;
-use kv::server::embedded::Embedded;
-use kv::storage::buffer;
-use kv::storage::disk::Disk;
-use kv::storage::disk::sim::SimDisk;
+use kv_api::etcdserverpb;
+use kv_base::Fault;
+use kv_raft::Connect;
+use kv_raft::Environment;
+use kv_raft::Fatal;
+use kv_raft::Identity;
+use kv_raft::Initial;
+use kv_raft::InitialState;
+use kv_raft::KnownMember;
+use kv_raft::Lane;
+use kv_raft::Newcomer;
+use kv_raft::Node;
+use kv_raft::Slice;
+use kv_raft::Wire;
+use kv_raft::repair;
+use kv_raft::repair::Joining;
+use kv_raft::repair::Receive;
+use kv_raft::repair::Repair;
+use kv_server::testing::embedded;
+use kv_server::testing::embedded::Embedded;
+use kv_state::mvcc::EventType;
+use kv_storage::buffer;
+use kv_storage::disk::Disk;
+use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -308,7 +307,7 @@ fn data_dir(host: Host) -> PathBuf {
     PathBuf::from(format!("/m{host}"))
 }
 
-fn settings(host: Host, initial: &Initial) -> (kv::server::config::Config, raft::Options) {
+fn settings(host: Host, initial: &Initial) -> (kv_server::config::Config, kv_raft::Options) {
     let words = [
         "--name",
         &initial.name,
@@ -319,7 +318,7 @@ fn settings(host: Host, initial: &Initial) -> (kv::server::config::Config, raft:
     ];
     let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
     let config = embedded::configure(&words).expect("a sound command line");
-    let options = raft::Options {
+    let options = kv_raft::Options {
         data_dir: data_dir(host),
         initial: initial.clone(),
         snapshot_count: 100,
@@ -333,7 +332,7 @@ fn settings(host: Host, initial: &Initial) -> (kv::server::config::Config, raft:
         history_bytes: 4 << 10,
         log_bytes: 16 << 10,
         segment_bytes: SEGMENT_BYTES,
-        ..raft::Options::default()
+        ..kv_raft::Options::default()
     };
     (config, options)
 }
@@ -598,7 +597,7 @@ async fn record_applied(host: Host, node: Node, recorder: Recorder) {
     }
 }
 
-fn note(host: Host, events: &[Arc<kv::mvcc::Event>], recorder: &Recorder) {
+fn note(host: Host, events: &[Arc<kv_state::mvcc::Event>], recorder: &Recorder) {
     for events in events.chunk_by(|one, other| one.revision() == other.revision()) {
         let read = events.iter().map(|event| {
             let kv = read_kv(&event.kv);

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use kv::proto::etcdserverpb::Member;
-use kv::proto::etcdserverpb::MemberAddRequest;
-use kv::proto::etcdserverpb::MemberAddResponse;
-use kv::proto::etcdserverpb::MemberListRequest;
-use kv::proto::etcdserverpb::MemberListResponse;
-use kv::proto::etcdserverpb::MemberPromoteRequest;
-use kv::proto::etcdserverpb::MemberPromoteResponse;
-use kv::proto::etcdserverpb::MemberRemoveRequest;
-use kv::proto::etcdserverpb::MemberRemoveResponse;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::MemberAddRequest;
+use kv_api::etcdserverpb::MemberAddResponse;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::MemberListResponse;
+use kv_api::etcdserverpb::MemberPromoteRequest;
+use kv_api::etcdserverpb::MemberPromoteResponse;
+use kv_api::etcdserverpb::MemberRemoveRequest;
+use kv_api::etcdserverpb::MemberRemoveResponse;
 use tokio::time::sleep;
 use tokio::time::timeout;
 

@@ -12,7 +12,7 @@
 //! and leases. `checker_tests` tests these checkers, and `injected_bugs` shows that the simulation finds real bugs.
 //!
 //! A seed is exactly reproducible, because time and randomness come from `determinism` and no other thread runs (see
-//! `kv::runtime::blocking`). `chaos` runs the same clients against real processes, connected through `partition_proxy`.
+//! `kv_runtime::blocking`). `chaos` runs the same clients against real processes, connected through `partition_proxy`.
 
 mod calls;
 mod chaos;

@@ -12,13 +12,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
-use kv::net::Url;
-use kv::raft::Initial;
-use kv::raft::InitialCluster;
-use kv::raft::InitialState;
-use kv::raft::Node;
-use kv::storage::disk::sim::Failure;
-use kv::storage::disk::sim::SimDisk;
+use kv_net::Url;
+use kv_raft::Initial;
+use kv_raft::InitialCluster;
+use kv_raft::InitialState;
+use kv_raft::Node;
+use kv_storage::testing::sim_disk::Failure;
+use kv_storage::testing::sim_disk::SimDisk;
 
 use super::checker::check_run;
 use super::history::Recorder;

@@ -4,13 +4,13 @@ use bytes::Buf;
 use prost::Message;
 
 use super::*;
-use crate::client::Client;
-use crate::client::Config;
-use crate::proto::etcdserverpb::WatchCancelRequest;
-use crate::proto::etcdserverpb::WatchProgressRequest;
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::KeyValue;
-use crate::rpc::message::PREFIX;
+use kv_api::etcdserverpb::WatchCancelRequest;
+use kv_api::etcdserverpb::WatchProgressRequest;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::KeyValue;
+use kv_client::Client;
+use kv_client::Config;
+use kv_net::rpc::message::PREFIX;
 
 /// The cluster's revision when the watchers are created.
 const NOW: i64 = 5;
@@ -170,10 +170,10 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
 
 #[tokio::test]
 async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
-    use crate::net::memory::Kind;
+    use kv_net::memory::Kind;
     let mut watchers = empty_watchers().await;
     let mut remote = Remote::new("127.0.0.1:1".into());
-    let [memory] = crate::net::memory::tests::accounts(1 << 20);
+    let [memory] = kv_net::testing::accounts(1 << 20);
     Arc::get_mut(&mut remote).expect("not shared").memory = memory.clone();
     watchers.remote = remote;
     for (key_bytes, filters) in [(1, 100_000), (100_000, 0)] {
@@ -202,7 +202,7 @@ async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
 
 #[tokio::test]
 async fn a_stream_with_many_watchers_does_not_occupy_the_thread() {
-    use crate::proto::etcdserverpb::watch_create_request::FilterType;
+    use kv_api::etcdserverpb::watch_create_request::FilterType;
     let mut watchers = empty_watchers().await;
     let filtered = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32],

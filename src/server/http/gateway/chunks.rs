@@ -15,11 +15,11 @@ use http_body_util::BodyExt;
 use http_body_util::StreamBody;
 use tonic::Status;
 
-use crate::error::Unlisted;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::server::body::Body;
-use crate::server::data::Data;
+use crate::body::Body;
+use crate::body::shared_bytes::Data;
+use kv_api::error::Unlisted;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
 
 /// This much text is built before it is charged, and before the task yields. It takes about 0.1 ms.
 const STEP_BYTES: usize = 32 << 10;
@@ -106,8 +106,8 @@ mod tests {
     use bytes::Buf;
 
     use super::*;
-    use crate::net::memory::tests::accounts;
-    use crate::rpc::message::BUFFERED_FRAME_BYTES;
+    use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
+    use kv_net::testing::accounts;
 
     const TEXT_BYTES: usize = 4 << 20;
 

@@ -10,10 +10,10 @@ use http::header;
 use http::request::Parts;
 use tonic::Status;
 
-use crate::error::Detailed;
-use crate::rpc::Method;
-use crate::rpc::head;
-use crate::server::session::VIA_GATEWAY;
+use crate::session::VIA_GATEWAY;
+use kv_api::error::Detailed;
+use kv_net::rpc::Method;
+use kv_net::rpc::head;
 
 /// Headers with this prefix are forwarded without the prefix.
 const PREFIX: &str = "grpc-metadata-";

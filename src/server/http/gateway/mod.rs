@@ -30,29 +30,28 @@ use self::values::Values;
 use self::websocket::Slots;
 use super::JSON;
 use super::answer;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::net;
-use crate::net::RECEIVE_TIMEOUT;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::convert;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::proto::encoded::Encoded;
-use crate::proto::json;
-use crate::proto::json::Escape;
-use crate::proto::json::Type;
-use crate::rpc::Encoding;
-use crate::rpc::Method;
-use crate::rpc::Shape;
-use crate::rpc::message;
-use crate::rpc::paths;
-use crate::rpc::paths::Route;
-use crate::server::body::Body;
-use crate::server::grpc::Grpc;
-use crate::server::member::Member;
+use crate::body::Body;
+use crate::grpc::Grpc;
+use crate::member::Member;
+use kv_api::encoded::Encoded;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::json;
+use kv_api::json::Escape;
+use kv_api::json::Type;
+use kv_net::RECEIVE_TIMEOUT;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::convert;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::rpc::Encoding;
+use kv_net::rpc::Method;
+use kv_net::rpc::Shape;
+use kv_net::rpc::message;
+use kv_net::rpc::paths;
+use kv_net::rpc::paths::Route;
 
 pub use self::stream::Answers;
 
@@ -91,7 +90,9 @@ impl Gateway {
         Gateway {
             member,
             grpc,
-            sockets: Slots::new(MAX_SOCKETS.min(net::connection_limit() / net::UPGRADED_SHARE)),
+            sockets: Slots::new(
+                MAX_SOCKETS.min(kv_net::connection_limit() / kv_net::UPGRADED_SHARE),
+            ),
         }
     }
 
@@ -303,7 +304,7 @@ mod tests {
 
     #[test]
     fn parsing_many_empty_objects_needs_memory() {
-        let [account] = crate::net::memory::tests::accounts(10 << 20);
+        let [account] = kv_net::testing::accounts(10 << 20);
         let of = paths::find("/v3/kv/txn").expect("a route").takes;
         let objects = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(200_000));
         assert!(read(of, objects.as_bytes(), &account).is_err());
@@ -313,8 +314,8 @@ mod tests {
 
     #[test]
     fn a_value_is_charged_until_its_call_reads_it() {
-        let [account] = crate::net::memory::tests::accounts(10 << 20);
-        let put = crate::proto::etcdserverpb::PutRequest {
+        let [account] = kv_net::testing::accounts(10 << 20);
+        let put = kv_api::etcdserverpb::PutRequest {
             value: vec![7; 100_000],
             ..Default::default()
         };

@@ -38,22 +38,22 @@ use super::reply;
 use super::shown;
 use super::status_code;
 use super::values::Values;
-use crate::error::Unlisted;
-use crate::net::Remote;
-use crate::net::memory::Account;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::proto::json;
-use crate::proto::json::Escape;
-use crate::proto::json::Type;
-use crate::rpc::Method;
-use crate::rpc::Shape;
-use crate::rpc::message::BUFFERED_FRAME_BYTES;
-use crate::rpc::paths::Route;
-use crate::runtime::task::Boxed;
-use crate::runtime::task::boxed;
-use crate::server::body::Body;
-use crate::server::data::Data;
+use crate::body::Body;
+use crate::body::shared_bytes::Data;
+use kv_api::error::Unlisted;
+use kv_api::json;
+use kv_api::json::Escape;
+use kv_api::json::Type;
+use kv_net::Remote;
+use kv_net::memory::Account;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_net::rpc::Method;
+use kv_net::rpc::Shape;
+use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
+use kv_net::rpc::paths::Route;
+use kv_runtime::task::Boxed;
+use kv_runtime::task::boxed;
 
 /// Runs a streaming call and returns its HTTP response.
 pub async fn call(
@@ -266,10 +266,10 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::net::memory::tests::accounts;
-    use crate::proto::etcdserverpb::SnapshotResponse;
-    use crate::rpc::Encoding;
-    use crate::rpc::message::encode;
+    use kv_api::etcdserverpb::SnapshotResponse;
+    use kv_net::rpc::Encoding;
+    use kv_net::rpc::message::encode;
+    use kv_net::testing::accounts;
 
     /// Returns the lines of a response whose only frame has a message for each of `sizes`.
     fn snapshot(sizes: &[usize], account: &Arc<Account>) -> Texts {

@@ -14,10 +14,10 @@ use tonic::Status;
 
 use super::Input;
 use super::within;
-use crate::error::Detailed;
-use crate::net::memory::Account;
-use crate::net::memory::Charge;
-use crate::proto::json::Extent;
+use kv_api::error::Detailed;
+use kv_api::json::Extent;
+use kv_net::memory::Account;
+use kv_net::memory::Charge;
 
 /// A JSON request may be this many times larger than the size limit for protobuf messages. Base64 adds a third, and
 /// short fields grow several times in JSON.
@@ -150,13 +150,13 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::memory::Kind;
-    use crate::net::memory::tests::accounts;
     use futures_util::FutureExt;
     use futures_util::stream;
     use http_body::Frame;
     use http_body_util::BodyExt;
     use http_body_util::StreamBody;
+    use kv_net::memory::Kind;
+    use kv_net::testing::accounts;
 
     fn values(pieces: Vec<Bytes>, longest: usize) -> Vec<Result<Bytes, String>> {
         let frames = pieces.into_iter().map(|piece| Ok(Frame::data(piece)));
@@ -193,7 +193,7 @@ mod tests {
         let value = values().first().await.expect("a value");
         assert_eq!(account.used(Kind::Requests), text.len());
         drop(value);
-        let route = crate::rpc::paths::find("/v3/kv/range").expect("a route");
+        let route = kv_net::rpc::paths::find("/v3/kv/range").expect("a route");
         let frame = super::super::first(route, &mut values())
             .await
             .expect("a frame");

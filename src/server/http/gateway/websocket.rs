@@ -44,13 +44,13 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::error;
-use super::super::origins::origin_allowed;
 use super::Gateway;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::memory::CONNECTIONS;
-use crate::net::memory::Kind;
-use crate::server::body::Body;
+use crate::body::Body;
+use crate::http::cors::origin_allowed;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::memory::CONNECTIONS;
+use kv_net::memory::Kind;
 
 /// The fixed string that RFC 6455 appends to `Sec-WebSocket-Key` to compute the `Sec-WebSocket-Accept` header.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -361,7 +361,7 @@ mod tests {
         // The last line has two chunks, and no line break.
         let chunks = [format!("{long}\n"), "a\n".into(), "b".into(), "c".into()];
         let frames = chunks.map(|text| {
-            let text = crate::server::data::Data::from(Bytes::from(text));
+            let text = crate::body::shared_bytes::Data::from(Bytes::from(text));
             Ok::<_, tonic::Status>(Frame::data(text))
         });
         let body = StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync();

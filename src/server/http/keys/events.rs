@@ -31,21 +31,21 @@ use super::super::gateway::chunks::streamed;
 use super::Client;
 use super::page::pair;
 use super::request::KeyRequest;
-use crate::error::ApiError;
-use crate::error::Detailed;
-use crate::error::Unlisted;
-use crate::net::memory::Account;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::etcdserverpb::WatchRequest;
-use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::json::Json;
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::event::EventType;
-use crate::rpc::Method;
-use crate::server::body::Body;
-use crate::server::data::Data;
+use crate::body::Body;
+use crate::body::shared_bytes::Data;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::json::Json;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::event::EventType;
+use kv_net::memory::Account;
+use kv_net::memory::Kind;
+use kv_net::rpc::Method;
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 
@@ -207,8 +207,8 @@ fn refusal(reason: &str) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb::ResponseHeader;
-    use crate::proto::mvccpb::KeyValue;
+    use kv_api::etcdserverpb::ResponseHeader;
+    use kv_api::mvccpb::KeyValue;
 
     fn text(response: &WatchResponse, is_from_now: bool) -> String {
         let message = bytes::Bytes::from(response.encode_to_vec());

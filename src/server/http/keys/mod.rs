@@ -28,28 +28,28 @@ use super::answer;
 use super::gateway::Gateway;
 use super::gateway::refuse;
 use super::gateway::within;
-use crate::error::ApiError;
-use crate::error::Unlisted;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::memory::Charge;
-use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::etcdserverpb::PutRequest;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::etcdserverpb::RequestOp;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::TxnResponse;
-use crate::proto::etcdserverpb::request_op::Request as Operation;
-use crate::proto::etcdserverpb::response_op::Response as Done;
-use crate::proto::mvccpb::KeyValue;
-use crate::rpc::Method;
-use crate::server::body::Body;
-use crate::server::data::Data;
-use crate::text::go;
+use crate::body::Body;
+use crate::body::shared_bytes::Data;
+use kv_api::error::ApiError;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::request_op::Request as Operation;
+use kv_api::etcdserverpb::response_op::Response as Done;
+use kv_api::mvccpb::KeyValue;
+use kv_base::text::go;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::memory::Charge;
+use kv_net::memory::Kind;
+use kv_net::memory::SMALL_BYTES;
+use kv_net::rpc::Method;
 
 /// The content type of values, which are opaque bytes.
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -279,14 +279,14 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::server::alone;
-    use crate::server::grpc::Grpc;
+    use crate::grpc::Grpc;
+    use crate::testing::single_member;
 
     #[tokio::test]
     async fn a_value_that_is_not_sent_stays_charged_while_other_reads_run() {
-        alone::with_member("http-unchanged", async |node, _| {
-            let server = alone::server(node);
-            alone::put(node, b"a", 100_000).await;
+        single_member::with_member("http-unchanged", async |node, _| {
+            let server = single_member::server(node);
+            single_member::put(node, b"a", 100_000).await;
             let grpc = Arc::new(Grpc::new(server.member.clone()));
             let gateway = Gateway::new(server.member.clone(), grpc);
             let remote = Remote::new("127.0.0.1:1".into());

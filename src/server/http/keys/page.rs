@@ -18,17 +18,17 @@ use super::super::gateway::chunks::Pieces;
 use super::Client;
 use super::request::KeyRequest;
 use super::request::encode;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::proto::json::Escape;
-use crate::proto::json::Json;
-use crate::proto::json::PIECE_BYTES;
-use crate::proto::json::write_text;
-use crate::proto::mvccpb::KeyValue;
-use crate::rpc::Method;
-use crate::server::body::Body;
-use crate::text::go;
+use crate::body::Body;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::json::Escape;
+use kv_api::json::Json;
+use kv_api::json::PIECE_BYTES;
+use kv_api::json::write_text;
+use kv_api::mvccpb::KeyValue;
+use kv_base::text::go;
+use kv_net::memory::Kind;
+use kv_net::rpc::Method;
 
 /// Returns one page. All pages are read at the same revision, and each but the last has the URL of the next.
 pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {

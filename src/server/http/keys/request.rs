@@ -8,13 +8,13 @@ use http::Method;
 use http::header;
 use http::request::Parts;
 
-use crate::client::prefix_end;
-use crate::error::Detailed;
-use crate::proto::etcdserverpb::Compare;
-use crate::proto::etcdserverpb::compare::CompareResult;
-use crate::proto::etcdserverpb::compare::CompareTarget;
-use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::text::go;
+use kv_api::error::Detailed;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_base::text::go;
+use kv_client::prefix_end;
 
 /// The default and the maximum number of keys on a page.
 const PAGE: i64 = 100;

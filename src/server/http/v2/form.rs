@@ -7,12 +7,12 @@ use http::Method;
 use http::header;
 
 use super::BufferedRequest;
-use crate::net::convert;
-use crate::net::memory::Account;
-use crate::server::http::gateway::LARGE_BYTES;
-use crate::text::go;
-use crate::v2::Code;
-use crate::v2::Refusal;
+use crate::http::gateway::LARGE_BYTES;
+use kv_base::text::go;
+use kv_net::convert;
+use kv_net::memory::Account;
+use kv_state::v2::Code;
+use kv_state::v2::Refusal;
 
 /// Go's limit on the number of parameters in a query or a body.
 const MAX_PARAMETERS: usize = 10_000;

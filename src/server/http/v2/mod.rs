@@ -30,24 +30,24 @@ use super::JSON;
 use super::answer;
 use super::method_not_allowed;
 use super::not_found;
-use crate::auth::Caller;
-use crate::error::ApiError;
-use crate::error::Error;
-use crate::machine::Command;
-use crate::machine::Reply;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::memory::Account;
-use crate::net::memory::Kind;
-use crate::proto::kvpb::V2Event;
-use crate::proto::kvpb::V2Request;
-use crate::server::body::Body;
-use crate::server::dial::CLUSTER_ID;
-use crate::server::member::Member;
-use crate::server::session::Credentials;
-use crate::v2::Code;
-use crate::v2::Refusal;
-use crate::v2::store::path_bytes;
+use crate::body::Body;
+use crate::member::Member;
+use crate::session::Credentials;
+use crate::startup::peer_dialer::CLUSTER_ID;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::kvpb::V2Event;
+use kv_api::kvpb::V2Request;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::memory::Account;
+use kv_net::memory::Kind;
+use kv_state::auth::Caller;
+use kv_state::machine::Command;
+use kv_state::machine::Reply;
+use kv_state::v2::Code;
+use kv_state::v2::Refusal;
+use kv_state::v2::store::path_bytes;
 
 use std::sync::Arc;
 
@@ -207,7 +207,7 @@ fn raft_refusal(error: &Error) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::memory::tests::accounts;
+    use kv_net::testing::accounts;
 
     #[test]
     fn invalid_text_is_charged_for_its_decoded_size() {

@@ -17,20 +17,20 @@ use super::auth::read_many;
 use super::form::Form;
 use super::propose;
 use super::read_request;
-use crate::net::Remote;
-use crate::net::RequestBody;
-use crate::net::memory::Account;
-use crate::proto::kvpb::V2Action;
-use crate::proto::kvpb::V2Request;
-use crate::server::body::Body;
-use crate::server::http::TEXT;
-use crate::server::http::answer;
-use crate::server::http::error;
-use crate::server::logins::passwords;
-use crate::server::member::Member;
-use crate::v2;
-use crate::v2::NodePath;
-use crate::v2::Refusal;
+use crate::body::Body;
+use crate::http::TEXT;
+use crate::http::answer;
+use crate::http::error;
+use crate::logins::passwords;
+use crate::member::Member;
+use kv_api::kvpb::V2Action;
+use kv_api::kvpb::V2Request;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::memory::Account;
+use kv_state::v2;
+use kv_state::v2::NodePath;
+use kv_state::v2::Refusal;
 
 /// The parent of all token directories, as in etcd's service.
 const DIRECTORY: &str = "/_etcd/registry";
@@ -200,8 +200,8 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::server::alone::server;
-    use crate::server::alone::with_member;
+    use crate::testing::single_member::server;
+    use crate::testing::single_member::with_member;
 
     #[tokio::test]
     async fn directories_are_counted_one_at_a_time() {

@@ -10,12 +10,12 @@ use serde_json::json;
 
 use super::error_response;
 use super::method_not_allowed;
-use crate::server::body::Body;
-use crate::server::http::JSON;
-use crate::server::http::answer;
-use crate::server::http::not_found;
-use crate::server::member::Member;
-use crate::text;
+use crate::body::Body;
+use crate::http::JSON;
+use crate::http::answer;
+use crate::http::not_found;
+use crate::member::Member;
+use kv_base::text;
 
 pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     if !matches!(page, "self" | "store" | "leader") {

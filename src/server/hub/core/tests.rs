@@ -8,13 +8,13 @@ use std::task::Waker;
 use futures_util::FutureExt;
 use prost::Message;
 
-use super::super::super::data::Joined;
 use super::super::outbox::Drained;
 use super::*;
-use crate::net::memory::Account;
-use crate::net::memory::Kind;
-use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::mvccpb::KeyValue;
+use crate::body::shared_bytes::Joined;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::mvccpb::KeyValue;
+use kv_net::memory::Account;
+use kv_net::memory::Kind;
 
 /// Runs `work` to its end, and returns how often it has yielded.
 fn run(work: impl Future<Output = ()>) -> usize {
@@ -35,7 +35,7 @@ struct Bench {
 impl Bench {
     fn new() -> Bench {
         let drained = Arc::new(Drained::default());
-        let [client] = crate::net::memory::tests::accounts(16 << 30);
+        let [client] = kv_net::testing::accounts(16 << 30);
         let outbox = Arc::new(Outbox::new(1, drained.clone(), Some(client)));
         let mut core = Core::new(ResponseHeader::default(), 1 << 20, 1);
         core.open(1, outbox.clone());

@@ -5,7 +5,7 @@
 
 use aws_lc_rs::digest;
 
-use crate::storage::Table;
+use kv_base::tables::Table;
 
 pub const WHOLE: u8 = 0;
 const LARGE_CHUNKS: u8 = 1;

@@ -22,8 +22,8 @@ use super::metadata::Metadata;
 use super::metadata::take_bytes;
 use super::slabs;
 use super::slabs::Slab;
-use crate::net::memory;
-use crate::storage::Result;
+use kv_base::tables::Result;
+use kv_runtime::process_memory;
 
 /// The ID of sled's default tree, which holds all pairs.
 const TREE: u64 = 1;
@@ -42,7 +42,7 @@ impl Direct {
     /// Finds the leaves in `db`. sled may be open, but must not flush meanwhile. Fails if memory is short: this takes
     /// about 50 bytes for each leaf, and twice that while it is read.
     pub fn load(db: &Path) -> Result<Direct> {
-        let metadata = Metadata::read(db, memory::spare() / 2)?;
+        let metadata = Metadata::read(db, process_memory::spare() / 2)?;
         let mut leaves: Vec<usize> = metadata.offsets().collect();
         leaves.sort_unstable_by_key(|at| (metadata.update(*at).leaf, usize::MAX - at));
         leaves.dedup_by_key(|at| metadata.update(*at).leaf);

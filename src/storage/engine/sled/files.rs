@@ -15,8 +15,8 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use super::super::marker::Flush;
-use crate::error::Fault;
-use crate::storage::Result;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The file in which sled stores its fanout.
 const SETTINGS: &str = "durability_cookie";

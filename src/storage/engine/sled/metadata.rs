@@ -10,8 +10,8 @@ use std::path::Path;
 use bytes::Buf;
 
 use super::files;
-use crate::error::Fault;
-use crate::storage::Result;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The updates in the newest snapshot and in the logs after it, oldest first. All of them can be decoded.
 pub(super) struct Metadata(Vec<u8>);

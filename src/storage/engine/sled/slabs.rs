@@ -9,8 +9,8 @@ use rustix::fs::FallocateFlags;
 use rustix::fs::fallocate;
 
 use super::metadata::Metadata;
-use crate::error::Fault;
-use crate::storage::Result;
+use kv_base::Fault;
+use kv_base::tables::Result;
 
 /// The number of size classes. sled creates a file for each of them whenever it opens.
 const CLASSES: usize = 78;

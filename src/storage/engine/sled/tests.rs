@@ -2,8 +2,8 @@
 
 use super::chunks::CHUNK_BYTES;
 use super::*;
-use crate::runtime::wait::block_until;
-use crate::storage::engine::tests::TempDir;
+use crate::engine::tests::TempDir;
+use kv_runtime::testing::wait::block_until;
 
 #[test]
 fn failed_reopen_is_reported_without_a_write() {
@@ -28,7 +28,7 @@ fn written_leaves_are_freed_without_a_pause_if_memory_is_short() {
     assert_eq!(left_after_refresh(REOPEN_BYTES, usize::MAX), REOPEN_BYTES);
     assert_eq!(left_after_refresh(0, 0), 0);
     sled.writer.lock().lowest_size = 0;
-    assert_eq!(left_after_refresh(1, memory::resident() / 2), 0);
+    assert_eq!(left_after_refresh(1, process_memory::resident() / 2), 0);
     assert_eq!(left_after_refresh(REOPEN_BYTES, 0), 0);
 }
 

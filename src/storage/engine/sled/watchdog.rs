@@ -13,8 +13,8 @@ use std::thread;
 use std::time::Duration;
 
 use super::READERS;
-use crate::error::Fault;
-use crate::runtime::threads;
+use kv_base::Fault;
+use kv_runtime::threads;
 
 /// A read is stuck if 12 checks, 5 seconds apart, find its thread running. Checks are counted instead of time, so a
 /// suspended process causes no false alarm. A read that is blocked on a hanging disk does not count as running.
@@ -98,7 +98,7 @@ mod tests {
     use std::sync::Barrier;
 
     use super::*;
-    use crate::runtime::wait::block_until;
+    use kv_runtime::testing::wait::block_until;
 
     #[test]
     fn only_a_long_running_read_is_stuck() {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::storage::Write;
+use kv_base::tables::Write;
 
 /// The file size limit, in blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
 const LIMIT: &str = "8192";

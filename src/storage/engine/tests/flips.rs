@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::*;
-use crate::storage::Result;
+use kv_base::tables::Result;
 
 /// The number of bit flips to try in a file of this size. Each file is also partly zeroed, truncated and removed.
 fn flips(bytes: usize) -> usize {

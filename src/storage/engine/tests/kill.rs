@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use super::*;
-use crate::runtime::wait::inject_delay;
+use kv_runtime::testing::wait::inject_delay;
 
 const ROUNDS: u32 = 10;
 

@@ -1,7 +1,7 @@
 //! A panic in an engine's library is reported as one line that names the engine's files.
 
 use super::*;
-use crate::storage::engine::marker::EngineFiles;
+use crate::engine::marker::EngineFiles;
 
 #[test]
 #[ignore = "child process of a_panic_of_an_engine_names_its_files"]

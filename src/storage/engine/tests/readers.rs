@@ -6,13 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use super::*;
-use crate::runtime::wait::block_until;
-use crate::storage::Removed;
-use crate::storage::Result;
-use crate::storage::engine::OpenEngine;
-use crate::storage::engine::slot::EngineSlot;
-use crate::storage::engine::upkeep::Condition;
-use crate::storage::engine::upkeep::Upkeep;
+use crate::engine::OpenEngine;
+use crate::engine::slot::EngineSlot;
+use crate::engine::upkeep::Condition;
+use crate::engine::upkeep::Upkeep;
+use kv_base::tables::Removed;
+use kv_base::tables::Result;
+use kv_runtime::testing::wait::block_until;
 
 const READERS: u32 = 2;
 

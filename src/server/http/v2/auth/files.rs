@@ -5,12 +5,12 @@ use http::StatusCode;
 use super::super::check_json_size;
 use super::super::propose;
 use super::HttpError;
-use crate::proto::kvpb::V2Action;
-use crate::proto::kvpb::V2Request;
-use crate::server::member::Member;
-use crate::v2::Code;
-use crate::v2::Refusal;
-use crate::v2::store::auth_path;
+use crate::member::Member;
+use kv_api::kvpb::V2Action;
+use kv_api::kvpb::V2Request;
+use kv_state::v2::Code;
+use kv_state::v2::Refusal;
+use kv_state::v2::store::auth_path;
 
 /// The file that says whether authentication is on.
 pub const ENABLED_FILE: &str = "enabled";

@@ -17,11 +17,11 @@ use super::files::is_enabled;
 use super::read_many;
 use super::roles::Role;
 use super::roles::User;
-use crate::auth::Secret;
-use crate::net::Remote;
-use crate::net::memory::Account;
-use crate::server::member::Member;
-use crate::server::session::Credentials;
+use crate::member::Member;
+use crate::session::Credentials;
+use kv_net::Remote;
+use kv_net::memory::Account;
+use kv_state::auth::Secret;
 
 /// The roles of a user are checked on a blocking thread if there are more than this. Parsing a large role takes about a
 /// millisecond.
@@ -211,7 +211,7 @@ mod tests {
         let mark = HeaderValue::from_static("");
         request
             .headers_mut()
-            .insert(crate::server::session::VIA_GATEWAY, mark);
+            .insert(crate::session::VIA_GATEWAY, mark);
         assert!(matches!(Login::of(&request).user, Claim::Anonymous));
     }
 }

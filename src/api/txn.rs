@@ -1,0 +1,603 @@
+//! Hand-written protobuf code for `TxnRequest` and `TxnResponse`, which can nest.
+//!
+//! Code that prost generates decodes at most 100 levels of nested messages of any type. A transaction that a client may
+//! send could then exceed the limit once it is wrapped in a log entry. This code counts only nested transactions,
+//! from the outermost one. So a transaction that decodes once also decodes inside any other message.
+
+use bytes::Buf;
+use bytes::BufMut;
+use prost::DecodeError;
+use prost::Message;
+use prost::encoding;
+use prost::encoding::DecodeContext;
+use prost::encoding::WireType;
+use prost::encoding::check_wire_type;
+use prost::encoding::decode_key;
+use prost::encoding::decode_varint;
+use prost::encoding::encode_key;
+use prost::encoding::encode_varint;
+use prost::encoding::encoded_len_varint;
+use prost::encoding::merge_loop;
+use prost::encoding::message;
+use prost::encoding::skip_field;
+
+use super::etcdserverpb::Compare;
+use super::etcdserverpb::RequestOp;
+use super::etcdserverpb::ResponseHeader;
+use super::etcdserverpb::ResponseOp;
+use super::etcdserverpb::request_op::Request;
+use super::etcdserverpb::response_op::Response;
+
+/// Maximum nesting depth of transactions, not counting the outermost one. It matches what etcd accepts by default.
+pub const MAX_DEPTH: usize = 128;
+
+/// The text of the decode error for transactions that are nested deeper than [`MAX_DEPTH`].
+pub const TOO_DEEP: &str = "too many transactions within each other";
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct TxnRequest {
+    pub compare: Vec<Compare>,
+    pub success: Vec<RequestOp>,
+    pub failure: Vec<RequestOp>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct TxnResponse {
+    pub header: Option<ResponseHeader>,
+    pub succeeded: bool,
+    pub responses: Vec<ResponseOp>,
+}
+
+impl TxnRequest {
+    /// Returns the memory in bytes of all comparisons and operations, including nested ones, without keys and values.
+    pub fn allocated_bytes(&self) -> usize {
+        let operations = self.success.iter().chain(&self.failure);
+        let nested = operations.map(|operation| match &operation.request {
+            Some(Request::RequestTxn(txn)) => txn.allocated_bytes(),
+            _ => 0,
+        });
+        self.compare.capacity() * size_of::<Compare>()
+            + (self.success.capacity() + self.failure.capacity()) * size_of::<RequestOp>()
+            + nested.sum::<usize>()
+    }
+}
+
+impl Message for TxnRequest {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        encode(self, buf);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        _: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        merge(self, 0, tag, wire_type, buf)
+    }
+
+    fn encoded_len(&self) -> usize {
+        message::encoded_len_repeated(1, &self.compare)
+            + message::encoded_len_repeated(2, &self.success)
+            + message::encoded_len_repeated(3, &self.failure)
+    }
+
+    fn clear(&mut self) {
+        *self = TxnRequest::default();
+    }
+}
+
+/// Encodes `txn`, and measures each nested transaction once. prost would measure it again for each enclosing message,
+/// which can block a thread for 0.3 s.
+fn encode<T: Nesting>(txn: &T, buf: &mut impl BufMut) {
+    let mut lengths = Vec::new();
+    measure(txn, &mut lengths);
+    encode_measured(txn, &mut lengths.into_iter(), buf);
+}
+
+/// Returns the encoded length of `txn`. Appends the lengths of its nested transactions to `lengths`, in encoding order.
+fn measure<T: Nesting>(txn: &T, lengths: &mut Vec<usize>) -> usize {
+    let mut total = txn.other_len();
+    for (_, operation) in txn.tagged() {
+        let Some(inner) = T::nested(operation) else {
+            total += field_len(operation.encoded_len());
+            continue;
+        };
+        let at = lengths.len();
+        lengths.push(0);
+        let length = measure(inner, lengths);
+        lengths[at] = length;
+        total += field_len(field_len(length));
+    }
+    total
+}
+
+/// Encodes `txn` with the `lengths` from [`measure`].
+fn encode_measured<T: Nesting>(
+    txn: &T,
+    lengths: &mut impl Iterator<Item = usize>,
+    buf: &mut impl BufMut,
+) {
+    txn.encode_other(buf);
+    for (tag, operation) in txn.tagged() {
+        let Some(inner) = T::nested(operation) else {
+            message::encode(tag, operation, buf);
+            continue;
+        };
+        let length = lengths.next().expect("each transaction was measured");
+        for (tag, length) in [(tag, field_len(length)), (INNER, length)] {
+            encode_key(tag, WireType::LengthDelimited, buf);
+            encode_varint(length as u64, buf);
+        }
+        encode_measured(inner, lengths, buf);
+    }
+}
+
+/// Returns the encoded length of a field that has a number below 16, and holds a message of `length` bytes.
+fn field_len(length: usize) -> usize {
+    1 + encoded_len_varint(length as u64) + length
+}
+
+impl Message for TxnResponse {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        encode(self, buf);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        _: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        merge(self, 0, tag, wire_type, buf)
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.other_len() + message::encoded_len_repeated(3, &self.responses)
+    }
+
+    fn clear(&mut self) {
+        *self = TxnResponse::default();
+    }
+}
+
+/// `TxnRequest` or `TxnResponse`: a message with operations, each of which can hold a nested transaction in field
+/// [`INNER`].
+trait Nesting: Message + Default {
+    type Operation: Message + Default;
+
+    /// Returns the list of operations with this field number, or `None` for any other field.
+    fn operations(&mut self, tag: u32) -> Option<&mut Vec<Self::Operation>>;
+
+    /// Returns the nested transaction of an operation. Any other kind of operation is replaced by an empty transaction.
+    fn inner(operation: &mut Self::Operation) -> &mut Self;
+
+    /// Returns all operations with their field numbers, in encoding order.
+    fn tagged(&self) -> impl Iterator<Item = (u32, &Self::Operation)>;
+
+    /// Returns the nested transaction of an operation, or `None` for any other kind of operation.
+    fn nested(operation: &Self::Operation) -> Option<&Self>;
+
+    /// Returns the encoded length of the fields that do not hold operations.
+    fn other_len(&self) -> usize;
+
+    /// Encodes the fields that do not hold operations.
+    fn encode_other(&self, buf: &mut impl BufMut);
+
+    /// Decodes a field that does not hold operations.
+    fn merge_other(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+    ) -> Result<(), DecodeError>;
+}
+
+const INNER: u32 = 4;
+
+impl Nesting for TxnRequest {
+    type Operation = RequestOp;
+
+    fn operations(&mut self, tag: u32) -> Option<&mut Vec<RequestOp>> {
+        match tag {
+            2 => Some(&mut self.success),
+            3 => Some(&mut self.failure),
+            _ => None,
+        }
+    }
+
+    fn tagged(&self) -> impl Iterator<Item = (u32, &RequestOp)> {
+        let success = self.success.iter().map(|it| (2, it));
+        success.chain(self.failure.iter().map(|it| (3, it)))
+    }
+
+    fn nested(operation: &RequestOp) -> Option<&TxnRequest> {
+        match &operation.request {
+            Some(Request::RequestTxn(txn)) => Some(txn),
+            _ => None,
+        }
+    }
+
+    fn other_len(&self) -> usize {
+        message::encoded_len_repeated(1, &self.compare)
+    }
+
+    fn encode_other(&self, buf: &mut impl BufMut) {
+        message::encode_repeated(1, &self.compare, buf);
+    }
+
+    fn inner(operation: &mut RequestOp) -> &mut TxnRequest {
+        let request = &mut operation.request;
+        if !matches!(request, Some(Request::RequestTxn(_))) {
+            *request = Some(Request::RequestTxn(TxnRequest::default()));
+        }
+        match request {
+            Some(Request::RequestTxn(txn)) => txn,
+            _ => unreachable!("the operation was just set to a transaction"),
+        }
+    }
+
+    fn merge_other(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+    ) -> Result<(), DecodeError> {
+        let ctx = DecodeContext::default();
+        match tag {
+            1 => message::merge_repeated(wire_type, &mut self.compare, buf, ctx),
+            _ => skip_field(wire_type, tag, buf, ctx),
+        }
+    }
+}
+
+impl Nesting for TxnResponse {
+    type Operation = ResponseOp;
+
+    fn operations(&mut self, tag: u32) -> Option<&mut Vec<ResponseOp>> {
+        (tag == 3).then_some(&mut self.responses)
+    }
+
+    fn tagged(&self) -> impl Iterator<Item = (u32, &ResponseOp)> {
+        self.responses.iter().map(|it| (3, it))
+    }
+
+    fn nested(operation: &ResponseOp) -> Option<&TxnResponse> {
+        match &operation.response {
+            Some(Response::ResponseTxn(txn)) => Some(txn),
+            _ => None,
+        }
+    }
+
+    fn other_len(&self) -> usize {
+        let header = self.header.as_ref();
+        header.map_or(0, |header| message::encoded_len(1, header))
+            + if self.succeeded { 2 } else { 0 }
+    }
+
+    fn encode_other(&self, buf: &mut impl BufMut) {
+        if let Some(header) = &self.header {
+            message::encode(1, header, buf);
+        }
+        if self.succeeded {
+            encoding::bool::encode(2, &self.succeeded, buf);
+        }
+    }
+
+    fn inner(operation: &mut ResponseOp) -> &mut TxnResponse {
+        let response = &mut operation.response;
+        if !matches!(response, Some(Response::ResponseTxn(_))) {
+            *response = Some(Response::ResponseTxn(TxnResponse::default()));
+        }
+        match response {
+            Some(Response::ResponseTxn(txn)) => txn,
+            _ => unreachable!("the operation was just set to a transaction"),
+        }
+    }
+
+    fn merge_other(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+    ) -> Result<(), DecodeError> {
+        let ctx = DecodeContext::default();
+        match tag {
+            1 => {
+                let header = self.header.get_or_insert_default();
+                message::merge(wire_type, header, buf, ctx)
+            }
+            2 => encoding::bool::merge(wire_type, &mut self.succeeded, buf, ctx),
+            _ => skip_field(wire_type, tag, buf, ctx),
+        }
+    }
+}
+
+/// Decodes one field of a transaction at nesting level `depth`.
+fn merge<T: Nesting>(
+    txn: &mut T,
+    depth: usize,
+    tag: u32,
+    wire_type: WireType,
+    buf: &mut impl Buf,
+) -> Result<(), DecodeError> {
+    let Some(operations) = txn.operations(tag) else {
+        return txn.merge_other(tag, wire_type, buf);
+    };
+    check_wire_type(WireType::LengthDelimited, wire_type)?;
+    let mut read = T::Operation::default();
+    let ctx = DecodeContext::default();
+    merge_loop(&mut read, buf, ctx, |operation, buf, ctx| {
+        let (tag, wire_type) = decode_key(buf)?;
+        if tag != INNER {
+            return operation.merge_field(tag, wire_type, buf, ctx);
+        }
+        check_wire_type(WireType::LengthDelimited, wire_type)?;
+        if depth == MAX_DEPTH {
+            return Err(too_deep());
+        }
+        merge_loop(T::inner(operation), buf, ctx, |txn, buf, _| {
+            let (tag, wire_type) = decode_key(buf)?;
+            merge(txn, depth + 1, tag, wire_type, buf)
+        })
+    })?;
+    operations.push(read);
+    Ok(())
+}
+
+/// Estimates the memory that decoding adds to a request: a comparison or an operation of two bytes grows a
+/// hundredfold. Returns `None` if there are more than `max` of them, including nested ones, or if a malformed field
+/// could hide that many. Other malformed input is left for the decoder to reject.
+pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
+    let mut is_malformed = false;
+    let mut parts = max - take_parts(request, 0, max, &mut is_malformed)?;
+    if is_malformed {
+        // prost checks a nested length only against the whole request. It can decode all the rest before it fails.
+        parts = request.len() / 2;
+    }
+    // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
+    (parts <= max).then(|| parts * 2 * size_of::<RequestOp>())
+}
+
+/// Returns true if an encoded message has more than `max` length-delimited fields, without the nested ones.
+pub fn has_more_fields_than(max: usize, mut message: &[u8]) -> bool {
+    let mut fields = std::iter::from_fn(|| next_bytes(&mut message));
+    fields.nth(max).is_some()
+}
+
+/// Subtracts the number of comparisons and operations in the encoded transaction `txn` from `left`. Returns `None` if
+/// there are more than `left`.
+/// Sets `is_malformed` if an operation or a nested transaction cannot be read to its end.
+fn take_parts(
+    mut txn: &[u8],
+    depth: usize,
+    mut left: usize,
+    is_malformed: &mut bool,
+) -> Option<usize> {
+    while let Some((tag, mut part)) = next_bytes(&mut txn) {
+        if !matches!(tag, 1..=3) {
+            continue;
+        }
+        left = left.checked_sub(1)?;
+        if tag == 1 || depth == MAX_DEPTH {
+            continue;
+        }
+        while let Some((tag, inner)) = next_bytes(&mut part) {
+            if tag == INNER {
+                left = take_parts(inner, depth + 1, left, is_malformed)?;
+            }
+        }
+        *is_malformed |= !part.is_empty();
+    }
+    *is_malformed |= depth > 0 && !txn.is_empty();
+    Some(left)
+}
+
+/// Advances to the next length-delimited field, and returns its number and content. Stops before a malformed field, so
+/// `message` is empty afterwards only if it was well-formed.
+pub(super) fn next_bytes<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    while !message.is_empty() {
+        let mut field = *message;
+        let (tag, wire_type) = decode_key(&mut field).ok()?;
+        if wire_type == WireType::LengthDelimited {
+            let length = decode_varint(&mut field).ok()?;
+            let (bytes, rest) = field.split_at_checked(usize::try_from(length).ok()?)?;
+            *message = rest;
+            return Some((tag, bytes));
+        }
+        skip_field(wire_type, tag, &mut field, DecodeContext::default()).ok()?;
+        *message = field;
+    }
+    None
+}
+
+#[expect(deprecated, reason = "there is no other way to make one")]
+fn too_deep() -> DecodeError {
+    DecodeError::new(TOO_DEEP)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::etcdserverpb::PutRequest;
+    use crate::etcdserverpb::PutResponse;
+    use crate::kvpb;
+    use crate::kvpb::internal_raft_request::Command;
+
+    /// Builds a transaction with `depth` levels of nested transactions.
+    fn request(depth: usize) -> TxnRequest {
+        let operation = |request| RequestOp {
+            request: Some(request),
+        };
+        let put = operation(Request::RequestPut(PutRequest {
+            key: b"k".into(),
+            ..Default::default()
+        }));
+        let innermost = TxnRequest {
+            compare: vec![Compare::default()],
+            failure: vec![put.clone()],
+            ..Default::default()
+        };
+        (0..depth).fold(innermost, |txn, _| TxnRequest {
+            success: vec![put.clone(), operation(Request::RequestTxn(txn))],
+            ..Default::default()
+        })
+    }
+
+    fn response(depth: usize) -> TxnResponse {
+        let operation = |response| ResponseOp {
+            response: Some(response),
+        };
+        let innermost = TxnResponse {
+            responses: vec![operation(Response::ResponsePut(PutResponse::default()))],
+            ..Default::default()
+        };
+        (0..depth).fold(innermost, |txn, _| TxnResponse {
+            header: Some(ResponseHeader::default()),
+            succeeded: true,
+            responses: vec![operation(Response::ResponseTxn(txn))],
+        })
+    }
+
+    /// Wraps the transaction in a log entry.
+    fn logged(txn: TxnRequest) -> kvpb::LogEntry {
+        let request = kvpb::InternalRaftRequest {
+            command: Some(Command::Txn(txn)),
+            ..Default::default()
+        };
+        kvpb::LogEntry {
+            proposals: vec![kvpb::Proposal {
+                request: Some(request),
+                origin: None,
+            }],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn accepted_transaction_also_decodes_inside_a_log_entry() {
+        for depth in [0, 1, 47, 50, MAX_DEPTH] {
+            let request = request(depth);
+            let read = TxnRequest::decode(&request.encode_to_vec()[..]);
+            assert_eq!(read.as_ref(), Ok(&request), "{depth}");
+            let entry = logged(request);
+            let read = kvpb::LogEntry::decode(&entry.encode_to_vec()[..]);
+            assert_eq!(read, Ok(entry), "{depth}");
+            let response = response(depth);
+            let read = TxnResponse::decode(&response.encode_to_vec()[..]);
+            assert_eq!(read, Ok(response), "{depth}");
+        }
+        for depth in [MAX_DEPTH + 1, 2000] {
+            let bytes = request(depth).encode_to_vec();
+            let error = TxnRequest::decode(&bytes[..]).expect_err("too deep");
+            assert!(error.to_string().contains(TOO_DEEP), "{error}");
+        }
+    }
+
+    fn nested(txn: TxnRequest) -> RequestOp {
+        RequestOp {
+            request: Some(Request::RequestTxn(txn)),
+        }
+    }
+
+    #[test]
+    fn nested_transactions_of_both_branches_are_encoded_with_their_own_lengths() {
+        let txn = TxnRequest {
+            compare: vec![Compare::default()],
+            success: vec![nested(request(30)), nested(TxnRequest::default())],
+            failure: vec![RequestOp::default(), nested(request(2))],
+        };
+        let bytes = txn.encode_to_vec();
+        assert_eq!(bytes.len(), txn.encoded_len());
+        assert_eq!(TxnRequest::decode(&bytes[..]), Ok(txn));
+    }
+
+    #[test]
+    fn nested_responses_are_encoded_with_their_own_lengths() {
+        let mut txn = response(30);
+        for depth in [1, 0, 3] {
+            txn.responses.extend(response(depth).responses);
+        }
+        let bytes = txn.encode_to_vec();
+        assert_eq!(bytes.len(), txn.encoded_len());
+        assert_eq!(TxnResponse::decode(&bytes[..]), Ok(txn));
+    }
+
+    #[test]
+    fn operations_are_counted_without_decoding() {
+        // The innermost transaction has a comparison and a put. Each outer level has a put and a transaction.
+        for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {
+            let bytes = request(depth).encode_to_vec();
+            assert!(has_more_than(count - 1, &bytes), "{depth}");
+            assert!(!has_more_than(count, &bytes), "{depth}");
+        }
+        let empty = [0x12, 0].repeat(1000);
+        assert!(has_more_than(999, &empty));
+        assert!(!has_more_than(1000, &empty));
+        // Truncated or too deeply nested input is left for the decoder to reject.
+        assert!(!has_more_than(0, &[0x12, 9, 0x22]));
+        let deep = request(2000).encode_to_vec();
+        assert!(!has_more_than(2 * MAX_DEPTH + 2, &deep));
+    }
+
+    #[test]
+    fn operations_behind_a_wrong_nested_length_are_charged_and_limited() {
+        let hidden = [0x12, 0].repeat(1000);
+        let honest = decoded_bytes(usize::MAX, &hidden);
+        // Each start ends with a key whose length, 2007, is outside the enclosing message.
+        for start in [&[0x12_u8, 1, 0x22][..], &[0x12, 3, 0x22, 1, 0x12][..]] {
+            let request = [start, &[0xd7, 0x0f][..], &hidden[..], &[0; 7][..]].concat();
+            assert!(decoded_bytes(usize::MAX, &request) >= honest, "{start:?}");
+            assert!(has_more_than(999, &request), "{start:?}");
+        }
+        // The decoder rejects a truncated request before it builds the truncated operation.
+        assert_eq!(decoded_bytes(0, &[0x12, 9, 0x22]), Some(0));
+    }
+
+    /// Protobuf groups are obsolete. Unknown groups are discarded, and do not bypass the depth limit.
+    #[test]
+    fn unknown_groups_do_not_bypass_the_depth_limit() {
+        const GROUP: [u8; 2] = [0x7b, 0x7c];
+        for (depth, passes) in [(48, true), (MAX_DEPTH, true), (MAX_DEPTH + 1, false)] {
+            let bytes = [&GROUP[..], &request(depth).encode_to_vec()].concat();
+            let read = TxnRequest::decode(&bytes[..]);
+            assert_eq!(read.is_ok(), passes, "{depth}");
+            let Ok(read) = read else { continue };
+            assert_eq!(read, request(depth));
+            let entry = logged(read);
+            let read = kvpb::LogEntry::decode(&entry.encode_to_vec()[..]);
+            assert_eq!(read, Ok(entry), "{depth}");
+        }
+        let endless = [0x7b; 100_000];
+        assert!(TxnRequest::decode(&endless[..]).is_err());
+    }
+
+    /// If a singular field occurs twice, the values are merged, as protobuf requires.
+    #[test]
+    fn duplicate_singular_fields_are_merged() {
+        let inner = |field: u8| [0x22, 2, field, 0];
+        let (success, failure) = (inner(0x12), inner(0x1a));
+        let range = [0x0a, 3, 0x0a, 1, b'k'];
+        let read = |parts: &[&[u8]]| {
+            let operation = parts.concat();
+            let bytes = [&[0x12, operation.len() as u8], &operation[..]].concat();
+            let mut read = TxnRequest::decode(&bytes[..]).expect("a transaction");
+            read.success.remove(0).request
+        };
+        let both = Some(Request::RequestTxn(TxnRequest {
+            success: vec![RequestOp::default()],
+            failure: vec![RequestOp::default()],
+            ..Default::default()
+        }));
+        assert_eq!(read(&[&success, &failure]), both);
+        assert_eq!(read(&[&range, &success, &failure]), both);
+        let last = read(&[&success, &range]);
+        assert!(matches!(last, Some(Request::RequestRange(_))), "{last:?}");
+    }
+
+    fn has_more_than(max: usize, request: &[u8]) -> bool {
+        decoded_bytes(max, request).is_none()
+    }
+}

@@ -1,0 +1,124 @@
+//! Code shared by the command line programs: argument parsing, output formats and error reporting.
+//!
+//! | | |
+//! |---|---|
+//! | [`parse`] | argument parsing with cobra's rules and error messages |
+//! | [`help`] | help and usage in the layout of etcd's tools |
+//! | [`examples`] | the examples in the help of `kv` |
+//! | [`render`] | output formats |
+//! | [`diagnostics`] | local diagnostics for a failure |
+//! | [`failure`] | exit codes and error messages |
+//! | [`log`] | log output of clients |
+//! | [`headers`] | debug output of request headers |
+//! | [`about`] | the `version`, `help` and `completion` commands |
+//! | [`complete`] | shell completion |
+//! | [`voice`] | etcd-compatible or native output |
+//! | [`advice`] | advice on how to fix an error |
+//! | [`redis`] | advice for the commands of Redis |
+//! | [`decode`] | decoding of values for display |
+//! | [`password`] | password prompt |
+//! | [`progress`] | progress bars |
+//! | [`table`] | the tables of `kv` |
+//! | [`terminal`] | terminal size and colours |
+
+pub mod about;
+pub mod advice;
+pub mod complete;
+pub mod decode;
+pub mod diagnostics;
+pub mod examples;
+pub mod failure;
+pub mod format;
+pub mod headers;
+pub mod help;
+pub mod log;
+pub mod parse;
+pub mod password;
+pub mod progress;
+pub mod redis;
+pub mod table;
+pub mod terminal;
+pub mod voice;
+
+use std::fmt::Display;
+use std::io;
+use std::io::Write;
+use std::process::ExitCode;
+
+use diagnostics::Diagnostics;
+use failure::Exit;
+use failure::Failure;
+use terminal::Colour;
+use terminal::Terminal;
+use voice::Voice;
+
+/// Prints the error, if any, and returns the exit code.
+pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
+    let Err(failure) = outcome else {
+        return ExitCode::SUCCESS;
+    };
+    print_error(voice, &failure);
+    ExitCode::from(failure.exit.code())
+}
+
+/// Prints the error on standard error. When running as `kv`, adds diagnostics and advice.
+pub fn print_error(voice: Voice, failure: &Failure) {
+    let Some(message) = &failure.message else {
+        return;
+    };
+    let mut text = format!("Error: {message}\n{}", failure.advice);
+    if voice == Voice::Own {
+        let diagnostics = match failure.diagnostics == Diagnostics::default() {
+            true => diagnostics::of(message).unwrap_or_default(),
+            false => failure.diagnostics.clone(),
+        };
+        text.push_str(&advice::paragraph(message, &diagnostics));
+        let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
+        text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);
+    }
+    eprint(&text);
+}
+
+/// Prints a line on standard error, so that it does not mix with the command's output. As `kv`, wraps it at a terminal.
+pub fn remark(text: impl Display) {
+    let terminal = Terminal::errors().filter(|_| Voice::current() == Voice::Own);
+    eprint(&terminal::wrap(&format!("{text}\n"), terminal));
+}
+
+/// Prints `text` on standard error without adding a newline.
+pub fn eprint(text: &str) {
+    // A write error on standard error cannot be reported.
+    let _ = io::stderr().lock().write_all(text.as_bytes());
+}
+
+/// Writes to standard output and flushes: a reader may be waiting, and a child process may write next.
+pub fn write(bytes: &[u8]) -> Result<(), Failure> {
+    let mut output = io::stdout().lock();
+    let written = output.write_all(bytes).and_then(|()| output.flush());
+    // The reader has closed the pipe. Exit with 141, like a process killed by SIGPIPE.
+    written.map_err(|_| Failure::reported(Exit::Child(141)))
+}
+
+/// Prints a line on standard output. Exits the process if the write fails.
+pub fn say(text: impl Display) {
+    show(&format!("{text}\n"));
+}
+
+/// Like [`say`], but does not add a newline.
+pub fn show(text: &str) {
+    if let Err(failure) = write(text.as_bytes()) {
+        std::process::exit(failure.exit.code().into());
+    }
+}
+
+/// Formats an error from opening `path` as Go does.
+pub fn unreadable(path: &str, error: &std::io::Error) -> String {
+    format!("open {path}: {}", reason(error))
+}
+
+/// Returns the text of an OS error as Go prints it: lower case, without the error number.
+pub fn reason(error: &std::io::Error) -> String {
+    let text = error.to_string();
+    let text = text.split(" (os error").next().unwrap_or_default();
+    text.to_lowercase()
+}

@@ -1,0 +1,123 @@
+//! `alarm`: lists and disarms the alarms of members.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use clap::Subcommand;
+use prost::Message;
+
+use crate::context::Context;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::AlarmMember;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AlarmResponse;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::json::Json;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+
+/// Alarm related commands
+#[derive(Debug, Args)]
+pub struct Alarm {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Disarms all alarms
+    #[command(override_usage = "disarm")]
+    Disarm(Words),
+    /// Lists all alarms
+    #[command(override_usage = "list")]
+    List(Words),
+}
+
+#[derive(Debug, Args)]
+struct Words {
+    #[arg(hide = true)]
+    words: Vec<OsString>,
+}
+
+impl Alarm {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let (name, words, action) = match self.command {
+            Command::Disarm(words) => ("disarm", words, AlarmAction::Deactivate),
+            Command::List(words) => ("list", words, AlarmAction::Get),
+        };
+        if !words.words.is_empty() {
+            return Err(Failure::args(format!(
+                "alarm {name} command accepts no arguments"
+            )));
+        }
+        let maintenance = context.client().await?.maintenance();
+        let request = |action: AlarmAction, member: AlarmMember| AlarmRequest {
+            action: action.into(),
+            member_id: member.member_id,
+            alarm: member.alarm,
+        };
+        let get = request(AlarmAction::Get, AlarmMember::default());
+        let raised = maintenance.alarm(get).await?;
+        let is_for_terminal =
+            context.render_options()?.terminal.is_some() && context.format()? == Format::Simple;
+        if is_for_terminal && raised.alarms.is_empty() {
+            return context.line("there are no alarms");
+        }
+        if action == AlarmAction::Get {
+            return context.print(&raised);
+        }
+        let mut disarmed = AlarmResponse::default();
+        for alarm in raised.alarms {
+            let response = maintenance.alarm(request(action, alarm)).await?;
+            disarmed.alarms.extend(response.alarms);
+        }
+        if is_for_terminal {
+            // Add the word "disarmed". etcdctl prints only the alarm, which reads as if it were still active.
+            for alarm in &disarmed.alarms {
+                context.line(format_args!("disarmed {}", describe(alarm)))?;
+            }
+            return Ok(());
+        }
+        context.print(&disarmed)
+    }
+}
+
+/// Formats an alarm as etcdctl does. Omits a zero member ID and the type `NONE`.
+fn describe(alarm: &AlarmMember) -> String {
+    let member = match alarm.member_id {
+        0 => String::new(),
+        id => format!("memberID:{id} "),
+    };
+    let kind = match alarm.alarm() {
+        AlarmType::None => String::new(),
+        kind => format!("alarm:{}", kind.as_str_name()),
+    };
+    format!("{member}{kind}")
+}
+
+impl Render for AlarmResponse {
+    fn simple(&self, page: &mut Page) {
+        self.alarms
+            .iter()
+            .for_each(|alarm| page.line(describe(alarm)));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        for alarm in &self.alarms {
+            page.id("MemberID", alarm.member_id);
+            page.field("AlarmType", alarm.alarm().as_str_name());
+            page.line("");
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("AlarmResponse", self)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}

@@ -1,0 +1,101 @@
+//! `compaction`: discards the history before a revision.
+
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::ProgressBar;
+
+use crate::context::Context;
+use crate::long_call;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::StatusResponse;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+
+/// How often the progress is updated at a terminal. Each update costs one status request.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Compacts the event history in etcd
+#[derive(Debug, Args)]
+#[command(override_usage = "compaction [options] <revision>")]
+pub struct Compaction {
+    #[arg(value_name = "revision")]
+    words: Vec<OsString>,
+
+    /// 'true' to wait for compaction to physically remove all old revisions
+    #[arg(long)]
+    physical: bool,
+}
+
+impl Compaction {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let [revision] = &self.words[..] else {
+            return Err(Failure::args("compaction command needs 1 argument"));
+        };
+        let revision = go::parse_int(&revision.to_string_lossy(), 10).map_err(Failure::error)?;
+        let request = CompactionRequest {
+            revision,
+            physical: self.physical,
+        };
+        let (client, before) = long_call::prepare(&context.client().await?, context).await;
+        let (kv, is_shown) = (client.kv(), before.is_some());
+        let bar = progress::time(context.voice, "compacting".into());
+        let result = tokio::select! {
+            result = kv.compact(request) => result,
+            never = show_freed(&client, before, &bar) => match never {},
+        };
+        bar.finish_and_clear();
+        result?;
+        context.line(format_args!("compacted revision {revision}"))?;
+        if context.voice == Voice::Own
+            && let Ok(left) = client.revision_at(RevisionAtRequest::default()).await
+            && left.keep_history_ms > 0
+            && left.oldest_revision < revision
+        {
+            kv_cli::remark(format_args!(
+                "--keep-history has postponed the compaction: the history still begins at revision {}.",
+                left.oldest_revision
+            ));
+        } else if is_shown && !self.physical {
+            kv_cli::remark(
+                "The old versions are deleted in the background; --physical waits for that.",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Periodically shows how much space the compaction has freed since the status `before`. The total is unknown until the
+/// compaction ends.
+async fn show_freed(
+    client: &Client,
+    before: Option<StatusResponse>,
+    bar: &ProgressBar,
+) -> Infallible {
+    let Some(before) = before else {
+        return std::future::pending().await;
+    };
+    let member = |status: &StatusResponse| status.header.unwrap_or_default().member_id;
+    loop {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        // Update the progress only if the same member has responded and its data has shrunk. Nothing shrinks at first,
+        // because a member hashes its data before it deletes any.
+        if let Some(now) = long_call::status(client).await
+            && member(&now) == member(&before)
+            && now.db_size_in_use < before.db_size_in_use
+        {
+            let freed = before.db_size_in_use.saturating_sub(now.db_size_in_use);
+            let (size, rate) = (
+                long_call::size(freed),
+                long_call::rate(freed, bar.elapsed()),
+            );
+            bar.set_message(format!("compacting, {size} freed, {rate}"));
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! `defrag`: makes members release unused disk space.
+
+use clap::Args;
+
+use crate::commands::endpoint::endpoints;
+use crate::context::Context;
+use crate::long_call;
+use crate::long_call::Series;
+use kv_api::etcdserverpb::DefragmentRequest;
+use kv_base::text::format_duration;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_client::Client;
+
+/// Defragments the storage of the etcd members with given endpoints
+#[derive(Debug, Args)]
+#[command(override_usage = "defrag")]
+pub struct Defrag {
+    /// use all endpoints from the cluster member list
+    #[arg(long)]
+    cluster: bool,
+}
+
+impl Defrag {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let mut failed = false;
+        let endpoints = endpoints(self.cluster, context).await?;
+        let mut series = Series::new("defragmenting", endpoints.len());
+        for endpoint in endpoints {
+            let call = async |client: Client| {
+                let maintenance = client.maintenance();
+                maintenance.defragment(DefragmentRequest {}).await?;
+                Ok(client)
+            };
+            let outcome = series.run(&endpoint, context, call).await?;
+            let took = format_duration(outcome.took);
+            match outcome.result {
+                Ok(client) => {
+                    context.line(format_args!(
+                        "Finished defragmenting etcd member[{endpoint}]. took {took}"
+                    ))?;
+                    if let Some(before) = outcome.before
+                        && let Some(after) = long_call::status(&client).await
+                    {
+                        kv_cli::remark(format_args!(
+                            "  {} on disk before, {} now, processed at {}",
+                            long_call::size(before.db_size),
+                            long_call::size(after.db_size),
+                            long_call::rate(before.db_size_in_use, outcome.took)
+                        ));
+                    }
+                }
+                Err(error) => {
+                    kv_cli::remark(format_args!(
+                        "Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"
+                    ));
+                    failed = true;
+                }
+            }
+        }
+        match failed {
+            true => Err(Failure::reported(Exit::Error)),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! `del`: removes a key or the keys in a range.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::time::Duration;
+
+use clap::Args;
+use prost::Message;
+
+use crate::commands::get::check_range_flags;
+use crate::commands::get::key_range;
+use crate::commands::history::print_undo_hint;
+use crate::context::Context;
+use crate::input;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::DeleteRangeResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_cli::progress;
+use kv_cli::voice::OWN;
+use kv_client::history::Keys;
+
+/// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
+
+/// Number of keys listed by `--dry-run` and in the confirmation prompt.
+const SAMPLE_KEYS: i64 = 10;
+
+/// Removes the specified key or range of keys [key, range_end)
+#[derive(Debug, Args)]
+#[command(override_usage = "del [options] <key> [range_end]")]
+pub struct Del {
+    #[arg(value_name = "key")]
+    words: Vec<OsString>,
+
+    /// delete keys with matching prefix
+    #[arg(long)]
+    prefix: bool,
+
+    /// delete keys that are greater than or equal to the given key in byte order
+    #[arg(long)]
+    from_key: bool,
+
+    /// return deleted key-value pairs
+    #[arg(long)]
+    prev_kv: bool,
+
+    /// delete range of keys
+    #[arg(long)]
+    range: bool,
+
+    /// show what would be deleted, without deleting it
+    #[arg(long, help_heading = OWN)]
+    dry_run: bool,
+
+    /// delete several keys without asking for confirmation
+    #[arg(long, help_heading = OWN)]
+    yes: bool,
+}
+
+impl Del {
+    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+        let (dry_run, yes) = (self.dry_run, self.yes);
+        let asks = progress::is_shown(context.voice) && context.is_interactive() && !yes;
+        // Skip the warning and its delay for a dry run, or if the user confirms the deletion.
+        self.range |= dry_run || asks || yes;
+        let request = self.into_request().await?;
+        if dry_run {
+            let preview = Preview::find(&request, context).await?;
+            return context.line(preview);
+        }
+        if asks && !request.range_end.is_empty() {
+            let preview = Preview::find(&request, context).await?;
+            let question = format!("{preview}\nDelete them?");
+            if preview.count > 1 {
+                input::confirm(&question, &mut context.input())?;
+            }
+        }
+        let (key, end) = (request.key.clone(), request.range_end.clone());
+        let response = context.client().await?.kv().delete(request).await?;
+        let printed = context.print(&response);
+        let revision = response.header.unwrap_or_default().revision;
+        print_undo_hint(context, &Keys { key, end }, response.deleted, revision);
+        printed
+    }
+
+    /// Builds the request. For a range without `--range`, first prints a warning and waits.
+    pub async fn into_request(self) -> Result<DeleteRangeRequest, Failure> {
+        if self.words.is_empty() || self.words.len() > 2 {
+            return Err(Failure::args(
+                "del command needs one argument as key and an optional argument as range_end",
+            ));
+        }
+        check_range_flags(self.prefix, self.from_key)?;
+        let unannounced = self.words.len() == 2 && !self.range;
+        let (key, range_end) = key_range(parse::bytes(self.words), self.prefix, self.from_key)?;
+        if unannounced {
+            kv_cli::remark(format_args!(
+                "Warning: Keys between {} and {} will be deleted. Please interrupt the command \
+                 within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay.",
+                go::quote(&key),
+                go::quote(&range_end)
+            ));
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
+        }
+        Ok(DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: self.prev_kv,
+        })
+    }
+}
+
+/// The keys that a request would delete.
+struct Preview {
+    count: i64,
+    /// The first `SAMPLE_KEYS` of the keys that would be deleted, to show to the user.
+    keys: Vec<String>,
+}
+
+impl Preview {
+    async fn find(request: &DeleteRangeRequest, context: &mut Context) -> Result<Preview, Failure> {
+        let range = RangeRequest {
+            key: request.key.clone(),
+            range_end: request.range_end.clone(),
+            limit: SAMPLE_KEYS,
+            keys_only: true,
+            ..Default::default()
+        };
+        let response = context.client().await?.kv().range(range).await?;
+        let keys = response.kvs.iter();
+        Ok(Preview {
+            count: response.count,
+            keys: keys.map(|kv| kv.key.escape_ascii().to_string()).collect(),
+        })
+    }
+}
+
+impl fmt::Display for Preview {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let keys = if self.count == 1 { "key" } else { "keys" };
+        write!(f, "{} {keys} to delete", self.count)?;
+        self.keys
+            .iter()
+            .try_for_each(|key| write!(f, "\n  {key}"))?;
+        let others = self.count - self.keys.len() as i64;
+        match others {
+            0 => Ok(()),
+            _ => write!(f, "\n  and {others} more"),
+        }
+    }
+}
+
+impl Render for DeleteRangeResponse {
+    fn simple(&self, page: &mut Page) {
+        page.line(self.deleted);
+        self.prev_kvs.iter().for_each(|kv| page.key_value(kv));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        page.field("Deleted", self.deleted);
+        self.prev_kvs.iter().for_each(|kv| page.pair("Prev", kv));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("DeleteRangeResponse", self)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}

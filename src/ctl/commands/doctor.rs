@@ -1,0 +1,142 @@
+//! `doctor`: finds problems of a cluster, with evidence and a fix for each.
+
+use clap::Args;
+
+use crate::context::Context;
+use crate::doctor;
+use crate::doctor::Cluster;
+use crate::doctor::Finding;
+use crate::doctor::Level;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::json::Json;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::progress;
+use kv_cli::terminal;
+use kv_cli::terminal::Colour;
+use kv_cli::terminal::Terminal;
+
+/// Finds problems of the cluster, with evidence and a fix for each
+///
+/// Checks all members, which it finds through those in --endpoints, and changes nothing. Each member reads all of its
+/// data once, to compare it with the others. The exit code is 1 if something is broken, and 0 if there are only risks
+/// and notes.
+#[derive(Debug, Args)]
+#[command(override_usage = "doctor")]
+pub struct Doctor {}
+
+impl Doctor {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let config = context.endpoints_config().await?;
+        if config.endpoints.is_empty() {
+            let reason = "etcdclient: no available endpoints".into();
+            return Err(kv_client::Error::Setup(reason).into());
+        }
+        let bar = progress::time(context.voice, "checking the members".into());
+        let mut cluster = Cluster::inspect(&config).await;
+        bar.set_message("comparing their data");
+        cluster.compare(&config).await;
+        bar.finish_and_clear();
+        let (mut findings, flags) = (doctor::examine(&cluster), context.connection_flags());
+        for (_, finding) in &mut findings {
+            let lines = finding.fix.lines().map(|line| with_flags(line, &flags));
+            finding.fix = Vec::from_iter(lines).join("\n");
+        }
+        let report = Report {
+            findings,
+            cluster,
+            terminal: context.terminal(),
+        };
+        context.print(&report)?;
+        let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
+        match report.findings.iter().any(is_broken) {
+            true => Err(Failure::reported(Exit::Error)),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Adds the connection flags to a line that ends with a command of kv. Without them, it could change another cluster.
+fn with_flags(line: &str, flags: &str) -> String {
+    let command = line.rsplit(":  ").next().unwrap_or(line);
+    match command.starts_with("kv ")
+        && !command.contains("--endpoints")
+        && !command.contains("--from")
+    {
+        true => format!("{line}{flags}"),
+        false => line.into(),
+    }
+}
+
+struct Report {
+    cluster: Cluster,
+    findings: Vec<(&'static str, Finding)>,
+    terminal: Option<Terminal>,
+}
+
+impl Report {
+    /// Wraps lines that are too long for the terminal, except commands. Indents all lines but the first.
+    fn fit(&self, text: &str, indent: usize) -> String {
+        let lines = text.lines().map(|line| match self.terminal {
+            Some(terminal) if !line.starts_with("kv ") => {
+                terminal::fit(line, terminal.width - indent)
+            }
+            _ => format!("{line}\n"),
+        });
+        let text = String::from_iter(lines);
+        let below = format!("\n{}", " ".repeat(indent));
+        text.trim_end().replace('\n', &below)
+    }
+
+    fn colour(level: Level) -> Colour {
+        match level {
+            Level::Broken => Colour::Error,
+            Level::Risk => Colour::Warning,
+            Level::Note => Colour::Faint,
+        }
+    }
+}
+
+impl Render for Report {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(self.fit(&self.cluster.summary(), 0));
+        if self.findings.is_empty() {
+            let text = "No problems found.";
+            page.line(Terminal::paint(self.terminal, Colour::Success, text));
+        }
+        for (_, finding) in &self.findings {
+            let name = finding.level.name();
+            let problem = self.fit(&finding.problem, name.len() + 2);
+            let name = Terminal::paint(self.terminal, Report::colour(finding.level), name);
+            page.line(format_args!("\n{name}: {problem}"));
+            for (label, text) in [("evidence:", &finding.evidence), ("fix:", &finding.fix)] {
+                page.line(format_args!("  {label:11}{}", self.fit(text, 13)));
+            }
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let finding = |(name, finding): &(&str, Finding)| {
+            Json::object([
+                ("condition", Json::text(*name)),
+                ("level", Json::text(finding.level.name())),
+                ("problem", Json::text(&finding.problem)),
+                ("evidence", Json::text(&finding.evidence)),
+                ("fix", Json::text(&finding.fix)),
+            ])
+        };
+        Json::object([
+            ("summary", Json::text(self.cluster.summary())),
+            (
+                "findings",
+                Json::List(self.findings.iter().map(finding).collect()),
+            ),
+        ])
+    }
+}

@@ -1,0 +1,75 @@
+//! `elect`: campaigns in an election, or observes one.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::commands::lock::StopSignals;
+use crate::context::Context;
+use kv_cli::failure::Failure;
+use kv_client::Observer;
+use kv_client::Session;
+
+/// Session TTL: a leader that crashes keeps its leadership for up to this long.
+const TTL: Duration = Duration::from_secs(60);
+
+/// Observes and participates in leader election
+#[derive(Debug, Args)]
+#[command(override_usage = "elect <election-name> [proposal]")]
+pub struct Elect {
+    #[arg(value_name = "election-name")]
+    words: Vec<OsString>,
+
+    /// observation mode
+    #[arg(long, short)]
+    listen: bool,
+}
+
+impl Elect {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        match &self.words[..] {
+            [name] if self.listen => observe(name.as_bytes(), context).await,
+            [_] => Err(Failure::args("no proposal argument but -l not set")),
+            [_, _] if self.listen => Err(Failure::args("proposal given but -l is set")),
+            [name, proposal] => campaign(name.as_bytes(), proposal.as_bytes(), context).await,
+            _ => Err(Failure::args(
+                "elect takes one election name argument and an optional proposal argument",
+            )),
+        }
+    }
+}
+
+async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
+    let client = context.client_without_timeout().await?;
+    let mut observer = Observer::new(&client, name);
+    let mut stop = StopSignals::new()?;
+    loop {
+        tokio::select! {
+            () = stop.wait() => return Ok(()),
+            leader = observer.next() => match leader {
+                Ok(leader) => context.print(&leader)?,
+                Err(_) => return Err(Failure::error("elect: observer lost")),
+            },
+        }
+    }
+}
+
+async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result<(), Failure> {
+    let client = context.client_without_timeout().await?;
+    let mut stop = StopSignals::new()?;
+    let session = stop.unless(Session::open(&client, TTL)).await?;
+    let (mut session, turn, own) = stop.acquire(session, name, proposal).await?;
+    if own.kvs.is_empty() {
+        return Err(Failure::error("elect: session expired"));
+    }
+    context.print(&own)?;
+    tokio::select! {
+        () = stop.wait() => {}
+        () = session.lost() => return Err(Failure::error("elect: session expired")),
+    }
+    turn.leave().await?;
+    session.close().await;
+    Ok(())
+}

@@ -1,0 +1,554 @@
+//! `endpoint`: health, status and data hash of individual servers.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use std::time::Instant;
+
+use clap::Args;
+use clap::Subcommand;
+
+use crate::context::Context;
+use crate::long_call::Series;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::HashKvRequest;
+use kv_api::etcdserverpb::HashKvResponse;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::StatusResponse;
+use kv_api::json::Json;
+use kv_base::text::format_duration;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_base::text::table::Grid;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::progress;
+use kv_client::Client;
+use kv_client::Metrics;
+use kv_runtime::task;
+
+/// Timeout for reading kv's version from the metrics. After it, the table shows the version of etcd's API.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Endpoint related commands
+#[derive(Debug, Args)]
+pub struct Endpoint {
+    /// use all endpoints from the cluster member list
+    #[arg(long, global = true)]
+    cluster: bool,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Checks the healthiness of endpoints specified in `--endpoints` flag
+    #[command(override_usage = "health")]
+    Health,
+    /// Prints out the status of endpoints specified in `--endpoints` flag
+    ///
+    /// In the simple format a line holds, separated by commas: endpoint, ID, version, storage version,
+    /// size, size in use, percentage not in use, quota, is leader, is learner, raft term, raft index,
+    /// raft applied index, errors, downgrade target version, downgrade enabled.
+    #[command(override_usage = "status")]
+    Status,
+    /// Prints the KV history hash for each endpoint in --endpoints
+    #[command(override_usage = "hashkv")]
+    Hashkv(HashKv),
+}
+
+#[derive(Debug, Args)]
+struct HashKv {
+    /// maximum revision to hash (default: latest revision)
+    #[arg(long, value_name = "int", default_value = "0")]
+    rev: i64,
+}
+
+impl Endpoint {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let cluster = match context.is_typed("cluster") {
+            true => self.cluster,
+            false => go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true),
+        };
+        let endpoints = endpoints(cluster, context).await?;
+        match self.command {
+            Command::Health => health(endpoints, context).await,
+            Command::Status => status(endpoints, context).await,
+            Command::Hashkv(command) => hash_kv(endpoints, command.rev, context).await,
+        }
+    }
+}
+
+/// Returns the configured endpoints, or the client URLs of all members if `cluster` is true.
+pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<String>, Failure> {
+    if !cluster {
+        return Ok(context.endpoints_config().await?.endpoints);
+    }
+    let client = context.client().await?.cluster();
+    // At a terminal, `kv status` must also work without a quorum, which is when an operator needs it most.
+    let linearizable = !progress::is_shown(context.voice);
+    let members = client.list(MemberListRequest { linearizable }).await;
+    let members = members.map_err(|error| {
+        Failure::error(format!(
+            "failed to fetch endpoints from etcd cluster member list: {error}"
+        ))
+    })?;
+    let members = members.members.into_iter();
+    let urls: Vec<_> = members.flat_map(|member| member.client_ur_ls).collect();
+    context.trust_if_local(&urls);
+    Ok(urls)
+}
+
+/// Probes all endpoints concurrently, and reports them in the order in which they answer.
+async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
+    let mut probes = task::Set::default();
+    for endpoint in endpoints {
+        let config = context.config_of(&endpoint)?;
+        probes.spawn("check health", probe(endpoint, config));
+    }
+    let reports = Health(probes.join_all().await);
+    context.print(&reports)?;
+    // Print the errors separately, because the simple format and the table for a terminal omit them.
+    if context.format()? == Format::Simple || context.render_options()?.terminal.is_some() {
+        for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
+            kv_cli::remark(format_args!(
+                "{} is unhealthy: failed to commit proposal: {}",
+                report.endpoint, report.error
+            ));
+        }
+    }
+    if reports.0.iter().any(|report| !report.error.is_empty()) {
+        return Err(Failure::error("unhealthy cluster"));
+    }
+    Ok(())
+}
+
+async fn probe(endpoint: String, config: kv_client::Config) -> Report {
+    let start = Instant::now();
+    let error = match ask(config).await {
+        Ok(alarms) => alarms,
+        Err(error) => error.to_string(),
+    };
+    Report {
+        endpoint,
+        took: start.elapsed(),
+        error,
+    }
+}
+
+/// Does a linearizable read, then lists the alarms. Returns a description of the problem, or an empty string.
+async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
+    let client = Client::connect(config).await?;
+    let request = RangeRequest {
+        key: b"health".to_vec(),
+        ..Default::default()
+    };
+    match client.kv().range(request).await {
+        // "Permission denied" shows that the server works.
+        Err(error) if !error.is(ApiError::PermissionDenied) => return Err(error),
+        _ => {}
+    }
+    let Ok(response) = client.maintenance().alarm(AlarmRequest::default()).await else {
+        return Ok("Unable to fetch the alarm list".into());
+    };
+    let names = response.alarms.iter().map(|alarm| match alarm.alarm() {
+        AlarmType::Nospace => "NOSPACE ",
+        AlarmType::Corrupt => "CORRUPT ",
+        AlarmType::None => "UNKNOWN ",
+    });
+    let names: String = names.collect();
+    Ok(match names.as_str() {
+        "" => names,
+        _ => format!("Active Alarm(s): {names}"),
+    })
+}
+
+async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
+    let mut status = Status::default();
+    let wants_names = context.render_options()?.terminal.is_some();
+    for endpoint in endpoints {
+        let client = context.client_of(&endpoint).await?;
+        match client.maintenance().status(StatusRequest {}).await {
+            Ok(response) => status.answers.push((endpoint.clone(), response)),
+            Err(error) => {
+                kv_cli::remark(format_args!(
+                    "Failed to get the status of endpoint {endpoint} ({error})"
+                ));
+                status.silent.push(endpoint);
+                continue;
+            }
+        }
+        if wants_names {
+            let server = context.config_of(&endpoint)?.endpoint(&endpoint);
+            let page = server.http_get("/metrics", METRICS_TIMEOUT).await.ok();
+            let version = page.and_then(|page| Metrics::parse(&page.text()).kv_version());
+            status.kv_versions.extend(version.map(|it| (endpoint, it)));
+        }
+        if wants_names && status.members.is_empty() {
+            // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no
+            // names.
+            let list = client.cluster().list(MemberListRequest::default()).await;
+            status.members = list.unwrap_or_default().members;
+        }
+    }
+    context.print(&status)?;
+    match status.silent.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::reported(Exit::Error)),
+    }
+}
+
+async fn hash_kv(
+    endpoints: Vec<String>,
+    revision: i64,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let mut rows = Vec::new();
+    let mut last = None;
+    let mut series = Series::new("hashing", endpoints.len());
+    for endpoint in endpoints {
+        let request = HashKvRequest { revision };
+        let call = async |client: Client| client.maintenance().hash_kv(request).await;
+        match series.run(&endpoint, context, call).await?.result {
+            Ok(response) => rows.push((endpoint, response)),
+            Err(error) => {
+                kv_cli::remark(format_args!(
+                    "Failed to get the hash of endpoint {endpoint} ({error})"
+                ));
+                last = Some(error);
+            }
+        }
+    }
+    context.print(&Hashes(rows))?;
+    last.map_or(Ok(()), |error| Err(error.into()))
+}
+
+const FORMATS: &[Format] = &[Format::Simple, Format::Table, Format::Json, Format::Fields];
+
+struct Report {
+    endpoint: String,
+    took: Duration,
+    /// The error text. Empty if the endpoint is healthy.
+    error: String,
+}
+
+impl Report {
+    fn healthy(&self) -> bool {
+        self.error.is_empty()
+    }
+}
+
+struct Health(Vec<Report>);
+
+impl Render for Health {
+    fn formats(&self) -> &'static [Format] {
+        FORMATS
+    }
+
+    fn simple(&self, page: &mut Page) {
+        for report in self.0.iter().filter(|report| report.healthy()) {
+            page.line(format_args!(
+                "{} is healthy: successfully committed proposal: took = {}",
+                report.endpoint,
+                format_duration(report.took)
+            ));
+        }
+    }
+
+    fn fields(&self, page: &mut Page) {
+        for report in &self.0 {
+            page.quoted("Endpoint", &report.endpoint);
+            page.field("Health", report.healthy());
+            page.field("Took", format_duration(report.took));
+            page.field("Error", &report.error);
+            page.line("");
+        }
+    }
+
+    fn table(&self) -> Grid {
+        let row = |report: &Report| {
+            vec![
+                report.endpoint.clone(),
+                report.healthy().to_string(),
+                format_duration(report.took),
+                report.error.clone(),
+            ]
+        };
+        Grid {
+            heading: &["ENDPOINT", "HEALTH", "TOOK", "ERROR"],
+            rows: self.0.iter().map(row).collect(),
+        }
+    }
+
+    fn brief(&self) -> Grid {
+        let row = |report: &Report| {
+            let health = if report.healthy() {
+                "healthy"
+            } else {
+                "unhealthy"
+            };
+            let took = format!("{:.1} ms", report.took.as_secs_f64() * 1000.0);
+            vec![report.endpoint.clone(), health.into(), took]
+        };
+        let mut rows: Vec<Vec<String>> = self.0.iter().map(row).collect();
+        rows.sort();
+        Grid {
+            heading: &["ENDPOINT", "HEALTH", "TOOK"],
+            rows,
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let report = |report: &Report| {
+            let mut fields = Json::object([
+                ("endpoint", Json::text(&report.endpoint)),
+                ("health", Json::Bool(report.healthy())),
+                ("took", Json::text(format_duration(report.took))),
+            ])
+            .into_fields();
+            if !report.healthy() {
+                fields.push(("error".into(), Json::text(&report.error)));
+            }
+            Json::Object(fields)
+        };
+        Json::list_or_null(self.0.iter().map(report).collect())
+    }
+}
+
+#[derive(Default)]
+struct Status {
+    answers: Vec<(String, StatusResponse)>,
+    /// The endpoints that did not respond.
+    silent: Vec<String>,
+    /// The member list, which supplies the names in the table at a terminal.
+    members: Vec<Member>,
+    /// kv's own version by endpoint, for the table at a terminal.
+    kv_versions: BTreeMap<String, String>,
+}
+
+impl Status {
+    fn name(&self, is_wanted: impl Fn(&Member) -> bool) -> String {
+        let member = self.members.iter().find(|member| is_wanted(member));
+        member.map_or(String::new(), |member| member.name.clone())
+    }
+}
+
+/// Returns the columns of an endpoint's status for the `simple` and `table` formats.
+fn cells(endpoint: &str, status: &StatusResponse) -> Vec<String> {
+    let header = status.header.unwrap_or_default();
+    let size = |bytes: i64| human_size(bytes.max(0) as u64);
+    let in_use = match status.db_size {
+        0 => 0,
+        size => status.db_size_in_use * 100 / size,
+    };
+    let downgrade = status.downgrade_info.clone().unwrap_or_default();
+    vec![
+        endpoint.to_string(),
+        format!("{:x}", header.member_id),
+        status.version.clone(),
+        status.storage_version.clone(),
+        size(status.db_size),
+        size(status.db_size_in_use),
+        format!("{}%", 100 - in_use),
+        size(status.db_size_quota),
+        (status.leader == header.member_id).to_string(),
+        status.is_learner.to_string(),
+        status.raft_term.to_string(),
+        status.raft_index.to_string(),
+        status.raft_applied_index.to_string(),
+        status.errors.join(", "),
+        downgrade.target_version,
+        downgrade.enabled.to_string(),
+    ]
+}
+
+impl Render for Status {
+    fn formats(&self) -> &'static [Format] {
+        FORMATS
+    }
+
+    fn simple(&self, page: &mut Page) {
+        for (endpoint, status) in &self.answers {
+            page.line(cells(endpoint, status).join(", "));
+        }
+    }
+
+    fn fields(&self, page: &mut Page) {
+        for (endpoint, status) in &self.answers {
+            let downgrade = status.downgrade_info.clone().unwrap_or_default();
+            page.header(&status.header);
+            page.quoted("Version", &status.version);
+            page.quoted("StorageVersion", &status.storage_version);
+            page.field("DBSize", status.db_size);
+            page.field("DBSizeInUse", status.db_size_in_use);
+            page.field("DBSizeQuota", status.db_size_quota);
+            page.field("Leader", status.leader);
+            page.field("IsLearner", status.is_learner);
+            page.field("RaftIndex", status.raft_index);
+            page.field("RaftAppliedIndex", status.raft_applied_index);
+            page.field("Errors", format_args!("[{}]", status.errors.join(" ")));
+            page.quoted("Endpoint", endpoint);
+            page.quoted("DowngradeTargetVersion", &downgrade.target_version);
+            page.field("DowngradeEnabled", downgrade.enabled);
+            page.line("");
+        }
+    }
+
+    fn table(&self) -> Grid {
+        Grid {
+            heading: &[
+                "ENDPOINT",
+                "ID",
+                "VERSION",
+                "STORAGE VERSION",
+                "DB SIZE",
+                "IN USE",
+                "PERCENTAGE NOT IN USE",
+                "QUOTA",
+                "IS LEADER",
+                "IS LEARNER",
+                "RAFT TERM",
+                "RAFT INDEX",
+                "RAFT APPLIED INDEX",
+                "ERRORS",
+                "DOWNGRADE TARGET VERSION",
+                "DOWNGRADE ENABLED",
+            ],
+            rows: self
+                .answers
+                .iter()
+                .map(|(endpoint, status)| cells(endpoint, status))
+                .collect(),
+        }
+    }
+
+    fn brief(&self) -> Grid {
+        let newest = self
+            .answers
+            .iter()
+            .map(|(_, status)| status.raft_index)
+            .max();
+        let newest = newest.unwrap_or_default();
+        let row = |(endpoint, status): &(String, StatusResponse)| {
+            let id = status.header.unwrap_or_default().member_id;
+            let role = match status.leader {
+                0 => "no leader",
+                leader if leader == id => "leader",
+                _ if status.is_learner => "learner",
+                _ => "follower",
+            };
+            // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm
+            // once.
+            let errors = status.errors.iter();
+            let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
+            let errors = BTreeSet::from_iter(errors.map(str::trim));
+            let size = |bytes: i64| human_size(bytes.max(0) as u64);
+            vec![
+                self.name(|member| member.id == id),
+                endpoint.clone(),
+                role.into(),
+                Vec::from_iter(errors).join(", "),
+                newest.saturating_sub(status.raft_applied_index).to_string(),
+                self.kv_versions
+                    .get(endpoint)
+                    .unwrap_or(&status.version)
+                    .clone(),
+                size(status.db_size),
+                size(status.db_size_in_use),
+                format!("{id:x}"),
+                status.raft_term.to_string(),
+            ]
+        };
+        let silent = self.silent.iter().map(|endpoint| {
+            let name = self.name(|member| member.client_ur_ls.contains(endpoint));
+            vec![name, endpoint.clone(), "no reply".into()]
+        });
+        let mut rows = Vec::from_iter(self.answers.iter().map(row).chain(silent));
+        rows.sort();
+        Grid {
+            heading: &[
+                "NAME",
+                "ENDPOINT",
+                "ROLE",
+                "ERRORS",
+                "BEHIND",
+                "VERSION",
+                "DB SIZE",
+                "IN USE",
+                "ID",
+                "RAFT TERM",
+            ],
+            rows,
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let row = |(endpoint, status): &(String, StatusResponse)| {
+            Json::object([
+                ("Endpoint", Json::text(endpoint)),
+                ("Status", Json::message("StatusResponse", status)),
+            ])
+        };
+        Json::list_or_null(self.answers.iter().map(row).collect())
+    }
+}
+
+struct Hashes(Vec<(String, HashKvResponse)>);
+
+impl Render for Hashes {
+    fn formats(&self) -> &'static [Format] {
+        FORMATS
+    }
+
+    fn simple(&self, page: &mut Page) {
+        for (endpoint, hash) in &self.0 {
+            page.line(format_args!(
+                "{endpoint}, {}, {}",
+                hash.hash, hash.hash_revision
+            ));
+        }
+    }
+
+    fn fields(&self, page: &mut Page) {
+        for (endpoint, hash) in &self.0 {
+            page.header(&hash.header);
+            page.quoted("Endpoint", endpoint);
+            page.field("Hash", hash.hash);
+            page.field("HashRevision", hash.hash_revision);
+            page.line("");
+        }
+    }
+
+    fn table(&self) -> Grid {
+        let row = |(endpoint, hash): &(String, HashKvResponse)| {
+            vec![
+                endpoint.clone(),
+                hash.hash.to_string(),
+                hash.hash_revision.to_string(),
+            ]
+        };
+        Grid {
+            heading: &["ENDPOINT", "HASH", "HASH REVISION"],
+            rows: self.0.iter().map(row).collect(),
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let row = |(endpoint, hash): &(String, HashKvResponse)| {
+            Json::object([
+                ("Endpoint", Json::text(endpoint)),
+                ("HashKV", Json::message("HashKVResponse", hash)),
+            ])
+        };
+        Json::list_or_null(self.0.iter().map(row).collect())
+    }
+}

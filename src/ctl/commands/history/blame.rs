@@ -1,0 +1,77 @@
+//! `blame`: shows the last change of each key below a prefix.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use super::Output;
+use super::Row;
+use super::origin_json;
+use super::print_record;
+use crate::commands::keys::next_page;
+use crate::context::Context;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::json::Json;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_client::history;
+use kv_client::history::Keys;
+
+/// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
+const PAGE: i64 = 5000;
+
+/// Show who last changed each key below a prefix, and when
+///
+/// This is also known after a compaction. For deleted keys, use `kv log --type=delete`.
+#[derive(Debug, Args)]
+#[command(override_usage = "blame [prefix]")]
+pub struct Blame {
+    #[arg(value_name = "prefix")]
+    words: Vec<OsString>,
+}
+
+impl Blame {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let keys = Keys::prefix(&parse::bytes(self.words).pop().unwrap_or_default());
+        let client = context.client().await?;
+        let mut output = Output::open(context, &client).await?;
+        let mut request = RangeRequest {
+            limit: PAGE,
+            keys_only: true,
+            ..keys.at(0)
+        };
+        loop {
+            let page = client.kv().range(request.clone()).await?;
+            let changes = Vec::from_iter(page.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)));
+            let origins = history::origins(&client, &changes).await?;
+            let mut rows = Vec::new();
+            for (&(key, revision), origin) in changes.iter().zip(&origins) {
+                let origin = origin.as_ref();
+                if output.is_text {
+                    let text = output.name(key);
+                    rows.push(Row {
+                        revision,
+                        origin,
+                        text,
+                    });
+                } else {
+                    let json = Json::object([
+                        ("key", Json::bytes(key)),
+                        ("revision", Json::Int(revision)),
+                        ("origin", origin_json(origin)),
+                    ]);
+                    print_record(context, json)?;
+                }
+            }
+            output.rows("KEY", &rows)?;
+            if !next_page(&mut request, &page) {
+                break;
+            }
+        }
+        if output.is_text && output.widths.is_none() {
+            kv_cli::remark("No key has this prefix.");
+        }
+        output.note_missing_origins();
+        Ok(())
+    }
+}

@@ -1,0 +1,233 @@
+//! Shows the difference between two values, line by line.
+
+use std::io;
+
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_cli::decode;
+use kv_cli::terminal::Colour;
+use kv_cli::terminal::Terminal;
+
+/// Number of unchanged lines that are shown before and after a change.
+const CONTEXT_LINES: usize = 2;
+
+/// Maximum number of lines of a difference that are shown on a terminal. Further lines are only counted.
+const MAX_SHOWN_LINES: usize = 12;
+
+/// Number of characters that are shown before the first difference when the start of a long line is cut off.
+const CONTEXT_CHARS: usize = 20;
+
+/// Binary values up to this size are escaped. Larger ones are only described.
+const MAX_ESCAPED_BYTES: usize = 64;
+
+/// A value is shown undecoded if its decoded form exceeds this size. Decompression or indentation can expand a small
+/// value to any size.
+const MAX_DECODED_BYTES: usize = 2 << 20;
+
+/// Maximum number of cells in the table that the line diff fills: one cell for each pair of an old and a new line in
+/// the changed part. The limit bounds time and memory. Above it, all old lines of that part are shown as removed, and
+/// all new lines as added.
+const MAX_ALIGNMENT_CELLS: usize = 1 << 20;
+
+/// Returns the diff of two values, as indented lines that begin with `-`, `+` or a space. A value is `None` if the key
+/// does not exist.
+pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Terminal>) -> String {
+    if old == new {
+        return "    (the same value)\n".into();
+    }
+    let mut texts =
+        [old, new].map(|value| value.map(|it| decoded(it).unwrap_or_else(|| plain(it))));
+    if texts[0] == texts[1] {
+        // The decoded values are equal, so compare the raw values to show how their encoding differs.
+        texts = [old, new].map(|value| value.map(plain));
+    }
+    let [old, new] = texts
+        .each_ref()
+        .map(|text| Vec::from_iter(text.iter().flat_map(|it| it.split('\n'))));
+    let lines = align(&old, &new);
+    let is_near_change = |at: usize| {
+        let near =
+            &lines[at.saturating_sub(CONTEXT_LINES)..lines.len().min(at + CONTEXT_LINES + 1)];
+        near.iter().any(|(sign, _)| *sign != ' ')
+    };
+    let first = |wanted| {
+        lines
+            .iter()
+            .find(|(sign, _)| *sign == wanted)
+            .map_or("", |it| it.1)
+    };
+    let same = first('-')
+        .chars()
+        .zip(first('+').chars())
+        .take_while(|(a, b)| a == b);
+    let skipped = same.count().saturating_sub(CONTEXT_CHARS);
+    let mut shown = (0..lines.len()).filter(|at| is_near_change(*at));
+    let (mut text, mut previous) = (String::new(), None);
+    for at in shown
+        .by_ref()
+        .take(terminal.map_or(usize::MAX, |_| MAX_SHOWN_LINES))
+    {
+        if previous
+            .replace(at)
+            .is_some_and(|previous| previous + 1 < at)
+        {
+            text += "    …\n";
+        }
+        text += &format_line(lines[at], skipped, terminal);
+    }
+    match shown.count() {
+        0 => text,
+        rest => text + &format!("    … and {}\n", super::counted(rest, "more line")),
+    }
+}
+
+/// Formats a line. If it is too long for the terminal, omits its first `skipped` characters and its end.
+fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Terminal>) -> String {
+    let width = terminal.map_or(usize::MAX, |terminal| terminal.width - "  + ".len());
+    let is_cut = sign != ' ' && line.chars().count() > width.max(skipped);
+    let skipped = if is_cut { skipped } else { 0 };
+    let mut text = String::from(if skipped > 0 { "…" } else { "" });
+    for letter in line.chars().skip(skipped).take(width.saturating_add(1)) {
+        match letter.is_control() || !(letter.is_ascii() || go::is_printable(letter)) {
+            true => text.extend(letter.escape_default()),
+            false => text.push(letter),
+        }
+    }
+    if text.chars().count() > width {
+        text = text.chars().take(width - 1).chain(['…']).collect();
+    }
+    let colour = match sign {
+        '-' => Colour::Error,
+        '+' => Colour::Success,
+        _ => Colour::Faint,
+    };
+    Terminal::paint(terminal, colour, &format!("  {sign} {text}")) + "\n"
+}
+
+/// Decodes a value such as JSON into one field per line, unless the result exceeds `MAX_DECODED_BYTES`.
+fn decoded(value: &[u8]) -> Option<String> {
+    if decode::is_packed(value) {
+        decode::unpack(value, MAX_DECODED_BYTES)?;
+    }
+    let mut buffer = vec![0; MAX_DECODED_BYTES];
+    let mut text = io::Cursor::new(&mut buffer[..]);
+    match decode::decode(value)? {
+        Json::Text(text) => return Some(text),
+        json if decode::is_object(value) => serde_yaml_ng::to_writer(&mut text, &json).ok()?,
+        json => serde_json::to_writer_pretty(&mut text, &json).ok()?,
+    }
+    let length = text.position() as usize;
+    Some(str::from_utf8(&buffer[..length]).ok()?.trim_end().into())
+}
+
+fn plain(value: &[u8]) -> String {
+    match str::from_utf8(value) {
+        Ok(text) => text.into(),
+        Err(_) if value.len() <= MAX_ESCAPED_BYTES => value.escape_ascii().to_string(),
+        Err(_) => {
+            let (size, checksum) = (human_size(value.len() as u64), crc32c::crc32c(value));
+            format!("({}, {size}, CRC-32C {checksum:08x})", decode::kind(value))
+        }
+    }
+}
+
+/// Returns the lines of a diff, each with `-`, `+` or a space. The unchanged lines are a longest common subsequence.
+fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
+    let start = old.iter().zip(new).take_while(|(a, b)| a == b).count();
+    let backwards = old[start..].iter().rev().zip(new[start..].iter().rev());
+    let end = backwards.take_while(|(a, b)| a == b).count();
+    let (a, b) = (&old[start..old.len() - end], &new[start..new.len() - end]);
+    let signed = |sign: char| move |line: &&'a str| (sign, *line);
+    let mut lines = Vec::from_iter(old[..start].iter().map(signed(' ')));
+    let (mut i, mut j) = (0, 0);
+    if (a.len() + 1).saturating_mul(b.len() + 1) <= MAX_ALIGNMENT_CELLS {
+        // `common[i][j]` is the length of the longest common subsequence of the lines `a[i..]` and `b[j..]`.
+        let mut common = vec![vec![0_u32; b.len() + 1]; a.len() + 1];
+        for i in (0..a.len()).rev() {
+            for j in (0..b.len()).rev() {
+                common[i][j] = match a[i] == b[j] {
+                    true => common[i + 1][j + 1] + 1,
+                    false => common[i + 1][j].max(common[i][j + 1]),
+                };
+            }
+        }
+        while i < a.len() && j < b.len() {
+            let line = match a[i] == b[j] {
+                true => (' ', a[i]),
+                false if common[i + 1][j] >= common[i][j + 1] => ('-', a[i]),
+                false => ('+', b[j]),
+            };
+            lines.push(line);
+            (i, j) = (
+                i + usize::from(line.0 != '+'),
+                j + usize::from(line.0 != '-'),
+            );
+        }
+    }
+    lines.extend(a[i..].iter().map(signed('-')));
+    lines.extend(b[j..].iter().map(signed('+')));
+    lines.extend(old[old.len() - end..].iter().map(signed(' ')));
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    const NARROW: Option<Terminal> = Some(Terminal {
+        width: 40,
+        colours: false,
+    });
+
+    #[test]
+    fn differences_show_what_changed_and_nothing_raw() {
+        let cases: &[(&[u8], &[u8], &str)] = &[
+            (b"a", b"a", "    (the same value)\n"),
+            (b"a\nb\nc", b"b\nc\nd", "  - a\n    b\n    c\n  + d\n"),
+            (
+                b"{\"a\":1}",
+                b"{\"a\":2}",
+                "    {\n  -   \"a\": 1\n  +   \"a\": 2\n    }\n",
+            ),
+            (b"[1]", b"[ 1]", "  - [1]\n  + [ 1]\n"),
+            (b"\x1b[2J\r", b"\xff", "  - \\u{1b}[2J\\r\n  + \\xff\n"),
+        ];
+        for (old, new, wanted) in cases {
+            assert_eq!(difference(Some(old), Some(new), NARROW), *wanted);
+        }
+    }
+
+    #[test]
+    fn a_value_that_expands_too_much_is_not_decoded() {
+        let lines = io::repeat(b'\n').take(MAX_DECODED_BYTES as u64 + 1);
+        let (mut packed, fast) = (Vec::new(), flate2::Compression::fast());
+        flate2::read::GzEncoder::new(lines, fast)
+            .read_to_end(&mut packed)
+            .unwrap();
+        assert_eq!(decoded(&packed), None);
+        let nested = format!(
+            "{}{}0{}",
+            "[".repeat(100),
+            "0,".repeat(20_000),
+            "]".repeat(100)
+        );
+        assert_eq!(decoded(nested.as_bytes()), None);
+    }
+
+    #[test]
+    fn a_terminal_gets_the_changed_part_of_a_large_value() {
+        let [old, new] = ["old", "new"].map(|word| format!("{0}{word}{0}", "x".repeat(500)));
+        let (before, after) = ("x".repeat(20), "x".repeat(11));
+        assert_eq!(
+            difference(Some(old.as_bytes()), Some(new.as_bytes()), NARROW),
+            format!("  - …{before}old{after}…\n  + …{before}new{after}…\n")
+        );
+        let [old, new] = ["a\n", "b\n"].map(|line| line.repeat(2000));
+        let shown = |terminal| difference(Some(old.as_bytes()), Some(new.as_bytes()), terminal);
+        assert!(shown(NARROW).ends_with("  - a\n    … and 3989 more lines\n"));
+        assert_eq!(shown(None).lines().count(), 4001);
+    }
+}

@@ -1,0 +1,246 @@
+//! `log`: lists and follows the changes of all keys, or of a prefix.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use super::Output;
+use super::Row;
+use super::limit;
+use super::origin_json;
+use super::point;
+use super::print_record;
+use crate::context::Context;
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_client::Client;
+use kv_client::history;
+use kv_client::history::Action;
+use kv_client::history::Change;
+use kv_client::history::Feed;
+use kv_client::history::Filter;
+use kv_client::history::Keys;
+use kv_client::history::Point;
+use kv_client::history::Revision;
+
+/// Number of revisions that are fetched at a time before they are printed.
+const PAGE: usize = 1000;
+
+/// In text output, a revision with more changes than this is summarized in one line.
+const MAX_LISTED_CHANGES: usize = 5;
+
+/// Show the latest changes, with time and author
+///
+/// The newest change comes first. A change of more than five keys is one line; `-w json` lists each key.
+/// A time can be '10 minutes ago', 2h, 14:05, '2026-03-01 14:05', or in the format of RFC 3339.
+#[derive(Debug, Args)]
+#[command(override_usage = "log [options] [prefix]")]
+pub struct Log {
+    #[arg(value_name = "prefix")]
+    words: Vec<OsString>,
+
+    /// Only changes by this user, certificate name or IP address
+    #[arg(long, value_name = "string")]
+    author: Option<String>,
+
+    /// Only changes of this type: create, update or delete. Keys that expired with their lease are omitted
+    #[arg(long = "type", value_name = "string")]
+    action: Option<String>,
+
+    /// Only changes from this revision or time on
+    #[arg(long, value_name = "string")]
+    since: Option<String>,
+
+    /// Only changes up to this revision or time
+    #[arg(long, value_name = "string")]
+    until: Option<String>,
+
+    /// Number of revisions to show; 0 means all. The default is 20, or all with --since
+    #[arg(long, value_name = "uint")]
+    limit: Option<u64>,
+
+    /// Print the oldest change first, and then wait for new ones
+    #[arg(long, short = 'f')]
+    follow: bool,
+}
+
+impl Log {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let since = point("since", self.since.as_deref())?;
+        let until = point("until", self.until.as_deref())?;
+        if self.follow && until.is_some() {
+            return Err(Failure::args(
+                "--follow and --until exclude each other: choose one",
+            ));
+        }
+        let action = self.action.as_deref().map(action).transpose()?;
+        let most = limit(self.limit.unwrap_or(if since.is_some() { 0 } else { 20 }));
+        let client = context.client().await?;
+        let mut output = Output::open(context, &client).await?;
+        if self.author.is_some() && !output.has_origins {
+            return Err(Failure::error(format!(
+                "cannot use --author: {}",
+                history::Error::NoTimes
+            )));
+        }
+        let filter = Filter {
+            author: self.author,
+            action,
+            max_changes: if output.is_text {
+                MAX_LISTED_CHANGES
+            } else {
+                usize::MAX
+            },
+            ..Filter::new(Keys::prefix(
+                &parse::bytes(self.words).pop().unwrap_or_default(),
+            ))
+        };
+        let bounds = history::bounds(&client, &filter.keys).await?;
+        let wanted = revision_before(&client, since).await?;
+        let after = wanted.max(bounds.oldest);
+        let mut until = match until {
+            Some(point) => history::revision_at(&client, point)
+                .await?
+                .min(bounds.newest),
+            None => bounds.newest,
+        };
+        if self.follow {
+            output.note_missing_origins();
+            let print = |revisions: &[Revision]| print(revisions, &mut output, context);
+            return follow(&client, &filter, (after, until), most, print).await;
+        }
+        let mut left = most;
+        while left > 0 && until > after {
+            let (page, next) = history::log(&client, &filter, after, until, left.min(PAGE)).await?;
+            print(&page, &mut output, context)?;
+            (until, left) = (next, left - page.len());
+        }
+        let notes = [
+            (left == most, "No changes were found.".into()),
+            (
+                left == most && action == Some(Action::Delete) && output.has_origins,
+                "To also show the keys that expired with their lease, omit --type.".into(),
+            ),
+            (
+                until > after,
+                format!("To show older changes, add --until={until}."),
+            ),
+            (
+                until <= after && wanted < after && after > 1,
+                format!("The changes up to revision {after} are compacted."),
+            ),
+        ];
+        for (_, note) in notes.iter().filter(|note| note.0 && output.is_text) {
+            kv_cli::remark(note);
+        }
+        output.note_missing_origins();
+        Ok(())
+    }
+}
+
+fn action(name: &str) -> Result<Action, Failure> {
+    let mut all = [Action::Create, Action::Update, Action::Delete].into_iter();
+    let found = all.find(|action| action.name() == name);
+    found.ok_or_else(|| Failure::args("invalid --type: expected create, update or delete"))
+}
+
+/// Prints the last `most` revisions up to `newest`, and then each new one.
+async fn follow(
+    client: &Client,
+    filter: &Filter,
+    (mut after, newest): (i64, i64),
+    most: usize,
+    mut print: impl FnMut(&[Revision]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    if most != usize::MAX {
+        let (mut start, mut until, mut left) = (after.max(newest), newest, most);
+        while left > 0 && until > after {
+            let (page, next) = history::log(client, filter, after, until, left).await?;
+            start = page.last().map_or(start, |it| it.revision - 1);
+            (until, left) = (next, left - page.len());
+        }
+        after = start;
+    }
+    let mut feed = Feed::open(client, filter, after, None).await?;
+    while let Some(revisions) = feed.next().await? {
+        print(&revisions)?;
+    }
+    Ok(())
+}
+
+/// Returns the last revision before `--since`, or 0 if the whole history is wanted.
+async fn revision_before(client: &Client, since: Option<Point>) -> history::Result<i64> {
+    match since {
+        None => Ok(0),
+        Some(Point::Revision(revision)) => Ok(revision - 1),
+        Some(time) => match history::revision_at(client, time).await {
+            Err(history::Error::TooEarly) => Ok(0),
+            found => found,
+        },
+    }
+}
+
+fn print(
+    revisions: &[Revision],
+    output: &mut Output,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    if !output.is_text {
+        return revisions
+            .iter()
+            .try_for_each(|it| print_record(context, json(it)));
+    }
+    let mut rows = Vec::new();
+    for revision in revisions {
+        let origin = revision.origin.as_ref();
+        let lease = origin.filter(|origin| origin.lease != 0);
+        let lease = lease.map(|origin| format!(" (lease {})", go::lease_id(origin.lease)));
+        rows.extend(lines(revision, output).into_iter().map(|line| Row {
+            revision: revision.revision,
+            origin,
+            text: line + lease.as_deref().unwrap_or_default(),
+        }));
+    }
+    output.rows("CHANGE", &rows)
+}
+
+fn lines(revision: &Revision, output: &Output) -> Vec<String> {
+    if revision.count > revision.changes.len() {
+        let verb = match revision.deleted {
+            0 => "write",
+            deleted if deleted == revision.count => "delete",
+            _ => "write or delete",
+        };
+        let prefix = output.name(&revision.common_prefix);
+        return vec![format!("{verb} {prefix}* ({} keys)", revision.count)];
+    }
+    let line = |change: &Change| {
+        let line = format!("{} {}", change.action.name(), output.name(&change.key));
+        match change.action {
+            Action::Delete => line,
+            _ => format!("{line} ({})", human_size(change.size as u64)),
+        }
+    };
+    revision.changes.iter().map(line).collect()
+}
+
+fn json(revision: &Revision) -> Json {
+    let change = |change: &Change| {
+        Json::object([
+            ("type", Json::text(change.action.name())),
+            ("key", Json::bytes(&change.key)),
+            ("size", Json::Uint(change.size as u64)),
+        ])
+    };
+    Json::object([
+        ("revision", Json::Int(revision.revision)),
+        (
+            "changes",
+            Json::List(revision.changes.iter().map(change).collect()),
+        ),
+        ("origin", origin_json(revision.origin.as_ref())),
+    ])
+}

@@ -1,0 +1,123 @@
+//! `history`: lists the versions of one key, with their differences.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use super::Output;
+use super::difference::difference;
+use super::limit;
+use super::origin_json;
+use super::print_record;
+use crate::context::Context;
+use kv_api::json::Json;
+use kv_api::mvccpb::KeyValue;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_cli::terminal::Colour;
+use kv_cli::terminal::Terminal;
+use kv_client::history;
+use kv_client::history::Action;
+use kv_client::history::Version;
+
+/// Number of versions that are fetched at a time before they are printed.
+const PAGE: usize = 100;
+
+/// Show the versions of a key, with time, author and differences
+///
+/// The newest version comes first. JSON, gzip and Kubernetes objects are decoded before they are compared. At a
+/// terminal, long differences are cut off; a pipe gets all of them.
+#[derive(Debug, Args)]
+#[command(override_usage = "history [options] <key>")]
+pub struct History {
+    #[arg(value_name = "key")]
+    words: Vec<OsString>,
+
+    /// Number of versions to show; 0 means all
+    #[arg(long, value_name = "uint", default_value = "10")]
+    limit: u64,
+}
+
+impl History {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let Some(key) = parse::bytes(self.words).pop() else {
+            return Err(Failure::args("history needs a key as its argument"));
+        };
+        let client = context.client().await?;
+        let output = Output::open(context, &client).await?;
+        let (mut until, mut left) = (0, limit(self.limit));
+        let last_page = loop {
+            let page = history::versions(&client, &key, until, left.min(PAGE)).await?;
+            for version in &page.versions {
+                let separator = if until == 0 { "" } else { "\n" };
+                (until, left) = (version.revision - 1, left - 1);
+                if !output.is_text {
+                    print_record(context, json(version))?;
+                    continue;
+                }
+                let is_known = until >= page.bounds.oldest;
+                let before = match is_known {
+                    true => history::read(&client, &key, until).await?,
+                    false => None,
+                };
+                context
+                    .write((separator.to_string() + &text(version, before, &output)).as_bytes())?;
+            }
+            if !page.more || left == 0 {
+                break page;
+            }
+        };
+        let oldest = last_page.bounds.oldest;
+        let note = match until {
+            _ if !output.is_text => return Ok(()),
+            0 if oldest > 1 => format!(
+                "This key has not existed since revision {oldest}. Older history is compacted."
+            ),
+            0 => "This key has never existed.".into(),
+            _ if last_page.more => "\nTo show older versions too, add --limit=0.".into(),
+            _ if oldest > 1 => format!("\nThe history before revision {oldest} is compacted."),
+            _ => String::new(),
+        };
+        if !note.is_empty() {
+            kv_cli::remark(note);
+        }
+        output.note_missing_origins();
+        Ok(())
+    }
+}
+
+fn text(version: &Version, before: Option<KeyValue>, output: &Output) -> String {
+    let title = output.title(version.revision, version.origin.as_ref());
+    let kv = version.kv.as_ref();
+    let mut change = Action::of(kv).name().to_string();
+    if let Some(kv) = kv {
+        change += &format!(", {}", human_size(kv.value.len() as u64));
+        if kv.lease != 0 {
+            change += &format!(", lease {}", go::lease_id(kv.lease));
+        }
+    }
+    let (old, new) = (
+        before.as_ref().map(|kv| &kv.value[..]),
+        kv.map(|kv| &kv.value[..]),
+    );
+    let title = Terminal::paint(output.terminal, Colour::Bold, &title);
+    format!(
+        "{title}: {change}\n{}",
+        difference(old, new, output.terminal)
+    )
+}
+
+fn json(version: &Version) -> Json {
+    let kv = version.kv.as_ref();
+    let field = |of: fn(&KeyValue) -> Json| kv.map_or(Json::Null, of);
+    Json::object([
+        ("revision", Json::Int(version.revision)),
+        ("type", Json::text(Action::of(kv).name())),
+        ("size", field(|kv| Json::Uint(kv.value.len() as u64))),
+        ("value", field(|kv| Json::bytes(&kv.value))),
+        ("lease", field(|kv| Json::Int(kv.lease))),
+        ("origin", origin_json(version.origin.as_ref())),
+    ])
+}

@@ -1,0 +1,82 @@
+//! `keys`: lists keys without their values.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use crate::commands::get::key_range;
+use crate::context::Context;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::json::Json;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::parse;
+
+/// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
+const PAGE: i64 = 10_000;
+
+/// List the keys that begin with a prefix, one per line
+///
+/// A * at the end of the prefix is ignored. There are no other wildcards: filter the list with grep.
+#[derive(Debug, Args)]
+#[command(override_usage = "keys [prefix]")]
+pub struct Keys {
+    #[arg(value_name = "prefix")]
+    words: Vec<OsString>,
+}
+
+impl Keys {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let mut prefix = parse::bytes(self.words).pop().unwrap_or_default();
+        prefix.pop_if(|last| *last == b'*');
+        let (key, range_end) = key_range(vec![prefix], true, false)?;
+        let mut request = RangeRequest {
+            key,
+            range_end,
+            limit: PAGE,
+            keys_only: true,
+            ..Default::default()
+        };
+        let kv = context.client().await?.kv();
+        loop {
+            let page = kv.range(request.clone()).await?;
+            let has_more = next_page(&mut request, &page);
+            context.print(&Names(page))?;
+            if !has_more {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Changes `request` to read the page after `page`, at the revision of the first page. Returns false after the last
+/// page.
+pub fn next_page(request: &mut RangeRequest, page: &RangeResponse) -> bool {
+    if request.revision == 0 {
+        request.revision = page.header.unwrap_or_default().revision;
+    }
+    let Some(last) = page.kvs.last().filter(|_| page.more) else {
+        return false;
+    };
+    request.key = [&last.key[..], &[0]].concat();
+    true
+}
+
+struct Names(RangeResponse);
+
+impl Render for Names {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        self.0.kvs.iter().for_each(|kv| page.raw(&kv.key));
+    }
+
+    fn json(&self, hex: bool) -> Json {
+        self.0.json(hex)
+    }
+}

@@ -1,0 +1,405 @@
+//! `lease`: grants, revokes, renews and inspects leases.
+
+use std::ffi::OsStr;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+
+use clap::Args;
+use clap::Subcommand;
+use prost::Message;
+
+use crate::context::Context;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseGrantResponse;
+use kv_api::etcdserverpb::LeaseKeepAliveResponse;
+use kv_api::etcdserverpb::LeaseLeasesResponse;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::LeaseRevokeResponse;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::voice::Voice;
+
+/// Lease related commands
+#[derive(Debug, Args)]
+pub struct Lease {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Creates leases
+    #[command(override_usage = "grant <ttl>")]
+    Grant(Words),
+    /// Revokes leases
+    #[command(override_usage = "revoke <leaseID>")]
+    Revoke(Words),
+    /// Get lease information
+    #[command(override_usage = "timetolive <leaseID> [options]")]
+    Timetolive(TimeToLive),
+    /// List all active leases
+    #[command(override_usage = "list")]
+    List(Words),
+    /// Keeps leases alive (renew)
+    #[command(override_usage = "keep-alive [options] <leaseID>")]
+    KeepAlive(KeepAlive),
+}
+
+#[derive(Debug, Args)]
+struct Words {
+    #[arg(value_name = "argument")]
+    words: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+struct TimeToLive {
+    #[arg(value_name = "leaseID")]
+    words: Vec<OsString>,
+
+    /// Get keys attached to this lease
+    #[arg(long)]
+    keys: bool,
+}
+
+#[derive(Debug, Args)]
+struct KeepAlive {
+    #[arg(value_name = "leaseID")]
+    words: Vec<OsString>,
+
+    /// Renews the lease once, then exits
+    #[arg(long)]
+    once: bool,
+}
+
+impl Lease {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        match self.command {
+            Command::Grant(Words { words }) => grant(words, context).await,
+            Command::Revoke(Words { words }) => revoke(words, context).await,
+            Command::Timetolive(command) => time_to_live(command, context).await,
+            Command::List(_) => {
+                let lease = context.client_without_timeout().await?.lease();
+                let response = lease.list().await.map_err(no_connection)?;
+                context.print(&response)
+            }
+            Command::KeepAlive(command) => keep_alive(command, context).await,
+        }
+    }
+}
+
+async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
+    let [ttl] = &words[..] else {
+        return Err(Failure::args("lease grant command needs TTL argument"));
+    };
+    let ttl = go::parse_int(&ttl.to_string_lossy(), 10)
+        .map_err(|why| Failure::args(format!("bad TTL ({why})")))?;
+    let lease = context.client().await?.lease();
+    let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;
+    let response =
+        response.map_err(|error| Failure::error(format!("failed to grant lease ({error})")))?;
+    context.print(&response)
+}
+
+async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
+    let id = match &words[..] {
+        // For `revoke`, a word that looks like a lease ID is never read as a key. Otherwise an expired ID could revoke
+        // the lease of a key with that name.
+        [word] if let Ok(id) = go::parse_int(&word.to_string_lossy(), 16) => id,
+        _ => one_lease(&words, "lease revoke command needs 1 argument", context).await?,
+    };
+    let lease = context.client().await?.lease();
+    let response = lease.revoke(LeaseRevokeRequest { id }).await;
+    let response =
+        response.map_err(|error| Failure::error(format!("failed to revoke lease ({error})")))?;
+    context.print(&Revoked { id, response })
+}
+
+async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), Failure> {
+    let id = one_lease(
+        &command.words,
+        "lease timetolive command needs lease ID as argument",
+        context,
+    )
+    .await?;
+    let request = LeaseTimeToLiveRequest {
+        id,
+        keys: command.keys,
+    };
+    let lease = context.client_without_timeout().await?.lease();
+    let response = lease.time_to_live(request).await.map_err(no_connection)?;
+    context.print(&Remaining {
+        keys: command.keys,
+        response,
+    })
+}
+
+async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Failure> {
+    let id = one_lease(
+        &command.words,
+        "lease keep-alive command needs lease ID as argument",
+        context,
+    )
+    .await?;
+    let lease = context.client_without_timeout().await?.lease();
+    if command.once {
+        let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
+        return context.print(&response);
+    }
+    let mut renewals = lease.keep_alive(id);
+    while let Some(response) = renewals.next().await {
+        context.print(&response)?;
+    }
+    match context.format()? {
+        Format::Simple => context.line(format_args!(
+            "lease {} expired or revoked.",
+            go::lease_id(id)
+        )),
+        _ => Ok(()),
+    }
+}
+
+async fn one_lease(
+    words: &[OsString],
+    missing: &str,
+    context: &mut Context,
+) -> Result<i64, Failure> {
+    let [word] = words else {
+        return Err(Failure::args(missing));
+    };
+    if let Some(id) = lease_of_key(word, context).await? {
+        return Ok(id);
+    }
+    go::parse_int(&word.to_string_lossy(), 16)
+        .map_err(|why| Failure::args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+}
+
+/// Returns the lease of the key `word`: `kv` accepts a key in place of a lease ID.
+///
+/// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
+/// its ID, and 0 always means no lease.
+pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<i64>, Failure> {
+    /// All commands print lease IDs with this many hexadecimal digits. An argument of that form is always read as a
+    /// lease ID, never as a key.
+    const ID_DIGITS: usize = 16;
+    let id = go::parse_int(&word.to_string_lossy(), 16).ok();
+    let is_id = id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS);
+    if context.voice == Voice::Etcd || word.is_empty() || is_id {
+        return Ok(None);
+    }
+    let client = context.client().await?;
+    // Read the key with its value: with `keys_only`, etcd 3.7 omits the lease.
+    let request = RangeRequest {
+        key: word.as_bytes().to_vec(),
+        ..Default::default()
+    };
+    let lease = client.kv().range(request).await;
+    let lease = lease.map(|it| it.kvs.first().map(|kv| kv.lease));
+    match (id, lease) {
+        (None, lease) => match lease? {
+            None => Err(Failure::args(format!(
+                "{word:?} is neither a key nor a lease ID"
+            ))),
+            Some(0) => Err(Failure::args(format!(
+                "the key {word:?} has no lease, so it does not expire"
+            ))),
+            lease => Ok(lease),
+        },
+        (Some(id), Ok(Some(lease))) if lease != 0 => {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            let exists = client.lease().time_to_live(request).await?.granted_ttl > 0;
+            Ok((!exists).then_some(lease))
+        }
+        // The word is a valid ID, so ignore a failed read: the user may have no permission for a key with this name.
+        (Some(_), _) => Ok(None),
+    }
+}
+
+/// Like etcdctl, `list`, `timetolive` and `keep-alive --once` exit with code 2 if their request fails.
+fn no_connection(error: kv_client::Error) -> Failure {
+    Failure::new(Exit::BadConnection, error)
+}
+
+/// Returns one JSON object with the header's fields followed by `more`.
+fn flat<const N: usize>(header: &Option<ResponseHeader>, more: [(&str, Json); N]) -> Json {
+    let header = header.unwrap_or_default();
+    let mut fields = Json::message("ResponseHeader", &header).into_fields();
+    fields.extend(Json::object(more).into_fields());
+    Json::Object(fields)
+}
+
+fn encoded(header: &Option<ResponseHeader>) -> Vec<u8> {
+    header.unwrap_or_default().encode_to_vec()
+}
+
+impl Render for LeaseGrantResponse {
+    fn simple(&self, page: &mut Page) {
+        page.line(format_args!(
+            "lease {} granted with TTL({}s)",
+            go::lease_id(self.id),
+            self.ttl
+        ));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        page.lease("ID", self.id);
+        page.field("TTL", self.ttl);
+    }
+
+    fn json(&self, _: bool) -> Json {
+        flat(
+            &self.header,
+            [
+                ("ID", Json::Int(self.id)),
+                ("TTL", Json::Int(self.ttl)),
+                ("Error", Json::text(&self.error)),
+            ],
+        )
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        encoded(&self.header)
+    }
+}
+
+struct Revoked {
+    id: i64,
+    response: LeaseRevokeResponse,
+}
+
+impl Render for Revoked {
+    fn simple(&self, page: &mut Page) {
+        page.line(format_args!("lease {} revoked", go::lease_id(self.id)));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.response.header);
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("LeaseRevokeResponse", &self.response)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.response.encode_to_vec()
+    }
+}
+
+struct Remaining {
+    /// True if `--keys` was given.
+    keys: bool,
+    response: LeaseTimeToLiveResponse,
+}
+
+impl Render for Remaining {
+    fn simple(&self, page: &mut Page) {
+        let LeaseTimeToLiveResponse {
+            id,
+            ttl,
+            granted_ttl,
+            keys,
+            ..
+        } = &self.response;
+        let id = go::lease_id(*id);
+        if *granted_ttl == 0 && *ttl == -1 {
+            return page.line(format_args!("lease {id} already expired"));
+        }
+        let mut line =
+            format!("lease {id} granted with TTL({granted_ttl}s), remaining({ttl}s)").into_bytes();
+        if self.keys {
+            line.extend(b", attached keys([");
+            line.extend(keys.join(&b' '));
+            line.extend(b"])");
+        }
+        page.verbatim(&line);
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.response.header);
+        page.lease("ID", self.response.id);
+        page.field("TTL", self.response.ttl);
+        page.field("GrantedTTL", self.response.granted_ttl);
+        for key in &self.response.keys {
+            page.quoted("Key", key);
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let keys = self.response.keys.iter().map(|key| Json::bytes(key));
+        flat(
+            &self.response.header,
+            [
+                ("id", Json::Int(self.response.id)),
+                ("ttl", Json::Int(self.response.ttl)),
+                ("granted-ttl", Json::Int(self.response.granted_ttl)),
+                ("keys", Json::list_or_null(keys.collect())),
+            ],
+        )
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        encoded(&self.response.header)
+    }
+}
+
+impl Render for LeaseLeasesResponse {
+    fn simple(&self, page: &mut Page) {
+        page.line(format_args!("found {} leases", self.leases.len()));
+        for lease in &self.leases {
+            page.line(go::lease_id(lease.id));
+        }
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        self.leases
+            .iter()
+            .for_each(|lease| page.lease("ID", lease.id));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let leases = self.leases.iter();
+        let leases = leases.map(|lease| Json::object([("id", Json::Int(lease.id))]));
+        flat(&self.header, [("leases", Json::List(leases.collect()))])
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        encoded(&self.header)
+    }
+}
+
+impl Render for LeaseKeepAliveResponse {
+    fn simple(&self, page: &mut Page) {
+        page.line(format_args!(
+            "lease {} keepalived with TTL({})",
+            go::lease_id(self.id),
+            self.ttl
+        ));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        page.lease("ID", self.id);
+        page.field("TTL", self.ttl);
+    }
+
+    fn json(&self, _: bool) -> Json {
+        flat(
+            &self.header,
+            [("ID", Json::Int(self.id)), ("TTL", Json::Int(self.ttl))],
+        )
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        encoded(&self.header)
+    }
+}

@@ -1,0 +1,309 @@
+//! `make-mirror`: copies keys to another cluster and follows their changes.
+
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use clap::Args;
+
+use crate::context::Context;
+use crate::input;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::event::EventType;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+use kv_client::Kv;
+use kv_client::prefix_end;
+use kv_net::Dialer;
+use kv_net::tls;
+
+/// Number of keys per range request while the existing keys are copied.
+const PAGE: i64 = 1000;
+
+/// How often the number of copied keys is printed.
+const REPORT_EVERY: Duration = Duration::from_secs(30);
+
+/// Makes a mirror at the destination etcd cluster
+#[derive(Debug, Args)]
+#[command(override_usage = "make-mirror [options] <destination>")]
+pub struct MakeMirror {
+    #[arg(value_name = "destination")]
+    words: Vec<OsString>,
+
+    /// Key-value prefix to mirror
+    #[arg(long, value_name = "string", default_value = "")]
+    prefix: String,
+
+    /// Revision to start from; above 1, only later changes are copied
+    #[arg(long, value_name = "int", default_value = "0")]
+    rev: i64,
+
+    /// Maximum number of operations in a transaction
+    #[arg(long, value_name = "uint", default_value = "128")]
+    max_txn_ops: u64,
+
+    /// Prefix of the keys in the destination cluster, if it is different
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_prefix: String,
+
+    /// Mirror keys without their prefix
+    #[arg(long)]
+    no_dest_prefix: bool,
+
+    /// TLS certificate file for the destination cluster
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_cert: String,
+
+    /// TLS key file for the destination cluster
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_key: String,
+
+    /// CA bundle to verify the destination cluster with
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_cacert: String,
+
+    /// Connect to the destination without TLS
+    #[arg(long, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    dest_insecure_transport: bool,
+
+    /// Log in to the destination as username[:password]
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_user: String,
+
+    /// The password, if --dest-user does not contain it
+    #[arg(long, value_name = "string", default_value = "")]
+    dest_password: String,
+}
+
+impl MakeMirror {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let [destination] = &self.words[..] else {
+            return Err(Failure::args("make-mirror takes one destination argument"));
+        };
+        if !self.dest_prefix.is_empty() && self.no_dest_prefix {
+            return Err(Failure::args(
+                "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
+            ));
+        }
+        let destination = self.destination(&destination.to_string_lossy(), context)?;
+        let source = context.client_without_timeout().await?;
+        let target = Client::connect(destination).await;
+        let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;
+        let copied = Arc::new(AtomicU64::new(0));
+        let mirror = Mirror {
+            source,
+            target: target.with_timeout(None).kv(),
+            prefix: self.prefix.clone().into_bytes(),
+            new_prefix: self.new_prefix(),
+            max_ops: self.max_txn_ops.max(1) as usize,
+            copied: copied.clone(),
+            voice: context.voice,
+        };
+        tokio::select! {
+            outcome = mirror.run(self.rev) => Ok(outcome?),
+            outcome = report(copied) => outcome,
+        }
+    }
+
+    fn new_prefix(&self) -> Vec<u8> {
+        let prefix = match (&self.dest_prefix, self.no_dest_prefix) {
+            (_, true) => "",
+            (prefix, false) if prefix.is_empty() => &self.prefix,
+            (prefix, false) => prefix,
+        };
+        prefix.as_bytes().to_vec()
+    }
+
+    fn destination(
+        &self,
+        endpoint: &str,
+        context: &mut Context,
+    ) -> Result<kv_client::Config, Failure> {
+        let options = tls::Options {
+            cert: self.dest_cert.clone(),
+            key: self.dest_key.clone(),
+            trusted_ca: self.dest_cacert.clone(),
+            ..tls::Options::default()
+        };
+        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
+        let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
+        let (user, password) = match self.dest_user.split_once(':') {
+            _ if !self.dest_password.is_empty() => {
+                (some(&self.dest_user), some(&self.dest_password))
+            }
+            Some((user, password)) => (some(user), some(password)),
+            None if self.dest_user.is_empty() => (None, None),
+            None => {
+                let password = input::ask_password("Destination Password: ")?;
+                (some(&self.dest_user), Some(password))
+            }
+        };
+        Ok(kv_client::Config {
+            endpoints: vec![endpoint.to_string()],
+            dialer,
+            tls: asks || !self.dest_insecure_transport,
+            user,
+            password,
+            token: None,
+            ..context.settings()?.config.clone()
+        })
+    }
+}
+
+/// Prints the number of copied keys periodically. Returns only if printing fails.
+async fn report(copied: Arc<AtomicU64>) -> Result<(), Failure> {
+    loop {
+        tokio::time::sleep(REPORT_EVERY).await;
+        kv_cli::write(format!("{}\n", copied.load(Ordering::Relaxed)).as_bytes())?;
+    }
+}
+
+struct Mirror {
+    source: Client,
+    target: Kv,
+    prefix: Vec<u8>,
+    new_prefix: Vec<u8>,
+    max_ops: usize,
+    copied: Arc<AtomicU64>,
+    voice: Voice,
+}
+
+impl Mirror {
+    /// Copies the existing keys, then every change. Returns only on an error.
+    async fn run(&self, revision: i64) -> kv_client::Result<()> {
+        let revision = match revision {
+            ..=1 => self.copy().await?,
+            later => later - 1,
+        };
+        if progress::is_shown(self.voice) {
+            let copied = self.copied.load(Ordering::Relaxed);
+            kv_cli::remark(format_args!(
+                "Copied {copied} keys at revision {revision}. Copying new changes until you press Ctrl-C."
+            ));
+        }
+        self.follow(revision + 1).await
+    }
+
+    fn range(&self) -> (Vec<u8>, Vec<u8>) {
+        match self.prefix.is_empty() {
+            true => (vec![0], vec![0]),
+            false => (self.prefix.clone(), prefix_end(&self.prefix)),
+        }
+    }
+
+    /// Copies all keys at one revision, and returns that revision.
+    async fn copy(&self) -> kv_client::Result<i64> {
+        let (mut key, range_end) = self.range();
+        let mut revision = 0;
+        let bar = progress::keys(self.voice, "copying", 0);
+        loop {
+            let request = RangeRequest {
+                key: key.clone(),
+                range_end: range_end.clone(),
+                limit: PAGE,
+                revision,
+                ..Default::default()
+            };
+            let page = self.source.kv().range(request).await?;
+            if revision == 0 {
+                revision = page.header.unwrap_or_default().revision;
+                bar.set_length(page.count.max(0) as u64);
+            }
+            for kv in &page.kvs {
+                let request = PutRequest {
+                    key: self.renamed(&kv.key),
+                    value: kv.value.to_vec(),
+                    ..Default::default()
+                };
+                self.target.put(request).await?;
+                self.copied.fetch_add(1, Ordering::Relaxed);
+                bar.inc(1);
+            }
+            match page.kvs.last().filter(|_| page.more) {
+                Some(last) => key = [&last.key[..], &[0]].concat(),
+                None => {
+                    bar.finish_and_clear();
+                    return Ok(revision);
+                }
+            }
+        }
+    }
+
+    /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several if it has more than
+    /// `max_ops` events.
+    async fn follow(&self, start_revision: i64) -> kv_client::Result<()> {
+        let (key, range_end) = self.range();
+        let mut watcher = self.source.watch().start(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            ..Default::default()
+        })?;
+        while let Some(response) = watcher.next().await {
+            let response = response?;
+            if response.compact_revision != 0 {
+                return Err(ApiError::Compacted.into());
+            }
+            let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
+            let changes = response.events.chunk_by(|a, b| revision(a) == revision(b));
+            for change in changes {
+                for part in change.chunks(self.max_ops) {
+                    self.replay(part).await?;
+                }
+            }
+            if response.canceled {
+                break;
+            }
+        }
+        Err(kv_client::Error::Canceled)
+    }
+
+    async fn replay(&self, events: &[Event]) -> kv_client::Result<()> {
+        let request = TxnRequest {
+            success: events.iter().map(|event| self.operation(event)).collect(),
+            ..Default::default()
+        };
+        self.target.txn(request).await?;
+        self.copied
+            .fetch_add(events.len() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn operation(&self, event: &Event) -> RequestOp {
+        let kv = event.kv.clone().unwrap_or_default();
+        let key = self.renamed(&kv.key);
+        let request = match event.r#type() {
+            EventType::Put => Request::RequestPut(PutRequest {
+                key,
+                value: kv.value.to_vec(),
+                ..Default::default()
+            }),
+            EventType::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..Default::default()
+            }),
+        };
+        RequestOp {
+            request: Some(request),
+        }
+    }
+
+    /// Maps a source key to its destination key.
+    fn renamed(&self, key: &[u8]) -> Vec<u8> {
+        let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
+        [&self.new_prefix[..], rest].concat()
+    }
+}

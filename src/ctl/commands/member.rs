@@ -1,0 +1,503 @@
+//! `member`: lists and changes the members of the cluster.
+
+use std::ffi::OsStr;
+use std::ffi::OsString;
+
+use clap::Args;
+use clap::Subcommand;
+use prost::Message;
+
+use crate::context::Context;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::Member as MemberRecord;
+use kv_api::etcdserverpb::MemberAddRequest;
+use kv_api::etcdserverpb::MemberAddResponse;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::MemberListResponse;
+use kv_api::etcdserverpb::MemberPromoteRequest;
+use kv_api::etcdserverpb::MemberRemoveRequest;
+use kv_api::etcdserverpb::MemberUpdateRequest;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_base::text::table::Grid;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::voice::Voice;
+use kv_net::Url;
+
+/// Membership related commands
+#[derive(Debug, Args)]
+pub struct Member {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Adds a member into the cluster
+    #[command(override_usage = "add <memberName> [options]")]
+    Add(Add),
+    /// Removes a member from the cluster
+    #[command(override_usage = "remove <memberID>")]
+    Remove(Words),
+    /// Updates a member in the cluster
+    #[command(override_usage = "update <memberID> [options]")]
+    Update(Update),
+    /// Lists all members in the cluster
+    ///
+    /// In the simple format a line holds, separated by commas: ID, status, name, peer addresses, client
+    /// addresses, is learner.
+    #[command(override_usage = "list")]
+    List(List),
+    /// Promotes a non-voting member in the cluster
+    #[command(override_usage = "promote <memberID>")]
+    Promote(Words),
+}
+
+#[derive(Debug, Args)]
+struct Words {
+    #[arg(value_name = "memberID")]
+    words: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+struct Add {
+    #[arg(value_name = "memberName")]
+    words: Vec<OsString>,
+
+    /// comma separated peer URLs for the new member
+    #[arg(long, value_name = "string", default_value = "")]
+    peer_urls: String,
+
+    /// indicates if the new member is raft learner
+    #[arg(long)]
+    learner: bool,
+}
+
+#[derive(Debug, Args)]
+struct Update {
+    #[arg(value_name = "memberID")]
+    words: Vec<OsString>,
+
+    /// comma separated peer URLs for the updated member
+    #[arg(long, value_name = "string", default_value = "")]
+    peer_urls: String,
+}
+
+#[derive(Debug, Args)]
+struct List {
+    /// Linearizable(l) or Serializable(s)
+    #[arg(long, value_name = "string", default_value = "l")]
+    consistency: String,
+}
+
+impl Member {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        match self.command {
+            Command::Add(command) => command.run(context).await,
+            Command::Remove(Words { words }) => {
+                let id = one_member(context, &words).await?;
+                let cluster = context.client().await?.cluster();
+                let response = cluster.remove(MemberRemoveRequest { id }).await?;
+                context.print(&Changed {
+                    sentence: sentence(id, "removed from", &response.header),
+                    json: Json::message("MemberRemoveResponse", &response),
+                    protobuf: response.encode_to_vec(),
+                })
+            }
+            Command::Update(command) => command.run(context).await,
+            Command::List(command) => command.run(context).await,
+            Command::Promote(Words { words }) => {
+                let id = one_member(context, &words).await?;
+                let cluster = context.client().await?.cluster();
+                let response = cluster.promote(MemberPromoteRequest { id }).await?;
+                context.print(&Changed {
+                    sentence: sentence(id, "promoted in", &response.header),
+                    json: Json::message("MemberPromoteResponse", &response),
+                    protobuf: response.encode_to_vec(),
+                })
+            }
+        }
+    }
+}
+
+impl Add {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let name = match &self.words[..] {
+            [] => return Err(Failure::args("member name not provided")),
+            [name] => name.to_string_lossy().into_owned(),
+            words => return Err(too_many(words)),
+        };
+        if self.peer_urls.is_empty() {
+            return Err(Failure::args("member peer urls not provided"));
+        }
+        let cluster = context.client().await?.cluster();
+        let request = MemberAddRequest {
+            peer_ur_ls: urls(&self.peer_urls)?,
+            is_learner: self.learner,
+        };
+        let response = cluster.add(request).await?;
+        context.print(&Added {
+            name,
+            peer_urls: self.peer_urls,
+            response,
+        })
+    }
+}
+
+impl Update {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let id = one_member(context, &self.words).await?;
+        if self.peer_urls.is_empty() {
+            return Err(Failure::args("member peer urls not provided"));
+        }
+        let cluster = context.client().await?.cluster();
+        let request = MemberUpdateRequest {
+            id,
+            peer_ur_ls: urls(&self.peer_urls)?,
+        };
+        let response = cluster.update(request).await?;
+        context.print(&Changed {
+            sentence: sentence(id, "updated in", &response.header),
+            json: Json::message("MemberUpdateResponse", &response),
+            protobuf: response.encode_to_vec(),
+        })
+    }
+}
+
+impl List {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let linearizable = match self.consistency.as_str() {
+            "l" => true,
+            "s" => false,
+            other => {
+                let other = go::quote(other.as_bytes());
+                return Err(Failure::feature(format!(
+                    "unknown consistency flag {other}"
+                )));
+            }
+        };
+        let cluster = context.client().await?.cluster();
+        let response = cluster.list(MemberListRequest { linearizable }).await?;
+        context.print(&response)
+    }
+}
+
+async fn one_member(context: &mut Context, words: &[OsString]) -> Result<u64, Failure> {
+    let [word] = words else {
+        return Err(Failure::args("member ID is not provided"));
+    };
+    let bad_id = |why| format!("bad member ID arg ({why}), expecting ID in Hex");
+    member_id(context, word, bad_id).await
+}
+
+/// Resolves a member ID or name to an ID. Invoked as `etcdctl`, only an ID is accepted, and `bad_id` turns the parse
+/// error into etcdctl's message.
+pub async fn member_id(
+    context: &mut Context,
+    word: &OsStr,
+    bad_id: impl FnOnce(String) -> String,
+) -> Result<u64, Failure> {
+    let word = &*word.to_string_lossy();
+    let id = go::parse_uint(word, 16);
+    if context.voice == Voice::Etcd {
+        return id.map_err(|why| Failure::args(bad_id(why)));
+    }
+    let cluster = context.client().await?.cluster();
+    let list = cluster.list(MemberListRequest { linearizable: true });
+    let members = list.await?.members;
+    choose(word, id.ok(), &members).map_err(Failure::args)
+}
+
+/// Returns the ID of the member that `word` refers to. A matching ID takes precedence over a matching name.
+fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, String> {
+    if let Some(id) = id.filter(|id| members.iter().any(|member| member.id == *id)) {
+        return Ok(id);
+    }
+    // An empty word must not match a member that was never started, which has no name.
+    let named = members
+        .iter()
+        .filter(|member| !word.is_empty() && member.name == word);
+    let named: Vec<u64> = named.map(|member| member.id).collect();
+    match (&named[..], id) {
+        ([id], _) => Ok(*id),
+        // Pass an unknown ID on, so that the server rejects it.
+        ([], Some(id)) => Ok(id),
+        ([], None) => Err(format!(
+            "no member has the ID or name {word:?}; \"member list\" shows all members"
+        )),
+        (ids, _) => {
+            let ids: Vec<String> = ids.iter().map(|id| format!("{id:x}")).collect();
+            Err(format!(
+                "several members have the name {word:?}; use one of their IDs: {}",
+                ids.join(", ")
+            ))
+        }
+    }
+}
+
+fn too_many(words: &[OsString]) -> Failure {
+    let mut message = "too many arguments".to_string();
+    for word in words.iter().map(|word| word.to_string_lossy()) {
+        if word.to_lowercase().starts_with("http") {
+            message.push_str(&format!(", did you mean --peer-urls={word}"));
+        }
+    }
+    Failure::args(message)
+}
+
+/// Splits and checks peer URLs before anything is sent.
+fn urls(list: &str) -> Result<Vec<String>, Failure> {
+    let urls: Vec<String> = list.split(',').map(|url| url.trim().to_string()).collect();
+    for url in &urls {
+        Url::parse(url).map_err(Failure::error)?;
+    }
+    Ok(urls)
+}
+
+fn sentence(id: u64, what: &str, header: &Option<ResponseHeader>) -> String {
+    let cluster = header.unwrap_or_default().cluster_id;
+    format!("Member {id:16x} {what} cluster {cluster:16x}")
+}
+
+const CHANGE_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
+
+/// The reply to `member remove`, `update` or `promote`.
+struct Changed {
+    sentence: String,
+    json: Json,
+    protobuf: Vec<u8>,
+}
+
+impl Render for Changed {
+    fn formats(&self) -> &'static [Format] {
+        CHANGE_FORMATS
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(&self.sentence);
+    }
+
+    fn json(&self, hex: bool) -> Json {
+        with_ids(self.json.clone(), hex)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.protobuf.clone()
+    }
+}
+
+struct Added {
+    name: String,
+    peer_urls: String,
+    response: MemberAddResponse,
+}
+
+impl Added {
+    /// Returns the value of `--initial-cluster` for the new member.
+    fn initial_cluster(&self) -> String {
+        let new = self.response.member.as_ref().map(|member| member.id);
+        let members = self.response.members.iter().flat_map(|member| {
+            let name = if Some(member.id) == new {
+                &self.name
+            } else {
+                &member.name
+            };
+            member
+                .peer_ur_ls
+                .iter()
+                .map(move |url| format!("{name}={url}"))
+        });
+        members.collect::<Vec<String>>().join(",")
+    }
+}
+
+impl Render for Added {
+    fn formats(&self) -> &'static [Format] {
+        CHANGE_FORMATS
+    }
+
+    fn simple(&self, page: &mut Page) {
+        let member = self.response.member.clone().unwrap_or_default();
+        let how = match member.is_learner {
+            true => "added as learner to",
+            false => "added to",
+        };
+        page.line(sentence(member.id, how, &self.response.header));
+        page.line("");
+        let quoted = |text: &str| go::quote(text.as_bytes());
+        page.line(format_args!("ETCD_NAME={}", quoted(&self.name)));
+        page.line(format_args!(
+            "ETCD_INITIAL_CLUSTER={}",
+            quoted(&self.initial_cluster())
+        ));
+        page.line(format_args!(
+            "ETCD_INITIAL_ADVERTISE_PEER_URLS={}",
+            quoted(&self.peer_urls)
+        ));
+        page.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
+    }
+
+    fn json(&self, hex: bool) -> Json {
+        with_ids(Json::message("MemberAddResponse", &self.response), hex)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.response.encode_to_vec()
+    }
+}
+
+/// Converts the IDs in `json` to hexadecimal if `hex` is true.
+fn with_ids(json: Json, hex: bool) -> Json {
+    match json {
+        Json::Object(fields) if hex => {
+            let fields = fields.into_iter().map(|(name, value)| {
+                let value = match (name.as_str(), value) {
+                    ("cluster_id" | "member_id" | "ID", Json::Uint(id)) => {
+                        Json::text(format!("{id:x}"))
+                    }
+                    (_, value) => with_ids(value, hex),
+                };
+                (name, value)
+            });
+            Json::Object(fields.collect())
+        }
+        Json::List(items) if hex => {
+            Json::List(items.into_iter().map(|item| with_ids(item, hex)).collect())
+        }
+        other => other,
+    }
+}
+
+fn cells(member: &MemberRecord) -> [String; 6] {
+    let status = match member.name.is_empty() {
+        true => "unstarted",
+        false => "started",
+    };
+    [
+        format!("{:x}", member.id),
+        status.to_string(),
+        member.name.clone(),
+        member.peer_ur_ls.join(","),
+        member.client_ur_ls.join(","),
+        member.is_learner.to_string(),
+    ]
+}
+
+impl Render for MemberListResponse {
+    fn formats(&self) -> &'static [Format] {
+        use Format::*;
+        &[Simple, Table, Json, Fields, Protobuf]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        self.members
+            .iter()
+            .for_each(|member| page.line(cells(member).join(", ")));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        for member in &self.members {
+            page.id("ID", member.id);
+            page.quoted("Name", &member.name);
+            member
+                .peer_ur_ls
+                .iter()
+                .for_each(|url| page.quoted("PeerURL", url));
+            member
+                .client_ur_ls
+                .iter()
+                .for_each(|url| page.quoted("ClientURL", url));
+            page.field("IsLearner", member.is_learner);
+            page.line("");
+        }
+    }
+
+    fn table(&self) -> Grid {
+        Grid {
+            heading: &[
+                "ID",
+                "STATUS",
+                "NAME",
+                "PEER ADDRS",
+                "CLIENT ADDRS",
+                "IS LEARNER",
+            ],
+            rows: self
+                .members
+                .iter()
+                .map(|member| cells(member).to_vec())
+                .collect(),
+        }
+    }
+
+    fn brief(&self) -> Grid {
+        let row = |member: &MemberRecord| {
+            let [id, mut status, name, peers, clients, _] = cells(member);
+            if member.is_learner && !name.is_empty() {
+                status = "learner".into();
+            }
+            vec![name, status, id, clients, peers]
+        };
+        let mut rows: Vec<Vec<String>> = self.members.iter().map(row).collect();
+        rows.sort();
+        Grid {
+            heading: &["NAME", "STATUS", "ID", "CLIENT URL", "PEER URL"],
+            rows,
+        }
+    }
+
+    fn json(&self, hex: bool) -> Json {
+        with_ids(Json::message("MemberListResponse", self), hex)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_are_found_by_id_or_name() {
+        let members = [
+            (0xa1, "m1"),
+            (0xc, "b"),
+            (0xb, "m3"),
+            (4, "twin"),
+            (5, "twin"),
+            (6, ""),
+        ];
+        let members = members.map(|(id, name)| MemberRecord {
+            id,
+            name: name.into(),
+            ..MemberRecord::default()
+        });
+        let cases = [
+            ("a1", Ok(0xa1)),
+            ("m1", Ok(0xa1)),
+            // `b` is both the ID of one member and the name of another.
+            ("b", Ok(0xb)),
+            ("123", Ok(0x123)),
+            ("m9", Err("no member has the ID or name \"m9\"")),
+            ("twin", Err("use one of their IDs: 4, 5")),
+            ("", Err("no member has the ID or name \"\"")),
+        ];
+        for (word, expected) in cases {
+            match (
+                choose(word, go::parse_uint(word, 16).ok(), &members),
+                expected,
+            ) {
+                (Err(error), Err(part)) => assert!(error.contains(part), "{error}"),
+                (found, expected) => {
+                    assert_eq!(found.as_ref().ok(), expected.as_ref().ok(), "{word}")
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! One module for each command, with its arguments, its logic and its output.
+
+pub mod alarm;
+pub mod auth;
+pub mod check;
+pub mod compaction;
+pub mod console;
+pub mod defrag;
+pub mod del;
+pub mod doctor;
+pub mod downgrade;
+pub mod du;
+pub mod elect;
+pub mod endpoint;
+pub mod get;
+pub mod history;
+pub mod keys;
+pub mod lease;
+pub mod lock;
+pub mod make_mirror;
+pub mod member;
+pub mod move_leader;
+pub mod put;
+pub mod role;
+pub mod snapshot;
+pub mod top;
+pub mod txn;
+pub mod usage;
+pub mod user;
+pub mod version;
+pub mod watch;

@@ -1,0 +1,95 @@
+//! `move-leader`: transfers leadership to another member.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use prost::Message;
+
+use crate::commands::member::member_id;
+use crate::context::Context;
+use crate::doctor::Cluster;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::MoveLeaderRequest;
+use kv_api::etcdserverpb::MoveLeaderResponse;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::json::Json;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::voice::Voice;
+
+/// Transfers leadership to another etcd cluster member.
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "move-leader <transferee-member-id>",
+    verbatim_doc_comment
+)]
+pub struct MoveLeader {
+    #[arg(value_name = "transferee-member-id")]
+    words: Vec<OsString>,
+}
+
+impl MoveLeader {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let [target] = &self.words[..] else {
+            return Err(Failure::args("move-leader command needs 1 argument"));
+        };
+        let target_id = member_id(context, target, |why| why).await?;
+        let config = context.endpoints_config().await?;
+        let mut endpoints = config.endpoints.clone();
+        if context.voice == Voice::Own {
+            // Only the leader accepts the request. It need not be in `--endpoints`, and other members may be down.
+            let cluster = Cluster::fetch_status(&config).await;
+            let mut nodes = cluster.alive().map(|(node, _)| node);
+            if let Some(leader) = nodes.find(|node| node.id() == cluster.leader()) {
+                endpoints = vec![leader.endpoint.clone()];
+            }
+        }
+        for endpoint in &endpoints {
+            let maintenance = context.client_of(endpoint).await?.maintenance();
+            let status = maintenance.status(StatusRequest {}).await?;
+            let leader = status.leader;
+            if status.header.unwrap_or_default().member_id == leader {
+                let request = MoveLeaderRequest { target_id };
+                let response = maintenance.move_leader(request).await?;
+                return context.print(&Moved {
+                    from: leader,
+                    to: target_id,
+                    response,
+                });
+            }
+        }
+        Err(Failure::args(format!(
+            "no leader endpoint given at [{}]",
+            endpoints.join(" ")
+        )))
+    }
+}
+
+struct Moved {
+    from: u64,
+    to: u64,
+    response: MoveLeaderResponse,
+}
+
+impl Render for Moved {
+    fn formats(&self) -> &'static [Format] {
+        use Format::*;
+        &[Simple, Json, Protobuf]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(format_args!(
+            "Leadership transferred from {:x} to {:x}",
+            self.from, self.to
+        ));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("MoveLeaderResponse", &self.response)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.response.encode_to_vec()
+    }
+}

@@ -1,0 +1,170 @@
+//! `put`: stores one key.
+
+use std::ffi::OsString;
+use std::io::Read;
+
+use clap::Args;
+use prost::Message;
+
+use crate::commands::lease::lease_of_key;
+use crate::context::Context;
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::PutResponse;
+use kv_api::json::Json;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_base::text::parse_duration;
+use kv_cli::diagnostics::Diagnostics;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_cli::progress;
+use kv_cli::voice::OWN;
+
+/// Puts the given key into the store
+///
+/// A value that begins with '-' would be read as a flag; write '--' before it:
+///
+/// $ put <key> -- <value>
+/// $ put -- <key> <value>
+///
+/// Without a value argument the value is read from standard input, to its end, unless
+/// --ignore-value keeps the present one:
+///
+/// $ cat file | put <key>
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "put [options] <key> <value> (<value> can also be given from stdin)",
+    verbatim_doc_comment
+)]
+pub struct Put {
+    #[arg(value_name = "key and value")]
+    words: Vec<OsString>,
+
+    /// lease ID (in hexadecimal) to attach to the key
+    #[arg(long, value_name = "string", default_value = "0")]
+    lease: String,
+
+    /// return the previous key-value pair before modification
+    #[arg(long)]
+    prev_kv: bool,
+
+    /// updates the key using its current value
+    #[arg(long)]
+    ignore_value: bool,
+
+    /// updates the key using its current lease
+    #[arg(long)]
+    ignore_lease: bool,
+
+    /// delete the key after this time: seconds, or a duration such as 10m
+    #[arg(long, value_name = "string", help_heading = OWN)]
+    ttl: Option<String>,
+}
+
+impl Put {
+    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+        let ttl = self.ttl.as_deref().map(ttl_seconds).transpose()?;
+        let has_lease = context.is_typed("lease");
+        if ttl.is_some() && (has_lease || self.ignore_lease) {
+            return Err(Failure::args(
+                "--ttl creates a new lease, so it cannot be combined with --lease or --ignore-lease",
+            ));
+        }
+        if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await? {
+            self.lease = go::lease_id(id);
+        }
+        let reads_value = self.words.len() == 1 && !self.ignore_value;
+        if reads_value && progress::is_shown(context.voice) && context.is_interactive() {
+            kv_cli::remark("Type the value, and end it with Ctrl-D.");
+        }
+        let mut request = self.into_request(&mut context.input())?;
+        let client = context.client().await?;
+        if let Some(ttl) = ttl {
+            // If the put fails, the unused lease expires by itself.
+            let lease = client.lease().grant(LeaseGrantRequest { ttl, id: 0 }).await;
+            request.lease = lease?.id;
+        }
+        let size = request.encoded_len() as u64;
+        let response = client.kv().put(request).await;
+        let response = response.map_err(|error| match error.is(ApiError::RequestTooLarge) {
+            true => Failure::from(error).with_diagnostics(Diagnostics::new(format!(
+                "This request has {}",
+                human_size(size)
+            ))),
+            false => error.into(),
+        })?;
+        context.print(&response)
+    }
+
+    pub fn into_request(self, input: &mut impl Read) -> Result<PutRequest, Failure> {
+        let mut words = parse::bytes(self.words).into_iter();
+        let (key, value) = match (words.next(), words.next()) {
+            (Some(_), Some(_)) if self.ignore_value => {
+                return Err(Failure::args(
+                    "put command needs only 1 argument when 'ignore-value' is set",
+                ));
+            }
+            (Some(key), _) if self.ignore_value => (key, Vec::new()),
+            (Some(key), Some(value)) => (key, value),
+            (Some(key), None) => (key, read_value(input)?),
+            (None, _) => return Err(missing_value()),
+        };
+        let lease = go::parse_int(&self.lease, 16)
+            .map_err(|why| Failure::args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
+        Ok(PutRequest {
+            key,
+            value,
+            lease,
+            prev_kv: self.prev_kv,
+            ignore_value: self.ignore_value,
+            ignore_lease: self.ignore_lease,
+        })
+    }
+}
+
+/// Parses `--ttl`. A duration is rounded up, because leases count whole seconds.
+fn ttl_seconds(text: &str) -> Result<i64, Failure> {
+    let duration = || parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
+    let seconds = text.parse().ok().or_else(duration);
+    seconds.filter(|seconds| *seconds > 0).ok_or_else(|| {
+        Failure::args(format!(
+            "invalid --ttl {text:?}: expected a positive number of seconds, or a duration such as 10m"
+        ))
+    })
+}
+
+fn read_value(input: &mut impl Read) -> Result<Vec<u8>, Failure> {
+    let mut value = Vec::new();
+    match input.read_to_end(&mut value) {
+        Ok(length) if length > 0 => Ok(value),
+        _ => Err(missing_value()),
+    }
+}
+
+fn missing_value() -> Failure {
+    Failure::args("put command needs 1 argument and input from stdin or 2 arguments")
+}
+
+impl Render for PutResponse {
+    fn simple(&self, page: &mut Page) {
+        page.line("OK");
+        self.prev_kv.iter().for_each(|kv| page.key_value(kv));
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+        self.prev_kv.iter().for_each(|kv| page.pair("Prev", kv));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("PutResponse", self)
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}

@@ -1,0 +1,360 @@
+//! `snapshot save`: downloads a server's state to a temporary file, and renames the file when it is complete.
+
+use std::ffi::OsString;
+use std::fs;
+use std::fs::File;
+use std::fs::Metadata;
+use std::fs::OpenOptions;
+use std::fs::TryLockError;
+use std::io;
+use std::io::Seek;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use aws_lc_rs::digest;
+use clap::Args;
+use clap::Subcommand;
+use indicatif::ProgressBar;
+
+use crate::backup_source;
+use crate::context::Context;
+use kv_api::etcdserverpb::SnapshotResponse;
+use kv_api::json::Json;
+use kv_api::snapshot::DIGEST_BYTES;
+use kv_api::snapshot::has_digest;
+use kv_base::text::format_duration;
+use kv_base::text::human_size;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::log;
+use kv_cli::progress;
+use kv_cli::voice;
+use kv_cli::voice::Voice;
+use kv_client::Responses;
+
+/// Manages etcd node snapshots
+#[derive(Debug, Args)]
+pub struct Snapshot {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Stores an etcd node backend snapshot to a given file
+    #[command(
+        override_usage = "save <filename>",
+        after_help = "  etcdctl snapshot save /backup/etcd-snapshot.db\n  \
+                      etcdctl --endpoints=127.0.0.1:3000 snapshot save /backup/etcd-snapshot.db"
+    )]
+    Save(Save),
+}
+
+#[derive(Debug, Args)]
+struct Save {
+    #[arg(value_name = "filename")]
+    words: Vec<OsString>,
+
+    /// Format of the file: `native` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
+    #[arg(long, value_name = "string", default_value = "native", help_heading = voice::OWN)]
+    format: String,
+}
+
+impl Snapshot {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let Command::Save(Save { words, format }) = self.command;
+        let [path] = &words[..] else {
+            return Err(Failure::args(
+                "snapshot save expects one argument <filename>",
+            ));
+        };
+        let format = match (&format[..], context.voice) {
+            ("native", Voice::Etcd) => None,
+            ("native", Voice::Own) => Some("kv"),
+            ("etcd", _) => Some("etcd"),
+            _ => {
+                return Err(Failure::args(format!(
+                    "unknown snapshot format {format:?}: use native or etcd"
+                )));
+            }
+        };
+        let version = save(Path::new(path), format, context).await?;
+        context.line(format_args!("Snapshot saved at {}", path.to_string_lossy()))?;
+        if !version.is_empty() {
+            context.line(format_args!("Server version {version}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Downloads a snapshot to `path`. Returns the server's storage version.
+async fn save(
+    path: &Path,
+    format: Option<&'static str>,
+    context: &mut Context,
+) -> Result<String, Failure> {
+    let mut endpoints = context.endpoints_config().await?.endpoints;
+    match (context.voice, &endpoints[..]) {
+        (Voice::Etcd, _) | (_, []) => {}
+        (Voice::Own, [only]) => backup_source::check(only, &context.settings()?.config).await,
+        (Voice::Own, _) => {
+            endpoints = vec![backup_source::choose(context).await?];
+            context.use_endpoint(&endpoints[0])?;
+        }
+    }
+    let [endpoint] = &endpoints[..] else {
+        return Err(interrupted(format!(
+            "snapshot must be requested to one selected node, not multiple [{}]",
+            endpoints.join(" ")
+        )));
+    };
+    // There is no default timeout, because a snapshot can have any size.
+    let timeout = match context.is_set("command-timeout") {
+        true => Some(context.command_timeout()?),
+        false => None,
+    };
+    let client = context.client().await?.with_timeout(timeout);
+    let part = Part::create(path)?;
+    let voice = context.voice;
+    // On a terminal, a progress bar replaces the log lines.
+    let log_info = |message: &str, fields: &[(&str, String)]| {
+        if !progress::is_shown(voice) {
+            log_info(message, fields);
+        }
+    };
+    log_info(
+        "created temporary db file",
+        &[("path", part.path.display().to_string())],
+    );
+    let start = Instant::now();
+    let maintenance = client.maintenance();
+    let fetch = async {
+        let responses = maintenance.snapshot(format).await;
+        let responses = responses.map_err(|error| interrupted(status_text(&error)))?;
+        let logger = [("logger", "client".to_string())];
+        log_info("opened snapshot stream; downloading", &logger);
+        log_info("fetching snapshot", &[("endpoint", endpoint.clone())]);
+        let bar = progress::bytes(voice, "saving", 0);
+        let filled = part.fill(responses, bar).await;
+        filled.inspect(|_| log_info("completed snapshot read; closing", &logger))
+    };
+    let (mut part, version) = match timeout {
+        Some(timeout) => tokio::time::timeout(timeout, fetch)
+            .await
+            .unwrap_or_else(|_| Err(interrupted("context deadline exceeded")))?,
+        None => fetch.await?,
+    };
+    part.verify()?;
+    let size = part.finish(path)?;
+    let took = format_duration(start.elapsed());
+    log_info(
+        "fetched snapshot",
+        &[
+            ("endpoint", endpoint.clone()),
+            ("size", human_size(size)),
+            ("took", took),
+            ("etcd-version", version.clone()),
+        ],
+    );
+    log_info("saved", &[("path", path.display().to_string())]);
+    Ok(version)
+}
+
+/// The temporary `.part` file. It is removed if it is dropped before `finish` succeeds.
+struct Part {
+    path: PathBuf,
+    file: File,
+    /// SHA-256 of all received bytes except the last 32, which are the server's digest.
+    digest: digest::Context,
+    end: Vec<u8>,
+    finished: bool,
+}
+
+impl Part {
+    fn create(target: &Path) -> Result<Part, Failure> {
+        let mut path = target.as_os_str().to_owned();
+        path.push(".part");
+        let path = PathBuf::from(path);
+        let shown = path.display().to_string();
+        let file = open_exclusive(&path).map_err(|error| {
+            let why = kv_cli::unreadable(&shown, &error);
+            interrupted(format!("could not open {shown} ({why})"))
+        })?;
+        Ok(Part {
+            path,
+            file,
+            digest: digest::Context::new(&digest::SHA256),
+            end: Vec::new(),
+            finished: false,
+        })
+    }
+
+    /// Writes the snapshot stream to the file.
+    async fn fill(
+        mut self,
+        mut responses: Responses<SnapshotResponse>,
+        bar: ProgressBar,
+    ) -> Result<(Part, String), Failure> {
+        let mut version = String::new();
+        loop {
+            let response = responses.next().await;
+            let response = response.map_err(|error| interrupted(status_text(&error)))?;
+            let Some(response) = response else {
+                bar.finish_and_clear();
+                return Ok((self, version));
+            };
+            if version.is_empty() {
+                version = response.version;
+            }
+            bar.inc(response.blob.len() as u64);
+            bar.set_length(bar.position() + response.remaining_bytes);
+            self.write(&response.blob)
+                .map_err(|error| interrupted(kv_cli::reason(&error)))?;
+        }
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.end.extend_from_slice(bytes);
+        let before = self.end.len().saturating_sub(DIGEST_BYTES as usize);
+        self.digest.update(&self.end[..before]);
+        self.end.drain(..before);
+        self.file.write_all(bytes)
+    }
+
+    /// Verifies the length and the digest of the received data.
+    fn verify(&mut self) -> Result<(), Failure> {
+        let size = self.file.stream_position().map_err(refused)?;
+        if !has_digest(size) {
+            return Err(interrupted(format!(
+                "sha256 checksum not found [bytes: {size}]"
+            )));
+        }
+        if self.digest.clone().finish().as_ref() != &self.end[..] {
+            return Err(interrupted(
+                "sha256 checksum does not match the received data; save the snapshot again",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Syncs the file and renames it to `target`. Returns its size.
+    fn finish(&mut self, target: &Path) -> Result<u64, Failure> {
+        let size = self.file.stream_position().map_err(refused)?;
+        self.file.sync_all().map_err(refused)?;
+        fs::rename(&self.path, target).map_err(|error| {
+            let (part, target) = (self.path.display(), target.display());
+            let why = kv_cli::reason(&error);
+            interrupted(format!("could not rename {part} to {target} ({why})"))
+        })?;
+        self.finished = true;
+        // Sync the directory to make the rename durable.
+        let directory = target
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))
+            .and_then(|d| d.sync_all())
+            .map_err(refused)?;
+        Ok(size)
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        if !self.finished {
+            // Ignore errors: the caller reports the earlier failure that left the file unfinished.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Opens and locks a file, so that no other save writes to it. Discards data left by an earlier attempt.
+fn open_exclusive(path: &Path) -> io::Result<File> {
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
+    // Only a lock held by another process is an error, because not every file system supports locks.
+    let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // The previous lock holder may have renamed or removed the file since it was opened here.
+    let id = |file: Metadata| (file.dev(), file.ino());
+    let found = fs::symlink_metadata(path).map(id).ok();
+    if is_taken || found != Some(id(file.metadata()?)) {
+        return Err(io::Error::other(
+            "another process is saving a snapshot to this file",
+        ));
+    }
+    file.set_len(0)?;
+    Ok(file)
+}
+
+/// Formats an error with its gRPC code, even if it is a known etcd API error.
+fn status_text(error: &kv_client::Error) -> String {
+    match error {
+        kv_client::Error::Status { .. } => error.status_text(),
+        other => other.to_string(),
+    }
+}
+
+fn refused(error: io::Error) -> Failure {
+    interrupted(kv_cli::reason(&error))
+}
+
+fn interrupted(message: impl std::fmt::Display) -> Failure {
+    Failure::new(Exit::Interrupted, message)
+}
+
+fn log_info(message: &str, fields: &[(&str, String)]) {
+    let fields = fields.iter();
+    let fields = fields.map(|(name, value)| (name.to_string(), Json::text(value)));
+    log::line("info", "ctl/snapshot.rs", message, fields.collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_renamed_only_if_its_digest_matches() {
+        let name = format!("kv-snapshot-save-{}", std::process::id());
+        let target = std::env::temp_dir().join(name);
+        let sent = [b's'; 1024];
+        let digest = digest::digest(&digest::SHA256, &sent);
+        for damaged in [true, false] {
+            let mut part = Part::create(&target).expect("a file");
+            let mut received = sent;
+            received[700] ^= u8::from(damaged);
+            for piece in received.chunks(500).chain(digest.as_ref().chunks(20)) {
+                part.write(piece).expect("written");
+            }
+            let size = part.verify().and_then(|()| part.finish(&target));
+            let path = part.path.clone();
+            drop(part);
+            assert!(!path.exists());
+            match size {
+                Ok(size) => assert!(!damaged && size == 1024 + DIGEST_BYTES),
+                Err(failure) => assert!(damaged && !target.exists(), "{failure:?}"),
+            }
+        }
+        fs::remove_file(&target).expect("the snapshot was saved");
+    }
+
+    #[test]
+    fn concurrent_saves_to_one_file_are_rejected() {
+        let name = format!("kv-snapshot-alone-{}", std::process::id());
+        let target = std::env::temp_dir().join(name);
+        let left = target.with_extension("part");
+        fs::write(&left, "by an earlier attempt").expect("written");
+        let first = Part::create(&target).expect("a file");
+        assert_eq!(fs::read(&left).expect("the same file"), b"");
+        assert!(Part::create(&target).is_err());
+        assert!(left.exists(), "a rejected save must not remove the file");
+        drop(first);
+        assert!(Part::create(&target).is_ok());
+    }
+}

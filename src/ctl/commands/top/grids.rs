@@ -1,0 +1,127 @@
+//! Tables of member and client statistics.
+
+use std::collections::HashMap;
+
+use crate::doctor::Cluster;
+use crate::doctor::Node;
+use kv_api::etcdserverpb::StatusResponse;
+use kv_base::text::human_size;
+use kv_base::text::table::Grid;
+
+pub fn members(cluster: &Cluster) -> Grid {
+    let row = |node: &Node| match &node.status {
+        Some(status) => figures(cluster, node, status),
+        None => vec![node.endpoint.clone(), "no reply".into()],
+    };
+    let alive = cluster.alive().map(|(node, _)| node);
+    let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+    Grid {
+        heading: &[
+            "MEMBER",
+            "ROLE",
+            "BEHIND",
+            "WRITES/S",
+            "WRITTEN/S",
+            "READS/S",
+            "P99 LATENCY",
+            "DB SIZE",
+            "CERT DAYS",
+            "LOG SYNC",
+            "CPU",
+            "MEMORY",
+            "WATCHERS",
+            "EVENTS/S",
+            "LEASES/S",
+            "VERSION",
+            "RAFT TERM",
+        ],
+        rows: alive.chain(silent).map(row).collect(),
+    }
+}
+
+fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<String> {
+    let rate = |name| {
+        node.rate(name)
+            .map_or(String::new(), |rate| format!("{rate:.0}"))
+    };
+    let now = |name| node.metrics.get(name);
+    let writes = node
+        .rate("etcd_mvcc_put_total")
+        .zip(node.rate("etcd_mvcc_delete_total"));
+    let role = match node.id() {
+        _ if status.leader == 0 => "no leader",
+        Some(id) if id == status.leader => "leader",
+        _ if status.is_learner => "learner",
+        _ => "follower",
+    };
+    let slowest = |name| {
+        let seconds = node
+            .metrics
+            .quantile_of_at_least(1.0, name, 0.99, &node.before);
+        seconds.map_or(String::new(), |seconds| {
+            format!("{:.0} ms", seconds * 1000.0)
+        })
+    };
+    let newest = cluster.alive().map(|(_, status)| status.raft_index).max();
+    let behind = newest
+        .unwrap_or_default()
+        .saturating_sub(status.raft_applied_index);
+    let days = node.certificate_days().map(|(_, days)| days);
+    let memory = now("process_resident_memory_bytes");
+    vec![
+        cluster.name_of(node),
+        role.into(),
+        behind.to_string(),
+        writes.map_or(String::new(), |(puts, deletes)| {
+            format!("{:.0}", puts + deletes)
+        }),
+        node.rate("etcd_debugging_mvcc_total_put_size_in_bytes")
+            .map_or(String::new(), |bytes| human_size(bytes.max(0.0) as u64)),
+        rate("etcd_mvcc_range_total"),
+        slowest("etcd_server_request_duration_seconds"),
+        human_size(status.db_size.max(0) as u64),
+        days.map_or(String::new(), |days| format!("{days:.0}")),
+        slowest("etcd_disk_wal_fsync_duration_seconds"),
+        node.rate("process_cpu_seconds_total")
+            .map_or(String::new(), |cpu| format!("{:.0}%", cpu * 100.0)),
+        memory.map_or(String::new(), |bytes| human_size(bytes as u64)),
+        now("etcd_debugging_mvcc_watcher_total").map_or(String::new(), |all| all.to_string()),
+        rate("etcd_debugging_mvcc_events_total"),
+        rate("etcd_debugging_lease_granted_total"),
+        node.metrics.kv_version().unwrap_or(status.version.clone()),
+        status.raft_term.to_string(),
+    ]
+}
+
+/// Returns each client's calls per second, summed over all members. etcd has no metric per client, so there it returns
+/// the requests of each method that was ever called, including those on streams.
+pub fn clients(cluster: &Cluster) -> Grid {
+    let is_etcd = |(node, _): (&Node, _)| node.metrics.has_prefix("etcd_") && !node.is_kv();
+    let (metric, label, heading): (_, _, &[_]) = match cluster.alive().any(is_etcd) {
+        false => ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"]),
+        true => (
+            "grpc_server_msg_received_total",
+            "grpc_method",
+            &["CALLS/S", "METHOD (etcd does not name its clients)"],
+        ),
+    };
+    let mut rates: HashMap<String, f64> = HashMap::new();
+    for (node, _) in cluster.alive() {
+        let now = node.metrics.by_label(metric, label);
+        let mut before = HashMap::<String, f64>::new();
+        for (name, calls) in node.before.by_label(metric, label) {
+            *before.entry(name).or_default() += calls;
+        }
+        for (name, calls) in now.into_iter().filter(|(_, calls)| *calls > 0.0) {
+            let earlier = before.remove(&name).unwrap_or_default();
+            *rates.entry(name).or_default() += calls - earlier;
+        }
+    }
+    let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
+    rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
+    let row = |(client, rate): (String, f64)| vec![format!("{rate:.0}"), client];
+    Grid {
+        heading,
+        rows: rates.into_iter().map(row).collect(),
+    }
+}

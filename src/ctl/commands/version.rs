@@ -1,0 +1,25 @@
+//! `version`: prints the versions of the program and of its API.
+
+use clap::Args;
+
+use crate::context::Context;
+use kv_cli::about::API_VERSION;
+use kv_cli::about::VERSION;
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+
+/// Prints the version of etcdctl
+#[derive(Debug, Args)]
+#[command(override_usage = "version")]
+pub struct Version;
+
+impl Version {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let name = match context.voice {
+            Voice::Etcd => "etcdctl",
+            Voice::Own => "kv ctl",
+        };
+        context.line(format_args!("{name} version: {VERSION}"))?;
+        context.line(format_args!("API version: {API_VERSION}"))
+    }
+}

@@ -1,0 +1,140 @@
+//! `watch`: prints changes as they happen, and runs a command for each if one is given.
+
+mod interactive;
+mod printer;
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use self::printer::Printer;
+use crate::context::Context;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_base::text::go;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_client::prefix_end;
+
+/// Watches events stream on keys or prefixes
+#[derive(Clone, Debug, Args)]
+#[command(
+    override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]"
+)]
+pub struct Watch {
+    #[arg(value_name = "key or prefix")]
+    words: Vec<OsString>,
+
+    /// Interactive mode
+    #[arg(long, short)]
+    interactive: bool,
+
+    /// Watch on a prefix if prefix is set
+    #[arg(long)]
+    prefix: bool,
+
+    /// Revision to start watching
+    #[arg(long, value_name = "int", default_value = "0")]
+    rev: i64,
+
+    /// get the previous key-value pair before the event happens
+    #[arg(long)]
+    prev_kv: bool,
+
+    /// get periodic watch progress notification from server
+    #[arg(long)]
+    progress_notify: bool,
+}
+
+/// Key and range end from the environment.
+#[derive(Clone, Debug, Default)]
+struct Variables {
+    key: String,
+    range_end: String,
+}
+
+impl Watch {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let variables = Variables {
+            key: context.variable("ETCDCTL_WATCH_KEY").to_string(),
+            range_end: context.variable("ETCDCTL_WATCH_RANGE_END").to_string(),
+        };
+        if variables.key.is_empty() && !variables.range_end.is_empty() {
+            return Err(Failure::args(format!(
+                "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={}",
+                go::quote(variables.range_end.as_bytes())
+            )));
+        }
+        if self.interactive {
+            return interactive::run(variables, context).await;
+        }
+        let (words, command) = self.words(context.dash, &variables)?;
+        let request = self.request(words).map_err(Failure::args)?;
+        let stream = context
+            .client_without_timeout()
+            .await?
+            .with_required_leader()
+            .watch();
+        let watcher = stream.start(request)?;
+        let printer = Printer::new(context)?;
+        printer.follow(watcher, command).await?;
+        Err(Failure::new(
+            Exit::Interrupted,
+            "watch is canceled by the server",
+        ))
+    }
+
+    /// Splits the arguments into the key range to watch and the command to run for each event.
+    fn words(
+        &self,
+        dash: Option<usize>,
+        variables: &Variables,
+    ) -> Result<(Vec<OsString>, Vec<OsString>), Failure> {
+        let mut words = self.words.clone();
+        let command = dash.map(|dash| words.split_off(dash)).unwrap_or_default();
+        if dash.is_some() && command.is_empty() {
+            return Err(Failure::args(
+                "bad number of arguments (found separator --, but no commands)",
+            ));
+        }
+        if variables.key.is_empty() && words.is_empty() && command.is_empty() {
+            return Err(Failure::args(BAD_NUMBER));
+        }
+        if !variables.key.is_empty() {
+            if !words.is_empty() {
+                return Err(Failure::args(
+                    "bad number of arguments (found conflicting environment key)",
+                ));
+            }
+            let given = [&variables.key, &variables.range_end].into_iter();
+            words = given
+                .filter(|word| !word.is_empty())
+                .map(OsString::from)
+                .collect();
+        }
+        Ok((words, command))
+    }
+
+    fn request(&self, words: Vec<OsString>) -> Result<WatchCreateRequest, &'static str> {
+        let (key, range_end) = match &parse::bytes(words)[..] {
+            [] => return Err(BAD_NUMBER),
+            [_, _] if self.prefix => {
+                return Err("`range_end` and `--prefix` are mutually exclusive");
+            }
+            [key, end] => (key.clone(), end.clone()),
+            [key, ..] if self.prefix && key.is_empty() => (vec![0], vec![0]),
+            [key, ..] if self.prefix => (key.clone(), prefix_end(key)),
+            [key, ..] => (key.clone(), Vec::new()),
+        };
+        Ok(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.rev,
+            prev_kv: self.prev_kv,
+            progress_notify: self.progress_notify,
+            ..Default::default()
+        })
+    }
+}
+
+const BAD_NUMBER: &str = "bad number of arguments";

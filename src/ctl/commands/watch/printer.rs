@@ -1,0 +1,189 @@
+//! Prints the responses of a watch, and runs the user's command for each event.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+
+use prost::Message;
+
+use crate::child::exit_text;
+use crate::child::not_started;
+use crate::context::Context;
+use crate::render;
+use crate::render::Page;
+use crate::render::Render;
+use crate::render::RenderOptions;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_api::json::Json;
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::event::EventType;
+use kv_base::text::go;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+
+/// Prints watch responses in the `--write-out` format.
+#[derive(Clone)]
+pub struct Printer {
+    format: Format,
+    render_options: RenderOptions,
+}
+
+impl Printer {
+    pub fn new(context: &mut Context) -> Result<Arc<Printer>, Failure> {
+        Ok(Arc::new(Printer {
+            format: context.format()?,
+            render_options: context.render_options()?,
+        }))
+    }
+
+    /// Prints responses until the watch ends.
+    pub async fn follow(
+        &self,
+        mut watcher: kv_client::Watcher,
+        command: Vec<OsString>,
+    ) -> Result<(), Failure> {
+        while let Some(response) = watcher.next().await {
+            let (response, reason) = match response {
+                Ok(response) => {
+                    let reason = response.canceled.then(|| cancel_reason_of(&response));
+                    (response, reason)
+                }
+                Err(error) => (WatchResponse::default(), Some(error.to_string())),
+            };
+            if let Some(reason) = &reason {
+                kv_cli::remark(format_args!("watch was canceled ({reason})"));
+            }
+            // If a watch is rejected at creation, etcd's client discards everything but the reason.
+            let response = match response.created && response.canceled {
+                true => WatchResponse::default(),
+                false => response,
+            };
+            let revision = response.header.unwrap_or_default().revision;
+            if reason.is_none() && response.events.is_empty() && revision != 0 {
+                kv_cli::write(format!("progress notify: {revision}\n").as_bytes())?;
+            }
+            let shown = Shown {
+                canceled: reason.is_some(),
+                response,
+            };
+            let text =
+                render::render(&shown, self.format, self.render_options).ok_or_else(|| {
+                    let format = self.format.name();
+                    Failure::feature(format!("{format} not supported as output format"))
+                })?;
+            kv_cli::write(&text)?;
+            if !command.is_empty() {
+                for event in &shown.response.events {
+                    run(&command, event, revision).await?;
+                }
+            }
+            if reason.is_some() {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason why the server cancelled a watch.
+fn cancel_reason_of(response: &WatchResponse) -> String {
+    if response.compact_revision != 0 {
+        return ApiError::Compacted.to_string();
+    }
+    match response.cancel_reason.as_str() {
+        "" => ApiError::FutureRev.to_string(),
+        reason => reason.to_string(),
+    }
+}
+
+/// Runs the user's command, and passes the event in environment variables.
+async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), Failure> {
+    let kv = event.kv.clone().unwrap_or_default();
+    let child = tokio::process::Command::new(&command[0])
+        .args(&command[1..])
+        .env("ETCD_WATCH_REVISION", revision.to_string())
+        .env(
+            "ETCD_WATCH_EVENT_TYPE",
+            go::quote(event.r#type().as_str_name().as_bytes()),
+        )
+        .env("ETCD_WATCH_KEY", go::quote(&kv.key))
+        .env("ETCD_WATCH_VALUE", go::quote(&kv.value))
+        .stdin(std::process::Stdio::null())
+        .status()
+        .await;
+    let problem = match child {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => exit_text(status),
+        Err(error) => not_started(&command[0], &error),
+    };
+    let words = command.iter().map(|word| go::quote(word.as_bytes()));
+    let words: Vec<String> = words.collect();
+    kv_cli::remark(format_args!(
+        "command [{}] error ({problem})",
+        words.join(" ")
+    ));
+    Err(Failure::reported(Exit::Error))
+}
+
+/// A watch response to print. `canceled` is also true if the stream failed.
+struct Shown {
+    response: WatchResponse,
+    canceled: bool,
+}
+
+impl Render for Shown {
+    fn simple(&self, page: &mut Page) {
+        for event in &self.response.events {
+            page.line(event.r#type().as_str_name());
+            event.prev_kv.iter().for_each(|kv| page.key_value(kv));
+            page.key_value(&event.kv.clone().unwrap_or_default());
+        }
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.response.header);
+        for event in &self.response.events {
+            page.field("Type", event.r#type().as_str_name());
+            event.prev_kv.iter().for_each(|kv| page.pair("Prev", kv));
+            page.pair("", &event.kv.clone().unwrap_or_default());
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let header = self.response.header.unwrap_or_default();
+        let events = self.response.events.iter().map(event_json);
+        Json::object([
+            ("Header", Json::message("ResponseHeader", &header)),
+            ("Events", Json::list_or_null(events.collect())),
+            ("CompactRevision", Json::Int(self.response.compact_revision)),
+            ("Canceled", Json::Bool(self.canceled)),
+            ("Created", Json::Bool(false)),
+            ("CancelReason", Json::text(&self.response.cancel_reason)),
+        ])
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        let response = WatchResponse {
+            watch_id: 0,
+            created: false,
+            canceled: self.canceled,
+            ..self.response.clone()
+        };
+        response.encode_to_vec()
+    }
+}
+
+fn event_json(event: &Event) -> Json {
+    let mut fields = Vec::new();
+    if event.r#type() != EventType::Put {
+        fields.push(("type".to_string(), Json::Int(event.r#type.into())));
+    }
+    for (name, kv) in [("kv", &event.kv), ("prev_kv", &event.prev_kv)] {
+        if let Some(kv) = kv {
+            fields.push((name.to_string(), Json::of("mvccpb.KeyValue", kv)));
+        }
+    }
+    Json::Object(fields)
+}

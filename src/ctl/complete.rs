@@ -1,0 +1,142 @@
+//! Completion candidates from the cluster: keys by path segment, leases, members, users and roles.
+
+use std::time::Duration;
+
+use crate::flags::Globals;
+use kv_api::etcdserverpb::AuthRoleListRequest;
+use kv_api::etcdserverpb::AuthUserListRequest;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_base::text::go;
+use kv_cli::complete::Candidate;
+use kv_cli::complete::Cursor;
+use kv_cli::complete::keys::MAX_CANDIDATES;
+use kv_cli::complete::keys::keys;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+use kv_client::Config;
+
+/// How long a TAB press waits for the cluster. The candidates received until then are shown.
+const TIMEOUT: Duration = Duration::from_millis(80);
+
+/// The completion timeout if a login is needed. It is longer, because password hashing is deliberately slow.
+const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
+
+/// The word to complete.
+#[derive(Clone, Copy, Debug)]
+pub struct Query<'a> {
+    pub voice: Voice,
+    /// The word's placeholder in the usage line, such as `key`, or the flag that takes the word as its value.
+    pub what: &'a str,
+    /// The part of the word that the user has typed.
+    pub typed: &'a str,
+}
+
+/// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
+pub fn live(voice: Voice, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
+    let env = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let Ok(globals) = Globals::read(&cursor.flags, &env.collect(), false, Voice::Own) else {
+        return Vec::new();
+    };
+    let config = globals.config(&cursor.flags);
+    let (Ok(config), false) = (config, globals.needs_password()) else {
+        return Vec::new();
+    };
+    // `ETCDCTL_COMMAND_TIMEOUT` overrides the default timeouts for completion.
+    let timeout = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
+        Some(_) => globals.command_timeout,
+        None if config.user.is_some() => TIMEOUT_WITH_LOGIN,
+        None => TIMEOUT,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let Ok(runtime) = runtime else {
+        return Vec::new();
+    };
+    let query = Query {
+        voice,
+        what,
+        typed: &cursor.typed,
+    };
+    let found = runtime.block_on(ask(query, config, timeout));
+    runtime.shutdown_background();
+    found
+}
+
+/// Returns the candidates for `query`, from the cluster of `config`.
+pub async fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
+    let mut found = Vec::new();
+    let asking = async {
+        let client = Client::connect(config).await?;
+        fetch(query, &client, &mut found).await
+    };
+    // Ignore errors and timeouts: completion must not print messages while the user types.
+    let _ = tokio::time::timeout(timeout, asking).await;
+    found
+}
+
+async fn fetch(
+    query: Query<'_>,
+    client: &Client,
+    found: &mut Vec<Candidate>,
+) -> kv_client::Result<()> {
+    let Query { voice, what, typed } = query;
+    match what.to_lowercase().as_str() {
+        "key" | "key or prefix" | "prefix" | "range_end" | "end" | "endkey" | "lockname"
+        | "election-name" | "--prefix" => keys(typed, client, found).await?,
+        "leaseid" | "--lease" => {
+            let leases = client.lease().list().await?.leases;
+            found.extend(
+                leases
+                    .iter()
+                    .take(MAX_CANDIDATES)
+                    .map(|lease| Candidate::new(go::lease_id(lease.id), "")),
+            );
+        }
+        "memberid" | "transferee-member-id" => {
+            let members = members(client).await?;
+            found.extend(
+                members
+                    .iter()
+                    .map(|member| Candidate::new(format!("{:x}", member.id), &member.name)),
+            );
+            // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
+            // by name.
+            if voice == Voice::Own && !typed.is_empty() {
+                found.extend(members.iter().map(|it| Candidate::new(&it.name, "")));
+            }
+        }
+        "--endpoints" => {
+            let members = members(client).await?;
+            let urls = members
+                .iter()
+                .flat_map(|member| member.client_ur_ls.iter().map(|url| (url, &member.name)));
+            found.extend(urls.map(|(url, name)| Candidate::new(url, name)));
+        }
+        "user name" | "--user" => {
+            let users = client.auth().user_list(AuthUserListRequest {}).await?;
+            found.extend(users.users.iter().map(|name| Candidate::new(name, "")));
+        }
+        "role name" => {
+            let roles = client.auth().role_list(AuthRoleListRequest {}).await?;
+            found.extend(roles.roles.iter().map(|name| Candidate::new(name, "")));
+        }
+        "revision" | "--rev" => {
+            let status = client.maintenance().status(StatusRequest {}).await?;
+            let revision = status.header.unwrap_or_default().revision;
+            found.push(Candidate::new(revision.to_string(), "latest revision"));
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+async fn members(client: &Client) -> kv_client::Result<Vec<Member>> {
+    let request = MemberListRequest {
+        linearizable: false,
+    };
+    Ok(client.cluster().list(request).await?.members)
+}

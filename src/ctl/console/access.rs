@@ -1,0 +1,208 @@
+//! The console's API calls about users: logging in, reporting the server's features and the user's permissions, and
+//! listing users and roles.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::Code;
+use super::Error;
+use super::Result;
+use super::call::Call;
+use super::call::required;
+use super::values::escape;
+use super::values::id;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission::Type;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AuthRoleGetRequest;
+use kv_api::etcdserverpb::AuthRoleListRequest;
+use kv_api::etcdserverpb::AuthStatusRequest;
+use kv_api::etcdserverpb::AuthUserGetRequest;
+use kv_api::etcdserverpb::AuthUserListRequest;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_client::Auth;
+use kv_client::history;
+use kv_client::history::Keys;
+use kv_client::prefix_end;
+
+/// Timeout for the requests of `session`. It is short, because the web page must open even without a quorum.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for listing users and roles, each of which needs one request. The list is cut off after this time.
+const LIST_TIME: Duration = Duration::from_secs(5);
+/// The console stops listing users and roles once the list has this many permissions, to bound the size of the
+/// response.
+const MAX_PERMISSIONS: usize = 5000;
+
+/// Fails if the user must log in, or if no server answers.
+///
+/// This needs no quorum. It also makes a client with a password replace its expired token.
+pub async fn check_login(call: &Call) -> Result<()> {
+    let request = RangeRequest {
+        key: vec![0],
+        serializable: true,
+        count_only: true,
+        ..Default::default()
+    };
+    match call
+        .client
+        .with_timeout(Some(SESSION_TIMEOUT))
+        .kv()
+        .range(request)
+        .await
+    {
+        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+pub async fn login(call: &Call) -> Result<Value> {
+    if !call.is_member {
+        return Err(Error::new(
+            Code::Invalid,
+            "to log in, start kv console with --user",
+        ));
+    }
+    let request = AuthenticateRequest {
+        name: required(call.params.user.clone(), "user")?,
+        password: required(call.params.password.clone(), "password")?,
+    };
+    Ok(json!({ "token": call.client.auth().authenticate(request).await?.token }))
+}
+
+/// Describes the console, the server and the user. Fields whose value cannot be determined are null.
+pub async fn session(call: &Call) -> Result<Value> {
+    check_login(call).await?;
+    let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
+    let (auth, maintenance) = (client.auth(), client.maintenance());
+    // The user name is only displayed and used to list permissions. The auth token decides what the user can do.
+    let user = match call.is_member {
+        true => call.params.user.clone().or(call.remote.common_name.clone()),
+        false => call.config.user.clone(),
+    };
+    let user = user.filter(|name| !name.is_empty());
+    let all = Keys::prefix(b"");
+    let (status, times, bounds, enabled, users, prefixes) = tokio::join!(
+        maintenance.status(StatusRequest {}),
+        client.revision_at(RevisionAtRequest { wall_time_ms: 0 }),
+        history::bounds(&client, &all),
+        auth.status(AuthStatusRequest {}),
+        auth.user_list(AuthUserListRequest {}),
+        readable_prefixes(&auth, user.as_deref()),
+    );
+    let is_kv = !times
+        .as_ref()
+        .is_err_and(|it| it.code() == tonic::Code::Unimplemented);
+    let is_root = !users.is_err_and(|it| it.is(ApiError::PermissionDenied));
+    // etcd 3.4 cannot report whether authentication is enabled, and etcd 3.5 reports it only to root.
+    let has_auth = enabled.map_or(!is_root || user.is_some(), |it| it.enabled);
+    let (status, times, bounds) = (status.ok(), times.ok(), bounds.ok());
+    let header = status.as_ref().and_then(|it| it.header);
+    let header = header.or(times.as_ref().and_then(|it| it.header));
+    let revision = header.map(|it| it.revision);
+    Ok(json!({
+        "mode": if call.is_member { "member" } else { "local" },
+        "write": call.is_writable,
+        "endpoints": call.config.endpoints,
+        "cluster": header.and_then(|it| id(it.cluster_id)),
+        "origins": is_kv,
+        "auth": has_auth,
+        "user": user.filter(|_| has_auth),
+        "root": is_root,
+        "prefixes": prefixes.unwrap_or_default(),
+        "revision": bounds.map(|it| it.newest).or(revision),
+        "oldest_revision": bounds.map(|it| it.oldest).or(times.as_ref().map(|it| it.oldest_revision)),
+        "oldest_time": times.as_ref().map(|it| it.oldest_time_ms).filter(|time| *time != 0),
+        "keep_history_ms": times.map(|it| it.keep_history_ms),
+    }))
+}
+
+/// Returns the key prefixes that the user's roles can read. The web page offers them to a user who cannot read all
+/// keys, and so cannot list the root of the key tree.
+async fn readable_prefixes(auth: &Auth, user: Option<&str>) -> kv_client::Result<Vec<String>> {
+    let Some(user) = user else {
+        return Ok(Vec::new());
+    };
+    let mut prefixes = Vec::new();
+    for role in roles_of(auth, user)
+        .await?
+        .iter()
+        .filter(|role| *role != "root")
+    {
+        let readable = permissions_of(auth, role).await?.into_iter();
+        let readable = readable.filter(|it| it.perm_type() != Type::Write);
+        prefixes.extend(readable.filter_map(|it| prefix_of(&it).map(escape)));
+        prefixes.truncate(MAX_PERMISSIONS);
+    }
+    prefixes.sort();
+    prefixes.dedup();
+    Ok(prefixes)
+}
+
+async fn roles_of(auth: &Auth, user: &str) -> kv_client::Result<Vec<String>> {
+    Ok(auth
+        .user_get(AuthUserGetRequest { name: user.into() })
+        .await?
+        .roles)
+}
+
+async fn permissions_of(auth: &Auth, role: &str) -> kv_client::Result<Vec<Permission>> {
+    Ok(auth
+        .role_get(AuthRoleGetRequest { role: role.into() })
+        .await?
+        .perm)
+}
+
+fn prefix_of(permission: &Permission) -> Option<&[u8]> {
+    match (&permission.key[..], &permission.range_end[..]) {
+        ([] | [0], [0]) => Some(b""),
+        (key, end) => (prefix_end(key) == end).then_some(key),
+    }
+}
+
+fn describe(permission: &Permission) -> Value {
+    let prefix = prefix_of(permission);
+    let kind = match permission.range_end[..] {
+        _ if prefix.is_some() => "prefix",
+        [] => "key",
+        [0] => "from",
+        _ => "range",
+    };
+    json!({
+        "type": permission.perm_type().as_str_name().to_lowercase(),
+        "kind": kind,
+        "key": escape(prefix.unwrap_or(&permission.key)),
+        "end": escape(&permission.range_end),
+    })
+}
+
+pub async fn users_and_roles(call: &Call) -> Result<Value> {
+    let (auth, deadline) = (call.client.auth(), Instant::now() + LIST_TIME);
+    let user_names = auth.user_list(AuthUserListRequest {}).await?.users;
+    let role_names = auth.role_list(AuthRoleListRequest {}).await?.roles;
+    let enabled = auth.status(AuthStatusRequest {}).await;
+    let (mut users, mut roles, mut left) = (Vec::new(), Vec::new(), MAX_PERMISSIONS);
+    for name in role_names.iter().take_while(|_| Instant::now() < deadline) {
+        let permissions = permissions_of(&auth, name).await?;
+        let Some(rest) = left.checked_sub(permissions.len()) else {
+            break;
+        };
+        left = rest;
+        roles.push(json!({ "name": name, "permissions": Vec::from_iter(permissions.iter().map(describe)) }));
+    }
+    for name in user_names.iter().take_while(|_| Instant::now() < deadline) {
+        users.push(json!({ "name": name, "roles": roles_of(&auth, name).await? }));
+    }
+    Ok(json!({
+        "enabled": enabled.map_or(call.client.login_token().is_some(), |it| it.enabled),
+        "truncated": users.len() < user_names.len() || roles.len() < role_names.len(),
+        "users": users,
+        "roles": roles,
+    }))
+}

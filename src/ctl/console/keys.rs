@@ -1,0 +1,455 @@
+//! The calls that list, search, read and write keys, and those that list leases.
+
+use std::cmp::Reverse;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::Value;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::Code;
+use super::Error;
+use super::Result;
+use super::WORK_TIME;
+use super::call::Call;
+use super::call::Params;
+use super::call::required;
+use super::values;
+use super::values::escape;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::response_op::Response;
+use kv_api::mvccpb::KeyValue;
+use kv_client::history;
+use kv_client::history::Keys;
+use kv_client::history::Pages;
+use kv_net::memory::Kind;
+
+/// The default and the maximum number of items in a response.
+const ITEMS: usize = 200;
+const MAX_ITEMS: usize = 1000;
+
+/// Number of leases in one response.
+const PAGE_LEASES: usize = 100;
+/// Maximum number of attached keys that are listed for each lease.
+const KEYS_PER_LEASE: usize = 5;
+
+/// Maximum length of a separator or search query. It is limited because matching compares the pattern at every
+/// position.
+const MAX_PATTERN_BYTES: usize = 256;
+
+/// A folder or a key directly below a prefix.
+#[derive(PartialEq, Eq)]
+struct Child {
+    /// The whole key, or the prefix of the folder with its separator.
+    key: Vec<u8>,
+    is_folder: bool,
+}
+
+impl Child {
+    /// Returns the child of `prefix` that contains `key`. As in `kv du`, a separator at the start of a key ends no
+    /// folder: otherwise the folder `/` would hide all keys.
+    fn of(key: &[u8], prefix: &[u8], separator: &[u8]) -> Child {
+        let mut starts = prefix.len().max(1)..key.len();
+        let at = starts.find(|at| !separator.is_empty() && key[*at..].starts_with(separator));
+        Child {
+            key: key[..at.map_or(key.len(), |at| at + separator.len())].to_vec(),
+            is_folder: at.is_some(),
+        }
+    }
+
+    fn add_to(&self, mut item: Value, prefix: &[u8]) -> Value {
+        item["folder"] = self.is_folder.into();
+        item["key"] = escape(&self.key).into();
+        item["name"] = escape(self.key.get(prefix.len()..).unwrap_or_default()).into();
+        item
+    }
+}
+
+fn separator(params: &Params) -> Result<&[u8]> {
+    let separator = params.separator.as_deref().unwrap_or(b"/");
+    required(
+        Some(separator).filter(|it| it.len() <= MAX_PATTERN_BYTES),
+        "separator",
+    )
+}
+
+/// Returns a paged reader over the keys with the requested prefix. It starts at the cursor that the browser sent.
+fn pages(call: &Call) -> Pages {
+    let mut keys = Keys::prefix(call.params.prefix());
+    keys.key = keys
+        .key
+        .max(call.params.cursor.as_deref().unwrap_or_default().to_vec());
+    Pages::new(&call.client, &keys, 0)
+}
+
+/// Lists the folders and keys directly below a prefix. Reads at most one page of keys from each folder, and skips the
+/// rest of the folder.
+///
+/// Each range response counts the keys from its start to the end of the prefix. The difference between these counts for
+/// two adjacent folders is the number of keys in the first one. So counting needs no extra requests.
+pub async fn tree(call: &Call) -> Result<Value> {
+    let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
+    let limit = call.params.limit.unwrap_or(ITEMS).clamp(1, MAX_ITEMS);
+    let (mut scan, deadline) = (pages(call).keys_only(limit + 1), Instant::now() + WORK_TIME);
+    // For each folder or key: its JSON description, and the number of keys from its first key to the end of the prefix.
+    let mut children: Vec<(Child, Value, i64)> = Vec::new();
+    let (mut bytes, mut is_full) = (0, false);
+    let is_complete = loop {
+        let page = scan.page().await?;
+        for (at, kv) in page.kvs.iter().enumerate() {
+            let child = Child::of(&kv.key, prefix, separator);
+            if !is_full && children.last().is_none_or(|last| last.0 != child) {
+                bytes += child.key.len();
+                let item = if child.is_folder {
+                    json!({})
+                } else {
+                    values::entry(kv, false)
+                };
+                children.push((child, item, page.count - at as i64));
+                is_full = children.len() > limit || children.len() > 1 && bytes > super::CALL_BYTES;
+            }
+        }
+        let Some((last, ..)) = children.last() else {
+            break true;
+        };
+        if is_full {
+            break false;
+        }
+        if !page.more || last.is_folder && !scan.skip(&last.key) {
+            break true;
+        }
+        if children.len() > 1 && Instant::now() >= deadline {
+            break false;
+        }
+    };
+    let total = children.first().map_or(0, |first| first.2);
+    // The last folder's key count is not known yet, so the next response starts with that folder.
+    let next = children.pop_if(|_| !is_complete);
+    let mut later = next.as_ref().map_or(0, |next| next.2);
+    let mut items = Vec::new();
+    for (child, mut item, from_here) in children.into_iter().rev() {
+        if child.is_folder {
+            item["count"] = (from_here - later).into();
+        }
+        items.push(child.add_to(item, prefix));
+        later = from_here;
+    }
+    items.reverse();
+    let cursor = next.map(|next| escape(&next.0.key));
+    Ok(json!({ "revision": scan.revision(), "total": total, "items": items, "cursor": cursor }))
+}
+
+/// Calls `visit` for each key until it returns false or the call's time limit is reached. Returns the progress of the
+/// scan, and the cursor at which to continue.
+async fn visit_keys(
+    call: &Call,
+    keys_only: bool,
+    mut visit: impl FnMut(&KeyValue) -> bool,
+) -> Result<Value> {
+    let mut scan = match keys_only {
+        true => pages(call).keys_only(usize::MAX),
+        false => pages(call),
+    };
+    let (mut scanned, deadline) = (0, Instant::now() + WORK_TIME);
+    loop {
+        let page = scan.page().await?;
+        let stop = page.kvs.iter().position(|kv| !visit(kv));
+        let visited = stop.map_or(page.kvs.len(), |at| at + 1);
+        let remaining = page.count - visited as i64;
+        scanned += visited;
+        if remaining <= 0 || stop.is_some() || Instant::now() >= deadline {
+            let next = page
+                .kvs
+                .get(visited)
+                .map_or(scan.position(), |kv| &kv.key[..]);
+            let cursor = (remaining > 0).then(|| escape(next));
+            return Ok(json!({ "scanned": scanned, "remaining": remaining, "cursor": cursor }));
+        }
+    }
+}
+
+pub async fn search(call: &Call) -> Result<Value> {
+    let query = call.params.query.as_deref();
+    let query = required(
+        query.filter(|it| (1..=MAX_PATTERN_BYTES).contains(&it.len())),
+        "query",
+    )?;
+    let contains = |bytes: &[u8]| {
+        bytes
+            .windows(query.len())
+            .any(|it| it.eq_ignore_ascii_case(query))
+    };
+    let in_values = call.params.values == Some(true);
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    let visit = |kv: &KeyValue| {
+        if contains(&kv.key) || contains(&kv.value) {
+            items.push(values::entry(kv, in_values));
+            bytes += kv.key.len();
+        }
+        items.len() < ITEMS && bytes < super::CALL_BYTES
+    };
+    let mut found = visit_keys(call, !in_values, visit).await?;
+    found["items"] = items.into();
+    Ok(found)
+}
+
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    count: usize,
+    bytes: usize,
+    writes: i64,
+}
+
+impl Usage {
+    fn add(&mut self, other: Usage) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+        self.writes += other.writes;
+    }
+
+    fn to_json(self) -> Value {
+        json!({ "key": null, "count": self.count, "bytes": self.bytes, "writes": self.writes })
+    }
+}
+
+/// Sums the sizes of keys and values for each folder or key directly below a prefix. One call may scan only some of the
+/// keys. The browser adds up the results of several calls.
+pub async fn usage(call: &Call) -> Result<Value> {
+    let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
+    let (mut children, mut others) = (Vec::<(Child, Usage)>::new(), Usage::default());
+    let mut keep_largest = |children: &mut Vec<(Child, Usage)>| {
+        children.sort_by_key(|(_, usage)| Reverse(usage.bytes));
+        children
+            .drain(ITEMS.min(children.len())..)
+            .for_each(|(_, usage)| others.add(usage));
+    };
+    let visit = |kv: &KeyValue| {
+        let child = Child::of(&kv.key, prefix, separator);
+        if children.last().is_none_or(|last| last.0 != child) {
+            if children.len() >= MAX_ITEMS {
+                keep_largest(&mut children);
+            }
+            children.push((child, Usage::default()));
+        }
+        let (count, bytes, writes) = (1, kv.key.len() + kv.value.len(), kv.version);
+        let (child, usage) = children.last_mut().expect("pushed above");
+        usage.add(Usage {
+            count,
+            bytes,
+            writes,
+        });
+        // Stop the scan at a very long key, so that the response stays small.
+        child.key.len() <= super::CALL_BYTES / MAX_ITEMS * 4
+    };
+    let mut found = visit_keys(call, false, visit).await?;
+    keep_largest(&mut children);
+    let items = children
+        .iter()
+        .map(|(child, usage)| child.add_to(usage.to_json(), prefix));
+    found["items"] = items
+        .chain((others.count > 0).then(|| others.to_json()))
+        .collect();
+    Ok(found)
+}
+
+async fn read(call: &Call, revision: i64) -> Result<(Option<KeyValue>, i64)> {
+    let request = RangeRequest {
+        key: call.params.key()?.to_vec(),
+        revision,
+        ..Default::default()
+    };
+    let mut response = call.client.kv().range(request).await?;
+    Ok((
+        response.kvs.pop(),
+        response.header.unwrap_or_default().revision,
+    ))
+}
+
+pub async fn get(call: &Call) -> Result<Value> {
+    let (kv, revision) = read(call, call.params.revision.unwrap_or(0)).await?;
+    let Some(kv) = kv else {
+        return Ok(
+            json!({ "revision": revision, "entry": null, "value": null, "origin": null, "ttl": null }),
+        );
+    };
+    let origins = history::origins(&call.client, &[(&kv.key[..], kv.mod_revision)]).await?;
+    let request = LeaseTimeToLiveRequest {
+        id: kv.lease,
+        keys: false,
+    };
+    let ttl = match kv.lease {
+        0 => None,
+        _ => call.client.lease().time_to_live(request).await.ok(),
+    };
+    let mut memory = call.remote.memory.charge(Kind::Responses);
+    Ok(json!({
+        "revision": revision,
+        "entry": values::entry(&kv, true),
+        "value": values::value(&kv.value, &mut memory),
+        "origin": values::origin(origins[0].as_ref()),
+        "ttl": ttl.map(|it| it.ttl).filter(|ttl| *ttl >= 0),
+    }))
+}
+
+/// Writes a key if it still has the revision that the user saw. The key keeps its lease.
+pub async fn put(call: &Call) -> Result<Value> {
+    let params = &call.params;
+    let (key, seen) = (
+        params.key()?,
+        required(params.mod_revision, "mod_revision")?,
+    );
+    let value = match (&params.text, &params.base64) {
+        (Some(text), None) => text.clone().into_bytes(),
+        (None, Some(encoded)) => required(BASE64_STANDARD.decode(encoded).ok(), "base64")?,
+        _ => {
+            return Err(Error::new(
+                Code::Invalid,
+                "this call needs either text or base64",
+            ));
+        }
+    };
+    let put = Request::RequestPut(PutRequest {
+        key: key.to_vec(),
+        value,
+        ignore_lease: seen != 0,
+        ..Default::default()
+    });
+    let response = write_if(call, Keys::one(key), (CompareResult::Equal, seen), put).await?;
+    Ok(json!({ "revision": response.header.unwrap_or_default().revision }))
+}
+
+/// Deletes a key if it still has the revision that the user saw, or a prefix if no key in it is newer than that.
+pub async fn delete(call: &Call) -> Result<Value> {
+    let (params, keys) = (&call.params, call.params.keys()?);
+    let condition = match params.key {
+        Some(_) => (
+            CompareResult::Equal,
+            required(params.mod_revision, "mod_revision")?,
+        ),
+        None => (
+            CompareResult::Less,
+            required(params.revision, "revision")?.saturating_add(1),
+        ),
+    };
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest {
+        key: keys.key.clone(),
+        range_end: keys.end.clone(),
+        prev_kv: false,
+    });
+    let mut response = write_if(call, keys, condition, delete).await?;
+    let deleted = match response.responses.pop().and_then(|it| it.response) {
+        Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
+        _ => 0,
+    };
+    Ok(json!({ "revision": response.header.unwrap_or_default().revision, "deleted": deleted }))
+}
+
+/// Runs `write` in a transaction, if the mod revision of each of `keys` passes the given comparison.
+async fn write_if(
+    call: &Call,
+    keys: Keys,
+    (result, revision): (CompareResult, i64),
+    write: Request,
+) -> Result<TxnResponse> {
+    let newer = RangeRequest {
+        min_mod_revision: revision,
+        keys_only: true,
+        limit: 1,
+        ..keys.at(0)
+    };
+    let mut request = TxnRequest {
+        compare: vec![Compare {
+            result: result.into(),
+            target: CompareTarget::Mod.into(),
+            key: keys.key,
+            range_end: keys.end,
+            target_union: Some(TargetUnion::ModRevision(revision)),
+        }],
+        success: vec![RequestOp {
+            request: Some(write),
+        }],
+        failure: Vec::new(),
+    };
+    let kv = call.client.kv();
+    let response = match kv.txn(request.clone()).await {
+        // kv rejects a transaction that compares a range of 100,000 keys. So check the keys with a separate read, just
+        // before the transaction.
+        Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
+            request.compare.clear();
+            match kv.range(newer).await?.kvs.is_empty() {
+                true => Some(kv.txn(request).await?),
+                false => None,
+            }
+        }
+        response => Some(response?),
+    };
+    let conflict = "another client has changed the data in the meantime; nothing was written";
+    let response = response.filter(|it| it.succeeded);
+    response.ok_or_else(|| Error::new(Code::Conflict, conflict))
+}
+
+pub async fn leases(call: &Call) -> Result<Value> {
+    let first = call.params.cursor_number()?.unwrap_or(i64::MIN);
+    let mut leases = call.client.lease().list().await?.leases;
+    let (total, deadline) = (leases.len(), Instant::now() + WORK_TIME);
+    leases.retain(|lease| lease.id >= first);
+    leases.sort_unstable_by_key(|lease| lease.id);
+    let (mut items, mut cursor) = (Vec::new(), None);
+    for (at, lease) in leases.iter().enumerate() {
+        if at == PAGE_LEASES || at > 0 && Instant::now() > deadline {
+            cursor = Some(lease.id.to_string());
+            break;
+        }
+        items.extend(describe_lease(call, lease.id, KEYS_PER_LEASE).await?);
+    }
+    Ok(json!({ "total": total, "items": items, "cursor": cursor }))
+}
+
+pub async fn lease(call: &Call) -> Result<Value> {
+    let lease = describe_lease(call, call.params.id()? as i64, MAX_ITEMS).await?;
+    lease.ok_or_else(|| Error::new(Code::NotFound, "this lease has expired or was revoked"))
+}
+
+/// Describes a lease as JSON. Returns `None` if the lease has expired or was revoked.
+async fn describe_lease(call: &Call, id: i64, max_keys: usize) -> Result<Option<Value>> {
+    let ask = async |keys| {
+        call.client
+            .lease()
+            .time_to_live(LeaseTimeToLiveRequest { id, keys })
+            .await
+    };
+    let (mut lease, has_keys) = match ask(true).await {
+        Err(error) if error.is(ApiError::PermissionDenied) => (ask(false).await?, false),
+        lease => (lease?, true),
+    };
+    lease.keys.sort_unstable();
+    let keys = Vec::from_iter(
+        lease
+            .keys
+            .iter()
+            .take(max_keys)
+            .map(|key| values::abbreviate(key)),
+    );
+    Ok((lease.granted_ttl > 0).then(|| {
+        json!({
+            "id": values::id(id as u64),
+            "ttl": lease.ttl.max(0),
+            "granted": lease.granted_ttl,
+            "count": has_keys.then_some(lease.keys.len()),
+            "keys": keys,
+        })
+    }))
+}

@@ -1,0 +1,236 @@
+//! The calls about the cluster: its members, the findings of [`crate::doctor`], and maintenance.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use serde_json::json;
+
+use super::Code;
+use super::Error;
+use super::Result;
+use super::access::check_login;
+use super::call::Call;
+use super::call::required;
+use super::values;
+use crate::doctor;
+use crate::doctor::Cluster;
+use crate::doctor::Node;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::MoveLeaderRequest;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::kvpb::RevisionAtRequest;
+use kv_cli::advice;
+use kv_client::Client;
+use kv_client::Config;
+
+/// Timeout for a leadership transfer. A leader aborts the transfer after an election timeout, which can be several
+/// seconds.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the configuration for connections to single members. It has the client's token, so they need no login.
+async fn config(call: &Call) -> Result<Config> {
+    match check_login(call).await {
+        Err(error) if error.code == Code::Login => Err(error),
+        _ => Ok(Config {
+            token: call.client.login_token().or(call.config.token.clone()),
+            ..call.config.clone()
+        }),
+    }
+}
+
+/// Queries all members with `ask`, and also returns the client configuration that was used. If a member has forgotten
+/// the auth token, `kv console` logs in again, and a console inside a member fails.
+async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
+    let first = config(call).await?;
+    let cluster = ask(&first).await;
+    // Do not log in again if the token is a JWT, recognised by its two dots. A member rejects a JWT if the members have
+    // different signing keys, and a new login does not fix that.
+    if !cluster.rejects_token()
+        || first
+            .token
+            .as_ref()
+            .is_some_and(|it| it.matches('.').count() == 2)
+    {
+        return Ok((cluster, first));
+    }
+    if call.is_member {
+        return Err(ApiError::InvalidAuthToken.into());
+    }
+    // Without a quorum the login fails, and the member is reported with its error.
+    let _ = call.client.login().await;
+    let second = config(call).await?;
+    Ok((ask(&second).await, second))
+}
+
+/// Marks the servers that a console inside a member cannot query. That console has neither the user's client
+/// certificate nor the user's CA bundle, and it must not use the member's own certificate.
+fn mark_hidden(call: &Call, cluster: &mut Cluster) {
+    for node in cluster.nodes.iter_mut().filter(|_| call.is_member) {
+        node.is_hidden |=
+            node.refusal == Some(ApiError::UserEmpty) || advice::on_tls(&node.problem).is_some();
+    }
+}
+
+fn report(cluster: &Cluster) -> Value {
+    let (findings, summary) = (doctor::examine(cluster), cluster.summary());
+    let findings = findings.iter().map(|(name, finding)| {
+        json!({
+            "condition": name,
+            "level": finding.level.name(),
+            "problem": finding.problem,
+            "evidence": finding.evidence,
+            "fix": finding.fix,
+        })
+    });
+    json!({ "summary": summary, "findings": Vec::from_iter(findings) })
+}
+
+pub async fn list(call: &Call) -> Result<Value> {
+    let (mut cluster, _) = query(call, Cluster::sample).await?;
+    mark_hidden(call, &mut cluster);
+    let silent = || cluster.nodes.iter().filter(|node| node.status.is_none());
+    let node_of = |member: &Member| {
+        let answering = cluster
+            .nodes
+            .iter()
+            .find(|node| node.id() == Some(member.id));
+        answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
+    };
+    let members = cluster.members.iter();
+    let mut members = Vec::from_iter(members.map(|it| describe(&cluster, Some(it), node_of(it))));
+    if members.is_empty() {
+        members.extend(
+            cluster
+                .nodes
+                .iter()
+                .map(|node| describe(&cluster, None, Some(node))),
+        );
+    }
+    members.sort_by_key(|member| member["name"].to_string());
+    let alarms = cluster.alarms.iter().map(|alarm| {
+        let (id, kind) = (alarm.member_id, alarm.alarm().as_str_name());
+        json!({ "member": values::id(id), "name": cluster.name(id), "type": kind })
+    });
+    let mut report = report(&cluster);
+    report["revision"] = cluster.revision().into();
+    report["leader"] = cluster.leader().and_then(values::id).into();
+    report["alarms"] = alarms.collect();
+    report["members"] = members.into();
+    Ok(report)
+}
+
+/// Describes a member and the state of its server (`node`) as JSON. `node` is `None` for a member that was never
+/// started. `member` is `None` if no server has returned the member list.
+fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
+    let status = node.and_then(|node| node.status.as_ref());
+    let id = member.map(|member| member.id).or(node.and_then(Node::id));
+    let role = match status {
+        None if node.is_some_and(|node| node.is_hidden) => "unknown",
+        None => "unreachable",
+        Some(status) if status.leader == 0 => "no leader",
+        Some(status) if Some(status.leader) == id => "leader",
+        Some(status) if status.is_learner => "learner",
+        Some(_) => "follower",
+    };
+    let newest = cluster
+        .alive()
+        .map(|(_, status)| status.raft_index)
+        .max()
+        .unwrap_or(0);
+    let metric = |name| node?.metrics.get(name);
+    let fsync = node.and_then(|it| {
+        it.metrics
+            .quantile("etcd_disk_wal_fsync_duration_seconds", 0.99, &it.before)
+    });
+    let problem = node.map_or("it has not started yet", |node| &node.problem);
+    json!({
+        "id": id.and_then(values::id),
+        "name": id.map(|id| cluster.name(id)).or(node.map(|node| node.endpoint.clone())),
+        "role": role,
+        "problem": status.is_none().then_some(problem),
+        "endpoint": node.map(|node| &node.endpoint),
+        "peer_urls": member.map_or(&[][..], |member| &member.peer_ur_ls),
+        "client_urls": member.map_or(&[][..], |member| &member.client_ur_ls),
+        "server": node.filter(|it| it.metrics.has_prefix("")).map(|it| if it.is_kv() { "kv" } else { "etcd" }),
+        "version": status.map(|it| &it.version),
+        "kv_version": node.and_then(|it| it.metrics.kv_version()),
+        "term": status.map(|it| it.raft_term),
+        "lag": status.map(|it| newest.saturating_sub(it.raft_applied_index)),
+        "db_size": status.map(|it| it.db_size),
+        "db_size_in_use": status.map(|it| it.db_size_in_use),
+        "quota": status.map(|it| it.db_size_quota).filter(|quota| *quota > 0),
+        "errors": status.map_or(&[][..], |it| &it.errors),
+        "disk_free": node.and_then(|it| it.metrics.by_label("kv_disk_free_bytes", "").into_iter().map(|it| it.1).reduce(f64::min)),
+        "memory": metric("process_resident_memory_bytes"),
+        "watchers": metric("etcd_debugging_mvcc_watcher_total"),
+        "cpu": node.and_then(|node| node.rate("process_cpu_seconds_total")),
+        "fsync_p99_ms": fsync.map(|seconds| seconds * 1000.0),
+        "certificate_days": node.and_then(Node::certificate_days).map(|(_, days)| days),
+    })
+}
+
+pub async fn doctor(call: &Call) -> Result<Value> {
+    let (mut cluster, config) = query(call, Cluster::inspect).await?;
+    mark_hidden(call, &mut cluster);
+    if call.params.compare == Some(true) {
+        cluster.compare(&config).await;
+    }
+    Ok(report(&cluster))
+}
+
+pub async fn charts(call: &Call) -> Result<Value> {
+    if call.is_member {
+        check_login(call).await?;
+    }
+    Ok(call.charts.to_json())
+}
+
+pub async fn move_leader(call: &Call) -> Result<Value> {
+    let target_id = call.params.id()?;
+    // Only the leader accepts a request to transfer leadership.
+    let (cluster, config) = query(call, Cluster::fetch_status).await?;
+    let Some((leader, _)) = cluster
+        .alive()
+        .find(|(node, _)| node.id() == cluster.leader())
+    else {
+        let message =
+            "the cluster has no leader, or the console cannot connect to it; try kv move-leader";
+        return Err(Error::new(Code::Unavailable, message));
+    };
+    let client = Client::connect(config.only(&leader.endpoint)).await?;
+    let maintenance = client.with_timeout(Some(MOVE_TIMEOUT)).maintenance();
+    maintenance
+        .move_leader(MoveLeaderRequest { target_id })
+        .await?;
+    Ok(json!({}))
+}
+
+pub async fn compact(call: &Call) -> Result<Value> {
+    let revision = required(call.params.revision.filter(|it| *it > 0), "revision")?;
+    let request = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    call.client.kv().compact(request).await?;
+    // Read the oldest available revision from the server: with `--keep-history`, kv may have compacted fewer revisions
+    // than requested.
+    let history = call.client.revision_at(RevisionAtRequest::default()).await;
+    Ok(json!({ "oldest_revision": history.map_or(revision, |it| it.oldest_revision) }))
+}
+
+pub async fn disarm(call: &Call) -> Result<Value> {
+    let maintenance = call.client.maintenance();
+    let alarms = maintenance.alarm(AlarmRequest::default()).await?.alarms;
+    for alarm in &alarms {
+        let request = AlarmRequest {
+            action: AlarmAction::Deactivate.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.alarm,
+        };
+        maintenance.alarm(request).await?;
+    }
+    Ok(json!({ "cleared": alarms.len() }))
+}

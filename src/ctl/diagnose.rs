@@ -1,0 +1,280 @@
+//! Queries the cluster for the cause of a failure: which members respond, their sizes, the available revisions.
+//!
+//! This runs only after a command has failed, and only as `kv`. Under etcd's names, only etcd's error is printed.
+
+use std::time::Duration;
+
+use crate::doctor::Cluster;
+use crate::doctor::has_full_disk;
+use crate::doctor::own_certificate;
+use kv_api::error::ApiError;
+use kv_api::error::ApiError::*;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::AuthRoleGetRequest;
+use kv_api::etcdserverpb::AuthUserGetRequest;
+use kv_api::etcdserverpb::AuthUserListRequest;
+use kv_api::etcdserverpb::StatusResponse;
+use kv_base::text::human_size;
+use kv_cli::diagnostics::Diagnostics;
+use kv_cli::failure::Failure;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::Metrics;
+
+/// Timeout for each diagnostic request. It is short because it delays the error message.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of existing lease IDs that are listed with the error about an unknown lease.
+const MAX_LISTED_LEASES: usize = 5;
+
+/// What to ask the cluster in order to explain a failed command.
+#[derive(Clone, Copy)]
+enum Query {
+    Members,
+    Load,
+    Space,
+    Hashes,
+    Leases,
+    Revisions,
+    Permissions,
+    Users,
+}
+
+/// Maps an error message to the query that can explain it.
+const QUERIES: &[(Query, &[ApiError])] = &[
+    (
+        Query::Members,
+        &[
+            NoLeader,
+            MemberNotEnoughStarted,
+            Unhealthy,
+            LearnerNotReady,
+            PeerURLExist,
+            MemberNotFound,
+            NotSupportedForLearner,
+        ],
+    ),
+    (Query::Load, &[TooManyRequests]),
+    (Query::Space, &[NoSpace]),
+    (Query::Hashes, &[Corrupt]),
+    (Query::Leases, &[LeaseNotFound]),
+    (Query::Revisions, &[Compacted, FutureRev]),
+    (Query::Permissions, &[PermissionDenied]),
+    (Query::Users, &[RootUserNotExist, RootRoleNotExist]),
+];
+
+/// Timeout messages. They are matched by substring, because there are several variants.
+const TIMEOUT_MESSAGES: &[&str] = &[Unlisted::ContextDeadline.text(), ApiError::Timeout.text()];
+
+fn query(message: &str) -> Option<Query> {
+    if TIMEOUT_MESSAGES.iter().any(|words| message.contains(words)) {
+        return Some(Query::Members);
+    }
+    let raised = QUERIES.iter().find(|(_, refusals)| {
+        let mut refusals = refusals.iter();
+        refusals.any(|refusal| message.contains(refusal.text()))
+    });
+    raised.map(|(query, _)| *query)
+}
+
+/// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
+pub async fn add_diagnostics(failure: Failure, config: Config) -> Failure {
+    let message = failure.message.clone().unwrap_or_default();
+    if message.contains("remote error: tls: ")
+        && let Some((path, certificate)) = own_certificate(&config)
+    {
+        return failure.with_diagnostics(Diagnostics::new(format!("{path}: {certificate}")));
+    }
+    let (Some(query), true) = (query(&message), failure.diagnostics.text.is_empty()) else {
+        return failure;
+    };
+    let config = Config {
+        request_timeout: Some(TIMEOUT),
+        refused_limit: Some(TIMEOUT / 10),
+        ..config
+    };
+    let asked = tokio::time::timeout(TIMEOUT * 3, ask(query, &config)).await;
+    match asked {
+        Ok(Ok(diagnostics)) => Failure {
+            diagnostics,
+            ..failure
+        },
+        _ => failure,
+    }
+}
+
+async fn ask(query: Query, config: &Config) -> kv_client::Result<Diagnostics> {
+    let client = Client::connect(config.clone());
+    Ok(match query {
+        Query::Members => Diagnostics::new(members(&Cluster::fetch_status(config).await)),
+        Query::Load => load(&Cluster::fetch_status(config).await),
+        Query::Space => space(&Cluster::fetch_status(config).await),
+        Query::Hashes => hashes(&Cluster::fetch_status(config).await, config).await,
+        Query::Leases => leases(&client.await?).await?,
+        Query::Revisions => revisions(config).await,
+        Query::Permissions => permissions(&client.await?, config).await?,
+        Query::Users => users(&client.await?).await?,
+    })
+}
+
+/// Reports each member's apply backlog.
+fn load(cluster: &Cluster) -> Diagnostics {
+    let waiting = |status: &StatusResponse| {
+        let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
+        format!("has {waiting} log entries to apply")
+    };
+    Diagnostics::new(each(cluster, waiting))
+}
+
+/// Reports each member's database size, and whether there is enough space again.
+fn space(cluster: &Cluster) -> Diagnostics {
+    let size = |bytes: i64| human_size(bytes.max(0) as u64);
+    let used = |status: &StatusResponse| {
+        let (used, all) = (size(status.db_size_in_use), size(status.db_size));
+        format!(
+            "uses {used} of its {all} on disk; the quota is {}",
+            size(status.db_size_quota)
+        )
+    };
+    let mut text = each(cluster, used);
+    let has_space = |(_, status): (_, &StatusResponse)| {
+        status.db_size_quota > 0 && status.db_size < status.db_size_quota / 10 * 9
+    };
+    if cluster.alive().any(|(_, status)| has_full_disk(status)) {
+        text.push_str("\nA disk is nearly full. To find it:  kv doctor");
+    } else if cluster.alive().all(has_space) {
+        text.push_str("\nThere is enough space again. To allow writes:  kv ctl alarm disarm");
+    }
+    Diagnostics::new(text).with("REVISION", cluster.revision())
+}
+
+async fn leases(client: &Client) -> kv_client::Result<Diagnostics> {
+    let leases = client.lease().list().await?.leases;
+    let named = leases.iter().take(MAX_LISTED_LEASES);
+    let named: Vec<String> = named.map(|lease| format!("{:x}", lease.id)).collect();
+    Ok(Diagnostics::new(match leases.len() {
+        0 => "The cluster has no leases".into(),
+        1 => format!("The cluster has one lease: {}", named[0]),
+        count if count <= MAX_LISTED_LEASES => {
+            format!("The cluster has the leases {}", named.join(", "))
+        }
+        count => format!(
+            "The cluster has {count} leases, including {}",
+            named.join(", ")
+        ),
+    }))
+}
+
+/// Reports the range of revisions that can be read.
+async fn revisions(config: &Config) -> Diagnostics {
+    let newest = Cluster::fetch_status(config).await.revision();
+    let endpoint = config.endpoint(&config.endpoints[0]);
+    let page = endpoint.http_get("/metrics", TIMEOUT).await.ok();
+    let metrics = page
+        .map(|page| Metrics::parse(&page.text()))
+        .unwrap_or_default();
+    let oldest = metrics.get("etcd_debugging_mvcc_compact_revision");
+    Diagnostics::new(match oldest.filter(|oldest| *oldest > 0.0) {
+        Some(oldest) => format!("Available revisions: {oldest} to {newest}"),
+        None => format!("The latest revision is {newest}"),
+    })
+}
+
+async fn users(client: &Client) -> kv_client::Result<Diagnostics> {
+    let users = client.auth().user_list(AuthUserListRequest {}).await?.users;
+    Ok(Diagnostics::new(match users.is_empty() {
+        true => "There are no users".into(),
+        false => format!("Existing users: {}", users.join(", ")),
+    }))
+}
+
+/// Formats one line per member that responds.
+fn each(cluster: &Cluster, describe: impl Fn(&StatusResponse) -> String) -> String {
+    let lines = cluster.alive().map(|(node, status)| {
+        let name = cluster.name_of(node);
+        format!("{name} {}", describe(status))
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
+/// Reports which members respond, and their roles.
+fn members(cluster: &Cluster) -> String {
+    let alive = cluster.alive().map(|(node, status)| {
+        let id = node.id().unwrap_or_default();
+        let role = match status.leader {
+            0 => "responds, but has no leader",
+            leader if leader == id => "responds, and is the leader",
+            _ if status.is_learner => "responds, and is a learner",
+            _ => "responds",
+        };
+        format!("{} ({id:x}) {role}", cluster.name_of(node))
+    });
+    let listed = cluster.members.iter();
+    let absent = listed
+        .filter(|member| !cluster.answers(member))
+        .map(|member| {
+            let name = cluster.name(member.id);
+            let urls = member.client_ur_ls.join(", ");
+            let state = if urls.is_empty() {
+                "has never started".into()
+            } else {
+                format!("does not respond on {urls}")
+            };
+            format!("{name} ({:x}) {state}", member.id)
+        });
+    // If no server returned the member list, report the endpoints that do not respond instead of the members.
+    let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+    let silent = silent.filter(|_| cluster.members.is_empty());
+    let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
+    Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")
+}
+
+async fn hashes(cluster: &Cluster, config: &Config) -> Diagnostics {
+    let hashes = cluster.hashes(config).await;
+    let lines = hashes.iter().map(|(id, hash)| {
+        let name = cluster.name(*id);
+        match hash {
+            Ok(it) => format!(
+                "{name} has the hash {:08x} at revision {}",
+                it.hash, it.hash_revision
+            ),
+            Err(error) => format!("{name} did not return a hash: {error}"),
+        }
+    });
+    Diagnostics::new(Vec::from_iter(lines).join("\n"))
+}
+
+/// Reports the roles and permissions of the current user.
+async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diagnostics> {
+    let Some(name) = config.user.clone() else {
+        return Ok(Diagnostics::default());
+    };
+    let request = AuthUserGetRequest { name: name.clone() };
+    let roles = client.auth().user_get(request).await?.roles;
+    let mut lines = Vec::new();
+    for role in &roles {
+        let request = AuthRoleGetRequest { role: role.clone() };
+        let permissions = client.auth().role_get(request).await?.perm;
+        let permissions = permissions.iter().map(|permission| {
+            let kind = permission.perm_type().as_str_name().to_lowercase();
+            let (key, end) = (
+                permission.key.escape_ascii(),
+                permission.range_end.escape_ascii(),
+            );
+            match permission.range_end.is_empty() {
+                true => format!("{kind} {key}"),
+                false => format!("{kind} {key} up to {end}"),
+            }
+        });
+        let permissions = Vec::from_iter(permissions).join(", ");
+        lines.push(format!("User {name} has the role {role}: {permissions}"));
+    }
+    if roles.is_empty() {
+        lines.push(format!("User {name} has no role"));
+    }
+    let diagnostics = Diagnostics::new(lines.join("\n")).with("NAME", &name);
+    Ok(match &roles[..] {
+        [role] => diagnostics.with("ROLE", role),
+        _ => diagnostics,
+    })
+}

@@ -1,0 +1,342 @@
+//! Rules about connecting to members: addresses, certificates, authentication and clocks.
+
+use std::collections::BTreeMap;
+
+use super::Finding;
+use super::Level;
+use super::each;
+use super::finding;
+use super::list;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::NO_DATA;
+use crate::doctor::cluster::NOT_SERVING;
+use crate::doctor::cluster::Node;
+use crate::doctor::cluster::OTHER_CLUSTER;
+use crate::doctor::cluster::REFUSED;
+use crate::doctor::cluster::without_scheme;
+use kv_api::etcdserverpb::Member;
+use kv_cli::advice;
+use kv_net::Url;
+
+/// The fix if a member did not get the user's password or token.
+pub const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
+
+/// Returns the endpoints that did not answer, unless their member answered at another endpoint.
+fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
+    let silent = cluster.nodes.iter().filter(|node| node.is_silent());
+    silent.filter(|node| !node.is_hidden && !is_other_address(cluster, node))
+}
+
+/// Formats the errors of `nodes`: one line per distinct error, with the endpoints that it applies to.
+fn reasons(cluster: &Cluster, nodes: &[&Node]) -> String {
+    let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for node in nodes {
+        let label = match cluster.owner(node) {
+            Some(owner) => format!("{} ({})", cluster.name(owner.id), node.endpoint),
+            None => node.endpoint.clone(),
+        };
+        reasons.entry(&node.problem).or_default().push(label);
+    }
+    let lines = reasons.iter();
+    let lines = lines.map(|(problem, labels)| format!("{}: {problem}", list(labels)));
+    Vec::from_iter(lines).join("\n")
+}
+
+pub fn tls(cluster: &Cluster) -> Vec<Finding> {
+    let mut causes: Vec<(&advice::Tls, Vec<&Node>)> = Vec::new();
+    for node in silent(cluster) {
+        let Some(cause) = advice::on_tls(&node.problem) else {
+            continue;
+        };
+        match causes.iter_mut().find(|(known, _)| *known == cause) {
+            Some((_, nodes)) => nodes.push(node),
+            None => causes.push((cause, vec![node])),
+        }
+    }
+    let report = |(cause, nodes): (&advice::Tls, Vec<&Node>)| {
+        let mut evidence = reasons(cluster, &nodes);
+        let own = cluster.own_certificate.as_ref();
+        if let Some(own) = own.filter(|_| evidence.contains("remote error")) {
+            evidence.push_str(&format!("\n{own}"));
+        }
+        finding(Level::Broken, cause.problem, evidence, cause.fix)
+    };
+    causes.into_iter().map(report).collect()
+}
+
+pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
+    let silent = silent(cluster).filter(|node| !node.refuses());
+    let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
+    let mut by_cause: BTreeMap<Option<&str>, Vec<&Node>> = BTreeMap::new();
+    for node in silent {
+        let known = [REFUSED, NO_DATA, OTHER_CLUSTER, NOT_SERVING];
+        let cause = known.into_iter().find(|it| *it == node.problem);
+        by_cause.entry(cause).or_default().push(node);
+    }
+    let report = |nodes: Vec<&Node>| {
+        let fix = fix_of_silence(nodes[0]);
+        let problem = match &Vec::from_iter(nodes.iter().map(|it| cluster.name_of(it)))[..] {
+            [name] => format!("{name} does not answer"),
+            names if names.len() == cluster.nodes.len() => "No member answers".into(),
+            names => format!("{} do not answer", list(names)),
+        };
+        finding(Level::Broken, problem, reasons(cluster, &nodes), fix)
+    };
+    by_cause.into_values().map(report).collect()
+}
+
+fn fix_of_silence(node: &Node) -> String {
+    const LOG: &str =
+        "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
+    match &node.problem[..] {
+        REFUSED => "Start the server there. If it runs, check its --listen-client-urls.".into(),
+        NO_DATA => format!(
+            "If its disk is not mounted, mount it. Otherwise wait: it gets the data from the other members.\n{LOG}"
+        ),
+        OTHER_CLUSTER => "Check that the members that answer have the data that you want. Then stop this one, move its \
+                          data directory away, and start it with --initial-cluster-state=existing. The writes that only \
+                          it has are lost, so keep that directory."
+            .into(),
+        NOT_SERVING => format!("A member that starts waits for a quorum, and for space on its disk.\n{LOG}"),
+        _ => format!(
+            "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",
+            without_scheme(&node.endpoint).replacen(':', " ", 1)
+        ),
+    }
+}
+
+/// Reports the members that answer only at `/health`. Other rules name a full disk or a lost quorum as the cause.
+pub fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
+    let report = |node: &Node| {
+        finding(
+            Level::Broken,
+            format!(
+                "{} runs, but a login or a status request fails there",
+                cluster.name_of(node)
+            ),
+            &node.problem,
+            "Fix the other problems in this list first. If there are none, read its log.",
+        )
+    };
+    cluster.unhealthy().map(report).collect()
+}
+
+pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
+    let refusing: Vec<&Node> = silent(cluster).filter(|node| node.refuses()).collect();
+    if refusing.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "The cluster requires a user with the role root",
+        reasons(cluster, &refusing),
+        "Log in:  --user=root, or ETCDCTL_USER=root:PASSWORD",
+    )]
+}
+
+pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
+    let hidden = Vec::from_iter(cluster.hidden());
+    if hidden.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        "Some members were not checked, because your credentials cannot be sent to them safely",
+        reasons(cluster, &hidden),
+        NAME_ALL_MEMBERS,
+    )]
+}
+
+/// Checks the peer certificates. They are fetched only if a member is unreachable or has no leader.
+pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
+    let certificates = cluster.peer_certificates.iter();
+    let invalid = certificates.clone().filter(|(_, it)| !it.is_valid_now());
+    let invalid = invalid.map(|(id, certificate)| {
+        finding(
+            Level::Broken,
+            format!(
+                "The peer certificate of {} has expired or is not yet valid",
+                cluster.name(*id)
+            ),
+            certificate.to_string(),
+            "Replace the file in its --peer-cert-file; no restart is needed.",
+        )
+    });
+    let mut findings: Vec<Finding> = invalid.collect();
+    let mut issuers: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for (id, certificate) in certificates.clone() {
+        let members = issuers.entry(&certificate.issuer).or_default();
+        members.push(cluster.name(*id));
+    }
+    // Report different issuers, unless all certificates are self-signed, as with --peer-auto-tls.
+    if issuers.len() > 1 && !certificates.clone().all(|(_, it)| it.is_self_signed) {
+        let lines = issuers.iter();
+        let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
+        findings.push(finding(
+            Level::Broken,
+            "The peer certificates come from different CAs, and a member is cut off",
+            Vec::from_iter(lines).join("\n"),
+            "Issue all of them from one CA, or put both CAs into the --peer-trusted-ca-file of every member.",
+        ));
+    }
+    findings
+}
+
+pub fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
+    let report = |(what, reason): &(String, String)| {
+        let (level, problem) = match cluster.runs_kv() {
+            true => (Level::Broken, format!("The members reject {what}")),
+            false => (
+                Level::Risk,
+                format!("After a move from etcd, kv would reject {what}"),
+            ),
+        };
+        finding(
+            level,
+            problem,
+            reason,
+            "Replace the file:  docs/guides/certificates.md",
+        )
+    };
+    cluster
+        .unsupported_certificates
+        .iter()
+        .map(report)
+        .collect()
+}
+
+/// Returns true if the member that advertises this failed endpoint answered at another one.
+fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
+    let owner = cluster.owner(node);
+    owner.is_some_and(|owner| cluster.answers(owner))
+}
+
+pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
+    let silent = cluster.nodes.iter().filter(|node| node.is_silent());
+    let silent = silent.filter(|node| node.advertised && !node.is_hidden);
+    let silent = silent.filter(|node| is_other_address(cluster, node));
+    let report = |node: &Node| {
+        finding(
+            Level::Risk,
+            format!(
+                "Clients are sent to {}, but nothing answers there",
+                node.endpoint
+            ),
+            &node.problem,
+            "Start the member with a correct --advertise-client-urls.",
+        )
+    };
+    silent.map(report).collect()
+}
+
+/// Returns true for a loopback or unspecified address, which does not work from other machines.
+fn is_local(url: &str) -> bool {
+    let hosts = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
+    Url::parse(url).is_ok_and(|url| hosts.contains(&url.host()))
+}
+
+pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
+    let (local, other): (Vec<&Member>, Vec<&Member>) = cluster
+        .members
+        .iter()
+        .filter(|member| !member.client_ur_ls.is_empty())
+        .partition(|member| member.client_ur_ls.iter().all(|url| is_local(url)));
+    if other.is_empty() {
+        return Vec::new();
+    }
+    let report = |member: &&Member| {
+        finding(
+            Level::Risk,
+            format!(
+                "{} tells clients an address that only works on its own machine",
+                cluster.name(member.id)
+            ),
+            member.client_ur_ls.join(", "),
+            format!(
+                "Start it with --advertise-client-urls={}://HOST:2379",
+                if is_plain(&member.client_ur_ls[0]) {
+                    "http"
+                } else {
+                    "https"
+                }
+            ),
+        )
+    };
+    local.iter().map(report).collect()
+}
+
+/// Returns true for an address without TLS.
+fn is_plain(url: &str) -> bool {
+    !url.starts_with("https:") && !url.starts_with("unix")
+}
+
+/// Returns the non-local client URLs without TLS.
+fn plain_urls(cluster: &Cluster) -> Vec<&str> {
+    let urls = cluster
+        .members
+        .iter()
+        .flat_map(|member| &member.client_ur_ls);
+    urls.filter(|url| is_plain(url) && !is_local(url))
+        .map(|url| &url[..])
+        .collect()
+}
+
+pub fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
+    let plain = plain_urls(cluster);
+    if cluster.auth_enabled != Some(true) || plain.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Risk,
+        "Passwords and tokens are sent over the network without encryption",
+        format!("authentication is enabled, and {} has no TLS", list(&plain)),
+        "Start the members with --cert-file, --key-file and https:// in their client URLs.",
+    )]
+}
+
+pub fn unguarded(cluster: &Cluster) -> Vec<Finding> {
+    let open = plain_urls(cluster);
+    let Some(url) = open.first().filter(|_| cluster.auth_enabled == Some(false)) else {
+        return Vec::new();
+    };
+    vec![finding(
+        Level::Risk,
+        "Anyone who can connect to the members can read and change all data",
+        format!("{url} has neither authentication nor TLS"),
+        "Require client certificates (--client-cert-auth), or create users and run kv auth enable.",
+    )]
+}
+
+pub fn certificate(cluster: &Cluster) -> Vec<Finding> {
+    const CERTIFICATE_DAYS: f64 = 30.0;
+    each(cluster, |node, _, name| {
+        let (file, days) = node.certificate_days()?;
+        let (level, what) = match days {
+            ..0.0 => (Level::Broken, "has expired".to_string()),
+            ..1.0 => (Level::Broken, "expires today".to_string()),
+            _ => (Level::Risk, format!("expires in {days:.0} days")),
+        };
+        (days < CERTIFICATE_DAYS).then(|| {
+            finding(
+                level,
+                format!("A certificate of {name} {what}"),
+                file,
+                "Replace the file; no restart is needed.",
+            )
+        })
+    })
+}
+
+pub fn clock(cluster: &Cluster) -> Vec<Finding> {
+    const CLOCK_SECONDS: i64 = 3;
+    each(cluster, |node, _, name| {
+        let ahead = node.clock.filter(|ahead| ahead.abs() >= CLOCK_SECONDS)?;
+        let way = if ahead > 0 { "ahead of" } else { "behind" };
+        Some(finding(
+            Level::Risk,
+            format!("The clocks of {name} and of this machine differ"),
+            format!("{name} is {} s {way} this machine", ahead.abs()),
+            "Certificates and tokens need correct clocks. Check both machines:  timedatectl",
+        ))
+    })
+}

@@ -1,0 +1,220 @@
+//! Rules about consensus: cluster identity, quorum, leader and elections.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Finding;
+use super::Level;
+use super::each;
+use super::finding;
+use super::list;
+use super::rounded_duration;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::age;
+use kv_base::text::format_duration;
+
+const FIX_OTHERS: &str = "Fix the other problems in this list first.";
+
+/// Returns the number of voters that answer, the total number of voters, and the quorum size.
+fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
+    let all = cluster.voters().count();
+    let alive = cluster.voters().filter(|it| cluster.answers(it)).count();
+    (alive, all, all / 2 + 1)
+}
+
+/// Returns the names of the servers that report in `/health` that they have no leader.
+fn leaderless(cluster: &Cluster) -> Vec<String> {
+    let nodes = cluster.unhealthy();
+    let nodes = nodes.filter(|node| node.unhealthy.as_deref() == Some("RAFT NO LEADER"));
+    nodes.map(|node| cluster.name_of(node)).collect()
+}
+
+fn has_quorum(cluster: &Cluster) -> bool {
+    let (alive, all, needed) = quorum(cluster);
+    // With passwords, even the member list needs a quorum, for the login.
+    let is_likely = match all {
+        0 => leaderless(cluster).is_empty(),
+        _ => alive >= needed,
+    };
+    // A successful linearizable read proves a quorum, even if this client cannot reach a majority itself.
+    is_likely || matches!(cluster.read, Some(Ok(_)))
+}
+
+pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
+    if has_quorum(cluster) {
+        return Vec::new();
+    }
+    let (alive, all, needed) = quorum(cluster);
+    let down = cluster.voters().filter(|member| !cluster.answers(member));
+    let down: Vec<String> = down.map(|member| cluster.name(member.id)).collect();
+    let (problem, evidence) = match all {
+        0 => (
+            "No quorum: logins, writes and linearizable reads fail".into(),
+            format!("no leader at {}", list(&leaderless(cluster))),
+        ),
+        _ => (
+            format!(
+                "No quorum: {alive} of {all} members answer, {needed} are needed. Writes and linearizable reads fail"
+            ),
+            format!("no answer from {}", list(&down)),
+        ),
+    };
+    let mut fix =
+        "Start the members that are down, or repair the network. That loses no write.".to_string();
+    let voters = cluster
+        .running()
+        .filter(|node| !node.status.as_ref().is_some_and(|it| it.is_learner));
+    if let Some((revision, node)) = voters
+        .filter_map(|it| Some((it.revision()?, it)))
+        .max_by_key(|it| it.0)
+    {
+        let name = cluster.name_of(node);
+        fix += &format!(
+            "\nOnly if they are lost for good, continue with {name}, which is at revision {revision}. The writes that it \
+             has not received are lost. Stop it, and copy its data directory. Disable all other members. Then start \
+             it once with --force-new-cluster.\n\
+             Restore a backup only if no member is left: that loses all writes since the backup."
+        );
+    }
+    fix += "\nAll steps:  docs/guides/members.md#recover-from-a-lost-quorum";
+    vec![finding(Level::Broken, problem, evidence, fix)]
+}
+
+pub fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
+    let (alive, all, needed) = quorum(cluster);
+    if all < 3 || alive != needed || alive == all {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Risk,
+        "If one more member fails, the cluster loses its quorum",
+        format!("{alive} of {all} members answer, {needed} are needed"),
+        match cluster.runs_kv() {
+            true => {
+                "Start the member that is down, with the same command as always. If it has lost its disk, it gets the \
+                 data from the others.\n\
+                 Remove it only if its machine is lost:  docs/guides/members.md#replace-a-lost-machine"
+            }
+            false => {
+                "Start the member that is down. If its data is lost, remove it from the cluster, and add it again."
+            }
+        },
+    )]
+}
+
+pub fn no_leader(cluster: &Cluster) -> Vec<Finding> {
+    if !has_quorum(cluster) {
+        return Vec::new();
+    }
+    each(cluster, |_, status, name| {
+        (status.leader == 0).then(|| {
+            finding(
+                Level::Broken,
+                format!("{name} has no leader"),
+                format!("its status names none, in raft term {}", status.raft_term),
+                "Check that the members reach each other at their peer addresses:  kv member list -w table",
+            )
+        })
+    })
+}
+
+pub fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
+    let leaders = cluster.alive().map(|(_, status)| status.leader);
+    let leaders: BTreeSet<u64> = leaders.filter(|leader| *leader != 0).collect();
+    if leaders.len() < 2 {
+        return Vec::new();
+    }
+    let names: Vec<String> = leaders.iter().map(|id| cluster.name(*id)).collect();
+    vec![finding(
+        Level::Risk,
+        "The members follow different leaders",
+        list(&names),
+        "Run kv doctor again in a few seconds. If this stays, some members cannot reach the others.",
+    )]
+}
+
+pub fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
+    let ids = cluster
+        .alive()
+        .map(|(_, status)| status.header.unwrap_or_default().cluster_id);
+    let ids: BTreeSet<String> = ids.map(|id| format!("{id:x}")).collect();
+    if ids.len() < 2 {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "The endpoints belong to different clusters",
+        format!("cluster IDs {}", list(&Vec::from_iter(ids))),
+        "Pass the endpoints of one cluster in --endpoints or ETCDCTL_ENDPOINTS.",
+    )]
+}
+
+pub fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
+    let Some(Err(problem)) = &cluster.read else {
+        return Vec::new();
+    };
+    if cluster.alive().next().is_none() || !has_quorum(cluster) {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "Linearizable reads fail",
+        problem,
+        format!(
+            "{FIX_OTHERS} Until then, one member can serve reads, which may be outdated:  kv get KEY --consistency=s"
+        ),
+    )]
+}
+
+pub fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
+    const SLOW_READ: Duration = Duration::from_millis(500);
+    let Some(Ok(took)) = cluster.read else {
+        return Vec::new();
+    };
+    if took < SLOW_READ {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Risk,
+        "Linearizable reads are slow",
+        format!("a read took {}", format_duration(took)),
+        "Check disk, network and load of the leader:  kv top",
+    )]
+}
+
+pub fn elections(cluster: &Cluster) -> Vec<Finding> {
+    const CHANGES_PER_HOUR: f64 = 3.0;
+    each(cluster, |node, _, name| {
+        let changes = node.metrics.get("etcd_server_leader_changes_seen_total")?;
+        let up = age(node.metrics.get("process_start_time_seconds")?);
+        let hours = (up.as_secs_f64() / 3600.0).max(1.0);
+        (changes / hours > CHANGES_PER_HOUR).then(|| {
+            finding(
+                Level::Risk,
+                "The leader changes often, and writes wait each time",
+                format!(
+                    "{changes} changes in {}, counted by {name}",
+                    rounded_duration(up)
+                ),
+                "Look for a slow disk, a slow network or an overloaded processor.",
+            )
+        })
+    })
+    .into_iter()
+    .take(1)
+    .collect()
+}
+
+pub fn proposals_fail(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let failing = node.rate("etcd_server_proposals_failed_total")?;
+        (failing > 0.0).then(|| {
+            finding(
+                Level::Broken,
+                format!("Writes at {name} fail"),
+                format!("{failing} failed in the last second"),
+                FIX_OTHERS,
+            )
+        })
+    })
+}

@@ -1,0 +1,335 @@
+//! Rules about stored data: corruption, quota, compaction and disk space.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Finding;
+use super::Level;
+use super::addresses::NAME_ALL_MEMBERS;
+use super::each;
+use super::finding;
+use super::list;
+use super::rounded_duration;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::Node;
+use crate::doctor::cluster::age;
+use crate::doctor::cluster::has_full_disk;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::HashKvResponse;
+use kv_api::fence::Fence;
+use kv_api::fence::Stage;
+use kv_base::disk_space;
+use kv_base::text::human_size;
+
+/// Returns the names of the members that have raised the alarm `kind`.
+fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
+    let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
+    let raised = raised.filter(|alarm| Fence::of(alarm).is_none());
+    raised.map(|alarm| cluster.name(alarm.member_id)).collect()
+}
+
+/// Returns a warning and, in a line of its own, the command that compacts all history.
+fn compaction(cluster: &Cluster) -> String {
+    let revision = cluster.revision();
+    let compacted = |node: &Node| node.metrics.get("etcd_debugging_mvcc_compact_revision");
+    match cluster
+        .running()
+        .any(|node| compacted(node) >= Some(revision as f64))
+    {
+        // A second compaction at this revision would fail.
+        true => "The history is already compacted.".into(),
+        false => format!(
+            "A compaction keeps the current values, but deletes all older versions. They can then no longer be read, \
+             watched or restored with kv undo.\nkv compaction {revision}"
+        ),
+    }
+}
+
+/// Returns how to replace a member whose data differs, and what that loses.
+fn replacement(cluster: &Cluster) -> String {
+    let steps = match cluster.runs_kv() {
+        true => {
+            "Then stop it, move its data directory away, and start it with the same command as always."
+        }
+        false => "Then remove it from the cluster, and add it again with an empty data directory.",
+    };
+    format!(
+        "Replacing a member loses the writes that only this member has, even acknowledged ones.\n\
+         First save its data:  kv snapshot save FILE --endpoints=ITS_URL\n{steps}"
+    )
+}
+
+pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
+    let mut names = alarm(cluster, AlarmType::Nospace);
+    // Skip members whose disk is full: the quota did not cause their NOSPACE alarm, and the rule `disk_full` reports
+    // them.
+    for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
+        names.retain(|name| *name != cluster.name_of(node));
+    }
+    if names.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "The database has reached its quota, and writes fail",
+        format!("alarm NOSPACE of {}", list(&names)),
+        format!(
+            "{}\nkv defrag --cluster\nkv alarm disarm\n\
+             To keep the history, start the members with a higher --quota-backend-bytes, and only disarm the alarm.\n\
+             To see which keys take the space:  kv du",
+            compaction(cluster)
+        ),
+    )]
+}
+
+pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
+    let names = alarm(cluster, AlarmType::Corrupt);
+    if names.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "Members have different data, and writes fail",
+        format!("alarm CORRUPT of {}", list(&names)),
+        format!(
+            "Replace the member whose data differs.\n{}\nFinally, allow writes again:  kv alarm disarm",
+            replacement(cluster)
+        ),
+    )]
+}
+
+/// Finds members that have damaged records, or whose damaged data was replaced within the last day.
+pub fn damaged(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, status, name| {
+        if let Some(error) = status.errors.iter().find(|it| it.contains("damaged data")) {
+            let problem = format!("{name} has damaged data");
+            let fix = "Follow this guide:  docs/guides/damage.md";
+            return Some(finding(Level::Broken, problem, error, fix));
+        }
+        let since = age(node.metrics.get("kv_damage_repaired_timestamp_seconds")?);
+        (since < Duration::from_secs(24 * 3600)).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} had damaged data, and its disk may be failing"),
+                format!(
+                    "the other members replaced its data {} ago",
+                    rounded_duration(since)
+                ),
+                "Its log names the damage. Check its disk:  dmesg | grep -i 'i/o error'",
+            )
+        })
+    })
+}
+
+/// Explains the CORRUPT alarms that `kv adopt follow` raises on purpose, to block writes during a migration.
+pub fn migration(cluster: &Cluster) -> Vec<Finding> {
+    let stages = cluster
+        .alarms
+        .iter()
+        .filter_map(Fence::of)
+        .map(|it| it.stage);
+    let (problem, fix) = match stages.max() {
+        None => return Vec::new(),
+        Some(Stage::Following) => (
+            "This cluster is a copy that follows another one, and writes fail",
+            "To let it take over:  kv adopt follow --cut-over --from=… --to=…",
+        ),
+        Some(Stage::Blocked) => (
+            "A cut-over to another cluster has not finished, and writes fail",
+            "Run the same command again:  kv adopt follow --from=… --to=…",
+        ),
+        Some(Stage::Retired) => (
+            "Another cluster has taken over: writes fail, and reads are outdated",
+            "Move the clients to that cluster. To return, run kv adopt follow with this cluster as --to. Do not \
+             disarm the alarm: the other cluster would lack the writes to this one.",
+        ),
+    };
+    let evidence = "alarm CORRUPT, raised by kv adopt follow; the data is not damaged";
+    vec![finding(Level::Broken, problem, evidence, fix)]
+}
+
+/// Finds members whose hashes differ at the same revision.
+pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
+    let hashes = cluster.hashes.iter();
+    let hashes: Vec<(u64, &HashKvResponse)> = hashes
+        .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
+        .collect();
+    // Hashes are comparable only after the same compaction, and members do not all compact at the same moment.
+    let compactions: BTreeSet<i64> = hashes.iter().map(|(_, it)| it.compact_revision).collect();
+    let clusters = cluster.alive().filter_map(|(_, status)| status.header);
+    let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
+    let agree = |hash: u32| hashes.iter().filter(|(_, it)| it.hash == hash).count();
+    let most = hashes.iter().map(|(_, it)| agree(it.hash)).max();
+    let most = most.unwrap_or_default();
+    if compactions.len() != 1 || clusters.len() != 1 || most == hashes.len() {
+        return Vec::new();
+    }
+    let lines = hashes.iter().map(|(id, it)| {
+        let name = cluster.name(*id);
+        format!(
+            "{name}: hash {:08x} at revision {}",
+            it.hash, it.hash_revision
+        )
+    });
+    let wrong = hashes.iter().filter(|(_, it)| agree(it.hash) < most);
+    let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
+    let (problem, fix) = match most > cluster.members.len() / 2 {
+        true => (
+            format!("{} has other data than the majority", list(&wrong)),
+            "Replace that member.",
+        ),
+        false => (
+            "The members have different data".to_string(),
+            "Find out which member is right, and replace the others one at a time.\n\
+             To read from one member:  kv get KEY --consistency=s --endpoints=URL",
+        ),
+    };
+    let evidence = Vec::from_iter(lines).join("\n");
+    let fix = format!("{fix}\n{}", replacement(cluster));
+    vec![finding(Level::Broken, problem, evidence, fix)]
+}
+
+pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
+    let failed = cluster.hashes.iter();
+    let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
+    let lines: Vec<String> = failed
+        .map(|(name, error)| format!("{name}: {error}"))
+        .collect();
+    if lines.is_empty() {
+        return Vec::new();
+    }
+    let is_denied = |line: &String| line.contains("permission denied") || line.contains("user ");
+    let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
+    let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
+    let mut hashes = cluster.hashes.iter();
+    let is_withheld = hashes.all(|(id, hash)| hash.is_ok() || distrusted.contains(id));
+    vec![finding(
+        Level::Note,
+        "It is unknown whether all members have the same data",
+        lines.join("\n"),
+        match lines.iter().all(is_denied) {
+            true if is_withheld => NAME_ALL_MEMBERS,
+            true => "Only a user with the role root can compare them:  --user=root",
+            false => {
+                "To compare them with more time:  kv endpoint hashkv --cluster --command-timeout=1m"
+            }
+        },
+    )]
+}
+
+pub fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |_, status, name| {
+        let (used, quota) = (status.db_size_in_use.max(0), status.db_size_quota);
+        let near = quota > 0 && used > quota / 5 * 4;
+        near.then(|| {
+            let (used, quota) = (human_size(used as u64), human_size(quota as u64));
+            finding(
+                Level::Risk,
+                format!("The database of {name} is nearly full; at its quota, writes fail"),
+                format!("{used} of {quota} are in use"),
+                format!(
+                    "{}\nTo compact regularly, start the members with --auto-compaction-retention.",
+                    compaction(cluster)
+                ),
+            )
+        })
+    })
+}
+
+pub fn unused_space(cluster: &Cluster) -> Vec<Finding> {
+    const UNUSED_BYTES: i64 = 100 << 20;
+    each(cluster, |node, status, name| {
+        let unused = status.db_size - status.db_size_in_use;
+        let much = unused > UNUSED_BYTES && unused > status.db_size / 2;
+        much.then(|| {
+            let (unused, all) = (unused as u64, status.db_size as u64);
+            finding(
+                Level::Note,
+                format!("The database of {name} has much unused space"),
+                format!("{} of {}", human_size(unused), human_size(all)),
+                format!("kv defrag --endpoints={}", node.endpoint),
+            )
+        })
+    })
+}
+
+pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
+    const REVISIONS_KEPT: i64 = 100_000;
+    const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+    each(cluster, |node, status, _| {
+        let revision = status.header.unwrap_or_default().revision;
+        let last = node.metrics.get("etcd_debugging_mvcc_db_compaction_last");
+        let compacted = node.metrics.get("etcd_debugging_mvcc_compact_revision")?;
+        let kept = revision - compacted.max(0.0) as i64;
+        let is_half_full = status.db_size_quota > 0 && status.db_size_in_use > status.db_size_quota / 2;
+        let is_much = kept > REVISIONS_KEPT || is_half_full;
+        let last = last.unwrap_or_default();
+        let is_first = last == 0.0 && compacted <= 0.0;
+        // A compaction is overdue after a day. A restarted member has forgotten its last compaction, so count from its
+        // start.
+        let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
+        let since = age(last.max(start));
+        let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
+        let evidence = match is_first {
+            true => format!("{revision} revisions, and no compaction"),
+            false => format!("{kept} revisions, and no compaction for {}", rounded_duration(since)),
+        };
+        (is_much && is_first || is_late).then(|| {
+            finding(
+                Level::Risk,
+                "Old revisions are not removed, and will fill the database",
+                evidence,
+                format!(
+                    "{}\nTo compact regularly, start the members with --auto-compaction-retention=8h.",
+                    compaction(cluster)
+                ),
+            )
+        })
+    })
+    .into_iter()
+    .take(1)
+    .collect()
+}
+
+pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
+    const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
+    let fails = !alarm(cluster, AlarmType::Nospace).is_empty();
+    let report = |node: &Node| {
+        let (name, free) = (
+            cluster.name_of(node),
+            node.metrics.get("kv_disk_free_bytes")?,
+        );
+        let is_full = match &node.status {
+            Some(status) => has_full_disk(status),
+            None => free < disk_space::low(u64::MAX) as f64,
+        };
+        let level = if is_full { Level::Broken } else { Level::Risk };
+        let consequence =
+            match is_full && (fails || node.unhealthy.as_deref() == Some("ALARM NOSPACE")) {
+                true => ", and writes fail",
+                false => "",
+            };
+        (is_full || free < FREE_BYTES_LOW).then(|| {
+            finding(
+                level,
+                format!("The disk of {name} is nearly full{consequence}"),
+                format!("{} are free for its data or its log", human_size(free as u64)),
+                "Delete or move other files, or enlarge the disk:  df -h\n\
+                 If that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full",
+            )
+        })
+    };
+    cluster.running().filter_map(report).collect()
+}
+
+pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
+    let report = |(prefix, keys, all): &(String, i64, i64)| {
+        finding(
+            Level::Note,
+            format!("Most keys begin with {prefix}"),
+            format!("{keys} of {all} keys"),
+            "If this is not intended, find out who writes them (kv top --keys) and how much space they take (kv du).",
+        )
+    };
+    cluster.heaviest.iter().map(report).collect()
+}

@@ -1,0 +1,154 @@
+//! Rules about membership: cluster size, names, learners, versions and restarts.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Finding;
+use super::Level;
+use super::finding;
+use super::list;
+use super::rounded_duration;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::age;
+use kv_api::etcdserverpb::Member;
+
+pub fn single_member(cluster: &Cluster) -> Vec<Finding> {
+    if cluster.voters().count() != 1 {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        "All data is on one member",
+        "the cluster has one voting member",
+        "Add members (kv member add), or take backups (kv snapshot save FILE).",
+    )]
+}
+
+pub fn even_members(cluster: &Cluster) -> Vec<Finding> {
+    let all = cluster.voters().count();
+    if all == 0 || all % 2 == 1 {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        format!("{all} members tolerate no more failures than {}", all - 1),
+        "the number of voting members is even",
+        "Add a member, or remove one:  docs/guides/members.md",
+    )]
+}
+
+pub fn never_started(cluster: &Cluster) -> Vec<Finding> {
+    let absent = cluster
+        .members
+        .iter()
+        .filter(|member| member.name.is_empty());
+    let report = |member: &Member| {
+        finding(
+            Level::Risk,
+            format!("Member {:x} has never started", member.id),
+            format!(
+                "it has no name; its peer address is {}",
+                member.peer_ur_ls.join(", ")
+            ),
+            format!(
+                "Start it with --initial-cluster-state=existing, or remove it:  kv member remove {:x}",
+                member.id
+            ),
+        )
+    };
+    absent.map(report).collect()
+}
+
+pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
+    let mut seen = BTreeSet::new();
+    let named = cluster
+        .members
+        .iter()
+        .filter(|member| !member.name.is_empty());
+    let again = named.filter(|member| !seen.insert(&member.name));
+    let report = |member: &Member| {
+        finding(
+            Level::Note,
+            format!("Two members have the name {}", member.name),
+            format!("one of them is {:x}", member.id),
+            "Start one of them with another --name.",
+        )
+    };
+    again.map(report).collect()
+}
+
+pub fn learner(cluster: &Cluster) -> Vec<Finding> {
+    let learners = cluster.members.iter().filter(|member| member.is_learner);
+    let report = |member: &Member| {
+        finding(
+            Level::Note,
+            format!("{} is a learner: it has no vote", cluster.name(member.id)),
+            format!("its ID is {:x}", member.id),
+            format!(
+                "When it has received all data:  kv member promote {}",
+                match member.name.is_empty() {
+                    true => format!("{:x}", member.id),
+                    false => member.name.clone(),
+                }
+            ),
+        )
+    };
+    learners.map(report).collect()
+}
+
+pub fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
+    let versions: BTreeSet<&str> = cluster
+        .alive()
+        .map(|(_, status)| &status.version[..])
+        .collect();
+    if versions.len() < 2 {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        "The members run different versions",
+        list(&Vec::from_iter(versions)),
+        "Finish the upgrade, one member at a time: docs/guides/upgrade.md",
+    )]
+}
+
+pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
+    let downgrades = cluster
+        .alive()
+        .filter_map(|(_, status)| status.downgrade_info.as_ref());
+    let under_way = downgrades.into_iter().find(|info| info.enabled);
+    let report = |version: &str| {
+        finding(
+            Level::Note,
+            format!("A downgrade to {version} is in progress"),
+            "the members' status",
+            "Finish it, or cancel it:  kv downgrade cancel",
+        )
+    };
+    under_way
+        .map(|info| report(&info.target_version))
+        .into_iter()
+        .collect()
+}
+
+/// Finds members that restarted while others kept running. A recent start of the whole cluster is not reported.
+pub fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
+    const JUST_STARTED: Duration = Duration::from_secs(60);
+    let ages = cluster.alive().filter_map(|(node, _)| {
+        let start = node.metrics.get("process_start_time_seconds")?;
+        Some((cluster.name_of(node), age(start)))
+    });
+    let (young, old): (Vec<_>, Vec<_>) = ages.partition(|(_, age)| *age < JUST_STARTED);
+    if young.is_empty() || old.is_empty() {
+        return Vec::new();
+    }
+    let since = young
+        .iter()
+        .map(|(name, age)| format!("{name} {} ago", rounded_duration(*age)));
+    vec![finding(
+        Level::Note,
+        "A member was restarted",
+        Vec::from_iter(since).join(", "),
+        "If this was not planned, read its log. To check for lack of memory:  dmesg | grep -i oom",
+    )]
+}

@@ -1,0 +1,165 @@
+//! The rules of `doctor`: one function per condition, which returns the problem, its evidence and a fix.
+//!
+//! [`RULES`] lists all of them. An operator reads the texts during an incident, so they are short: the problem is one
+//! sentence, the evidence is numbers and names, and the fix is commands.
+
+mod addresses;
+mod consensus;
+mod data;
+mod members;
+mod performance;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use super::cluster::Cluster;
+use super::cluster::Node;
+use kv_api::etcdserverpb::StatusResponse;
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    /// Requests fail now.
+    Broken,
+    /// Requests will fail after the next fault, or when a limit is reached.
+    Risk,
+    /// No immediate action is needed.
+    Note,
+}
+
+impl Level {
+    pub fn name(self) -> &'static str {
+        match self {
+            Level::Broken => "broken",
+            Level::Risk => "risk",
+            Level::Note => "note",
+        }
+    }
+}
+
+/// One problem that `doctor` has found. Its evidence and its fix may each have several lines.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub level: Level,
+    pub problem: String,
+    pub evidence: String,
+    pub fix: String,
+}
+
+fn finding(
+    level: Level,
+    problem: impl Into<String>,
+    evidence: impl Into<String>,
+    fix: impl Into<String>,
+) -> Finding {
+    Finding {
+        level,
+        problem: problem.into(),
+        evidence: evidence.into(),
+        fix: fix.into(),
+    }
+}
+
+type Rule = fn(&Cluster) -> Vec<Finding>;
+
+/// Every rule, with its name in the JSON output. Findings of equal urgency appear in this order, so causes are listed
+/// before their consequences.
+pub const RULES: &[(&str, Rule)] = &[
+    ("clusters-differ", consensus::clusters_differ),
+    ("tls", addresses::tls),
+    ("unknown-caller", addresses::unknown_caller),
+    ("peer-certificates", addresses::peer_certificates),
+    (
+        "unsupported-certificate",
+        addresses::unsupported_certificate,
+    ),
+    ("no-quorum", consensus::no_quorum),
+    ("disk-full", data::disk_full),
+    ("unreachable", addresses::unreachable),
+    ("unhealthy", addresses::unhealthy),
+    ("data-differs", data::data_differs),
+    ("corrupt", data::corrupt),
+    ("damaged", data::damaged),
+    ("migration", data::migration),
+    ("no-space", data::no_space),
+    ("no-leader", consensus::no_leader),
+    ("leaders-differ", consensus::leaders_differ),
+    ("no-agreement", consensus::no_agreement),
+    ("slow-agreement", consensus::slow_agreement),
+    ("not-compared", data::not_compared),
+    ("nearly-full", data::nearly_full),
+    ("unused-space", data::unused_space),
+    ("no-redundancy", consensus::no_redundancy),
+    ("single-member", members::single_member),
+    ("even-members", members::even_members),
+    ("never-started", members::never_started),
+    ("same-name", members::same_name),
+    ("learner", members::learner),
+    ("lagging", performance::lagging),
+    ("slow-apply", performance::slow_apply),
+    ("versions-differ", members::versions_differ),
+    ("downgrade", members::downgrade),
+    ("clock", addresses::clock),
+    ("certificate", addresses::certificate),
+    ("wrong-address", addresses::wrong_address),
+    ("local-address", addresses::local_address),
+    ("slow-log", performance::slow_log),
+    ("slow-storage", performance::slow_storage),
+    ("slow-network", performance::slow_network),
+    ("elections", consensus::elections),
+    ("proposals-wait", performance::proposals_wait),
+    ("proposals-fail", consensus::proposals_fail),
+    ("watchers-behind", performance::watchers_behind),
+    ("lease-storm", performance::lease_storm),
+    ("never-compacted", data::never_compacted),
+    ("few-files", performance::low_file_limit),
+    ("heavy-prefix", data::heavy_prefix),
+    ("plain-passwords", addresses::plain_passwords),
+    ("unguarded", addresses::unguarded),
+    ("hidden-members", addresses::hidden_members),
+    ("young", members::recent_restarts),
+];
+
+/// All findings, the most urgent first.
+pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
+    let found = RULES.iter().flat_map(|(name, rule)| {
+        let findings = rule(cluster).into_iter();
+        findings.map(move |finding| (*name, finding))
+    });
+    let mut found: Vec<_> = found.collect();
+    found.sort_by_key(|(_, finding)| finding.level);
+    found
+}
+
+/// Runs `test` for each member that answered, and collects the findings.
+fn each(
+    cluster: &Cluster,
+    test: impl Fn(&Node, &StatusResponse, String) -> Option<Finding>,
+) -> Vec<Finding> {
+    let alive = cluster.alive();
+    alive
+        .filter_map(|(node, status)| test(node, status, cluster.name_of(node)))
+        .collect()
+}
+
+/// Joins names as in `m1, m2 and m3`.
+fn list<T: AsRef<str>>(names: &[T]) -> String {
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    match names.split_last() {
+        Some((last, [])) => last.to_string(),
+        Some((last, others)) => format!("{} and {last}", others.join(", ")),
+        None => String::new(),
+    }
+}
+
+/// Formats a duration in one unit: seconds, minutes, hours or days.
+fn rounded_duration(time: Duration) -> String {
+    let seconds = time.as_secs();
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", seconds / 60),
+        7200..172_800 => format!("{} h", seconds / 3600),
+        _ => format!("{} days", seconds / 86_400),
+    }
+}

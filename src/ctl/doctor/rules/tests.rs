@@ -1,0 +1,424 @@
+//! Tests each rule on a cluster that is otherwise healthy.
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+
+use super::*;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmMember;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::DowngradeInfo;
+use kv_api::etcdserverpb::HashKvResponse;
+use kv_api::etcdserverpb::Member;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::fence::Stage;
+use kv_base::disk_space;
+use kv_client::Metrics;
+use kv_net::tls::Summary;
+
+/// Three healthy members. `m1` is the leader.
+fn healthy() -> Cluster {
+    let member = |id: u64| Member {
+        id,
+        name: format!("m{id}"),
+        client_ur_ls: vec![format!("http://10.0.0.{id}:2379")],
+        peer_ur_ls: vec![format!("http://10.0.0.{id}:2380")],
+        ..Default::default()
+    };
+    let node = |id: u64| Node {
+        endpoint: format!("10.0.0.{id}:2379"),
+        advertised: true,
+        status: Some(StatusResponse {
+            header: Some(ResponseHeader {
+                cluster_id: 7,
+                member_id: id,
+                revision: 500_000,
+                raft_term: 2,
+                ..Default::default()
+            }),
+            version: "3.7.1".into(),
+            leader: 1,
+            raft_term: 2,
+            raft_index: 10_000,
+            raft_applied_index: 10_000,
+            db_size: 1 << 30,
+            db_size_in_use: 1 << 30,
+            db_size_quota: 2 << 30,
+            ..Default::default()
+        }),
+        ..Node::default()
+    };
+    Cluster {
+        members: (1..=3).map(member).collect(),
+        nodes: (1..=3).map(node).collect(),
+        alarms: Vec::new(),
+        read: Some(Ok(Duration::from_millis(1))),
+        ..Cluster::default()
+    }
+}
+
+fn status(cluster: &mut Cluster, at: usize) -> &mut StatusResponse {
+    cluster.nodes[at].status.as_mut().unwrap()
+}
+
+fn alarm(cluster: &mut Cluster, kind: AlarmType) {
+    cluster.alarms.push(AlarmMember {
+        member_id: 1,
+        alarm: kind.into(),
+    });
+}
+
+fn silence(cluster: &mut Cluster, at: usize) {
+    cluster.nodes[at].status = None;
+    cluster.nodes[at].problem = "nothing listens".into();
+}
+
+/// Sets both metric samples of the first server.
+fn show(cluster: &mut Cluster, before: &str, now: &str) {
+    cluster.nodes[0].before = Metrics::parse(before);
+    cluster.nodes[0].metrics = Metrics::parse(now);
+}
+
+fn slow(cluster: &mut Cluster, metric: &str) {
+    let lines = format!("{metric}_bucket{{le=\"0.001\"}} 50\n{metric}_bucket{{le=\"4\"}} 100\n");
+    show(cluster, "", &lines);
+}
+
+fn issued_by(issuer: &str) -> Summary {
+    Summary {
+        issuer: issuer.into(),
+        is_self_signed: false,
+        not_before: Timestamp::UNIX_EPOCH,
+        not_after: Timestamp::MAX,
+        objection: None,
+    }
+}
+
+fn hash(hash: u32, compact_revision: i64) -> Result<HashKvResponse, String> {
+    Ok(HashKvResponse {
+        hash,
+        compact_revision,
+        ..Default::default()
+    })
+}
+
+#[test]
+fn causes_come_before_their_consequences() {
+    let mut cluster = healthy();
+    silence(&mut cluster, 1);
+    silence(&mut cluster, 2);
+    cluster.read = None;
+    let findings = examine(&cluster);
+    let (name, first) = &findings[0];
+    assert_eq!(*name, "no-quorum");
+    assert!(
+        first
+            .problem
+            .starts_with("No quorum: 1 of 3 members answer"),
+        "{first:?}"
+    );
+    assert_eq!(first.evidence, "no answer from m2 and m3");
+}
+
+#[test]
+fn endpoints_with_the_same_tls_error_are_one_finding() {
+    let mut cluster = Cluster {
+        own_certificate: Some("client.crt: issued by ours".into()),
+        ..Cluster::default()
+    };
+    cluster.nodes = ["https://a:1", "https://b:1"]
+        .map(|endpoint| Node {
+            endpoint: endpoint.into(),
+            problem: "remote error: tls: expired certificate".into(),
+            ..Node::default()
+        })
+        .into();
+    let findings = examine(&cluster);
+    let [(_, finding)] = &findings[..] else {
+        panic!("{findings:?}");
+    };
+    let evidence = "https://a:1 and https://b:1: remote error: tls: expired certificate\nclient.crt: issued by ours";
+    assert_eq!(finding.evidence, evidence);
+    assert!(
+        finding
+            .problem
+            .contains("client certificate (--cert) has expired")
+    );
+}
+
+#[test]
+fn each_rule_detects_its_condition() {
+    type Case = (&'static [&'static str], fn(&mut Cluster));
+    let cases: &[Case] = &[
+        (&[], |_| {}),
+        (&["unreachable", "no-redundancy"], |c| silence(c, 2)),
+        // Without a quorum, failed reads and a missing leader are consequences, and are not reported.
+        (&["no-quorum", "unreachable"], |c| {
+            silence(c, 1);
+            silence(c, 2);
+            status(c, 0).leader = 0;
+            c.read = Some(Err("context deadline exceeded".into()));
+        }),
+        (&["unreachable"], |c| {
+            silence(c, 1);
+            silence(c, 2);
+        }),
+        (&["tls", "no-redundancy"], |c| {
+            silence(c, 2);
+            c.nodes[2].problem = "remote error: tls: certificate required".into();
+        }),
+        (&["peer-certificates"], |c| {
+            c.peer_certificates = vec![(1, issued_by("old")), (2, issued_by("new"))];
+        }),
+        (&["peer-certificates"], |c| {
+            let mut expired = issued_by("old");
+            expired.not_after = Timestamp::UNIX_EPOCH;
+            c.peer_certificates = vec![(1, issued_by("old")), (2, expired)];
+        }),
+        (&[], |c| {
+            let mut own = [issued_by("m1"), issued_by("m2")];
+            own.iter_mut().for_each(|it| it.is_self_signed = true);
+            c.peer_certificates = (1..).zip(own).collect();
+        }),
+        (&["unknown-caller", "no-redundancy"], |c| {
+            silence(c, 2);
+            c.nodes[2].problem = ApiError::UserEmpty.to_string();
+            c.nodes[2].refusal = Some(ApiError::UserEmpty);
+        }),
+        (&["unsupported-certificate"], |c| {
+            c.unsupported_certificates = vec![("a file".into(), "a reason".into())];
+        }),
+        (&["disk-full", "unhealthy"], |c| {
+            silence(c, 0);
+            c.nodes[0].unhealthy = Some("RANGE ERROR".into());
+            show(c, "", "kv_disk_free_bytes 0\n");
+        }),
+        (&["no-leader"], |c| status(c, 2).leader = 0),
+        (&["leaders-differ"], |c| status(c, 2).leader = 3),
+        (&["clusters-differ"], |c| {
+            status(c, 2).header.as_mut().unwrap().cluster_id = 8;
+        }),
+        (&["no-agreement"], |c| {
+            c.read = Some(Err("context deadline exceeded".into()))
+        }),
+        (&["slow-agreement"], |c| {
+            c.read = Some(Ok(Duration::from_secs(1)))
+        }),
+        (&["no-space"], |c| alarm(c, AlarmType::Nospace)),
+        (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
+        (&["damaged"], |c| {
+            let fault = kv_base::Fault::damaged("revision 22", "wrong checksum");
+            status(c, 0).errors.push(fault.to_string());
+        }),
+        (&[], |c| {
+            show(c, "", "kv_damage_repaired_timestamp_seconds 0\n")
+        }),
+        (&["migration"], |c| {
+            alarm(c, AlarmType::Corrupt);
+            c.alarms[0].member_id = (Stage::Retired as u64) << 32;
+        }),
+        (&["data-differs"], |c| {
+            c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
+        }),
+        // Only one member has compacted so far, so the hashes are not comparable.
+        (&[], |c| c.hashes = vec![(1, hash(5, 9)), (2, hash(6, 10))]),
+        (&["not-compared"], |c| {
+            c.hashes = vec![(1, hash(5, 9)), (2, Err("too slow".into()))];
+        }),
+        (&["nearly-full"], |c| {
+            status(c, 0).db_size_in_use = 1900 << 20
+        }),
+        (&["unused-space"], |c| status(c, 0).db_size_in_use = 1 << 20),
+        (&["single-member"], |c| {
+            c.members.truncate(1);
+            c.nodes.truncate(1);
+        }),
+        (&["even-members"], |c| {
+            c.members.truncate(2);
+            c.nodes.truncate(2);
+        }),
+        (&["never-started"], |c| c.members[0].name.clear()),
+        (&["same-name"], |c| c.members[0].name = "m2".into()),
+        (&["even-members", "learner"], |c| {
+            c.members[2].is_learner = true
+        }),
+        (&["lagging"], |c| {
+            status(c, 2).raft_index = 1;
+            status(c, 2).raft_applied_index = 1;
+        }),
+        (&["slow-apply"], |c| status(c, 2).raft_applied_index = 1),
+        (&["versions-differ"], |c| {
+            status(c, 2).version = "3.6.0".into()
+        }),
+        (&["downgrade"], |c| {
+            status(c, 0).downgrade_info = Some(DowngradeInfo {
+                enabled: true,
+                target_version: "3.6.0".into(),
+            });
+        }),
+        (&["hidden-members"], |c| {
+            for at in [1, 2] {
+                silence(c, at);
+                c.nodes[at].is_hidden = true;
+            }
+        }),
+        (&["clock"], |c| c.nodes[1].clock = Some(-60)),
+        (&["certificate"], |c| {
+            show(c, "", "kv_tls_certificate_days_left{side=\"client\"} 9\n");
+        }),
+        (&["wrong-address"], |c| {
+            c.members[0].client_ur_ls.push("http://wrong:1".into());
+            c.nodes.push(Node {
+                endpoint: "http://wrong:1".into(),
+                advertised: true,
+                ..Node::default()
+            });
+        }),
+        (&["local-address"], |c| {
+            c.members[0].client_ur_ls = vec!["http://localhost:2379".into()];
+        }),
+        (&["slow-log"], |c| {
+            slow(c, "etcd_disk_wal_fsync_duration_seconds")
+        }),
+        (&["slow-storage"], |c| {
+            slow(c, "etcd_disk_backend_commit_duration_seconds")
+        }),
+        (&["slow-network"], |c| {
+            slow(c, "etcd_network_peer_round_trip_time_seconds")
+        }),
+        (&["elections"], |c| {
+            let hour = Timestamp::now().as_second() - 3600;
+            let start = format!("process_start_time_seconds {hour}\n");
+            show(
+                c,
+                "",
+                &format!("{start}etcd_server_leader_changes_seen_total 50\n"),
+            );
+        }),
+        (&["proposals-wait"], |c| {
+            show(c, "", "etcd_server_proposals_pending 5000\n")
+        }),
+        (&["proposals-fail"], |c| {
+            let failed = |n| format!("etcd_server_proposals_failed_total {n}\n");
+            show(c, &failed(3), &failed(4));
+        }),
+        (&["watchers-behind"], |c| {
+            let lines =
+                "etcd_debugging_mvcc_slow_watcher_total 5\netcd_debugging_mvcc_watcher_total 9\n";
+            show(c, lines, lines);
+        }),
+        (&["lease-storm"], |c| {
+            let granted = |n| format!("etcd_debugging_lease_granted_total {n}\n");
+            show(c, &granted(0), &granted(9000));
+        }),
+        (&["never-compacted"], |c| {
+            show(c, "", "etcd_debugging_mvcc_compact_revision -1\n")
+        }),
+        (&["never-compacted"], |c| {
+            let days_ago = Timestamp::now().as_second() - 2 * 86_400;
+            let last = format!("etcd_debugging_mvcc_db_compaction_last {days_ago}\n");
+            show(c, "", &(last + "etcd_debugging_mvcc_compact_revision 5\n"));
+        }),
+        (&["few-files"], |c| {
+            show(c, "", "process_open_fds 1000\nprocess_max_fds 1024\n")
+        }),
+        (&["disk-full"], |c| show(c, "", "kv_disk_free_bytes 9000\n")),
+        (&["disk-full"], |c| {
+            alarm(c, AlarmType::Nospace);
+            show(c, "", "kv_disk_free_bytes 9000\n");
+            status(c, 0).errors.push(disk_space::WARNING.into());
+        }),
+        // One member has reached its quota, and another has a full disk.
+        (&["no-space", "disk-full"], |c| {
+            alarm(c, AlarmType::Nospace);
+            c.nodes[1].metrics = Metrics::parse("kv_disk_free_bytes 9000\n");
+            status(c, 1).errors.push(disk_space::WARNING.into());
+        }),
+        (&["heavy-prefix"], |c| {
+            c.heaviest = Some(("/logs/".into(), 900, 1000));
+        }),
+        (&["plain-passwords"], |c| c.auth_enabled = Some(true)),
+        (&["unguarded"], |c| c.auth_enabled = Some(false)),
+        (&["young"], |c| {
+            let now = Timestamp::now().as_second();
+            show(c, "", &format!("process_start_time_seconds {now}\n"));
+            c.nodes[1].metrics = Metrics::parse("process_start_time_seconds 1\n");
+        }),
+    ];
+    for (wanted, spoil) in cases {
+        let mut cluster = healthy();
+        spoil(&mut cluster);
+        let mut found: Vec<&str> = examine(&cluster).iter().map(|(name, _)| *name).collect();
+        let mut wanted = wanted.to_vec();
+        found.sort_unstable();
+        wanted.sort_unstable();
+        assert_eq!(found, wanted);
+    }
+    let covered: BTreeSet<&str> = cases
+        .iter()
+        .flat_map(|(names, _)| names.iter().copied())
+        .collect();
+    let all = RULES.iter().map(|(name, _)| *name);
+    let missing: Vec<&str> = all.filter(|name| !covered.contains(name)).collect();
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+#[test]
+fn member_that_did_not_get_the_password_must_be_named() {
+    let mut cluster = healthy();
+    cluster.hashes = vec![(1, hash(5, 9)), (2, Err("permission denied".into()))];
+    for (is_distrusted, advice) in [(false, "--user=root"), (true, "--endpoints")] {
+        cluster.nodes[1].is_distrusted = is_distrusted;
+        let findings = data::not_compared(&cluster);
+        assert!(findings[0].fix.contains(advice), "{findings:?}");
+    }
+}
+
+#[test]
+fn fixes_that_delete_data_say_what_is_lost() {
+    type Case = (&'static str, &'static str, fn(&mut Cluster));
+    let cases: &[Case] = &[
+        (
+            "no-quorum",
+            "m1, which is at revision 500000. The writes that it has not received are lost",
+            |c| {
+                silence(c, 1);
+                silence(c, 2);
+                c.read = None;
+            },
+        ),
+        (
+            "data-differs",
+            "loses the writes that only this member has",
+            |c| {
+                c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
+            },
+        ),
+        (
+            "corrupt",
+            "loses the writes that only this member has",
+            |c| alarm(c, AlarmType::Corrupt),
+        ),
+        ("no-space", "deletes all older versions", |c| {
+            alarm(c, AlarmType::Nospace)
+        }),
+        ("nearly-full", "deletes all older versions", |c| {
+            status(c, 0).db_size_in_use = 1900 << 20
+        }),
+    ];
+    for (rule, loss, spoil) in cases {
+        let mut cluster = healthy();
+        spoil(&mut cluster);
+        let (name, finding) = &examine(&cluster)[0];
+        assert!(name == rule && finding.fix.contains(loss), "{finding:?}");
+    }
+}
+
+#[test]
+fn suggested_client_url_keeps_its_tls() {
+    let mut cluster = healthy();
+    cluster.members[0].client_ur_ls = vec!["https://localhost:2379".into()];
+    let fix = &addresses::local_address(&cluster)[0].fix;
+    assert!(fix.ends_with("=https://HOST:2379"), "{fix}");
+}

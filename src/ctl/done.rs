@@ -1,0 +1,47 @@
+//! The shared output of commands that change users or roles.
+
+use prost::Message;
+
+use crate::render::Page;
+use crate::render::Render;
+use kv_api::etcdserverpb::AuthUserAddResponse;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::json::Json;
+
+/// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
+pub struct Done {
+    sentence: String,
+    header: Option<ResponseHeader>,
+}
+
+impl Done {
+    pub fn new(sentence: String, header: Option<ResponseHeader>) -> Done {
+        Done { sentence, header }
+    }
+
+    /// Returns the response as protobuf. All these responses contain only a header, so one message type encodes them
+    /// all.
+    fn message(&self) -> AuthUserAddResponse {
+        AuthUserAddResponse {
+            header: self.header,
+        }
+    }
+}
+
+impl Render for Done {
+    fn simple(&self, page: &mut Page) {
+        page.line(&self.sentence);
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.header(&self.header);
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::message("AuthUserAddResponse", &self.message())
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        self.message().encode_to_vec()
+    }
+}

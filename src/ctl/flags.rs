@@ -1,0 +1,417 @@
+//! The global flags, their `ETCDCTL_` environment variables, and the resulting client configuration.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::Args;
+use clap::Command;
+use clap::FromArgMatches;
+
+use kv_api::json::Json;
+use kv_base::text::format_duration;
+use kv_base::text::go;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::log;
+use kv_cli::parse::Kind;
+use kv_cli::voice::OWN;
+use kv_cli::voice::Voice;
+use kv_net::Dialer;
+use kv_net::tls;
+
+/// Valid variables that have no corresponding flag.
+const OTHER_VARIABLES: &[&str] = &[
+    "ETCDCTL_API",
+    "ETCDCTL_WATCH_KEY",
+    "ETCDCTL_WATCH_RANGE_END",
+];
+
+/// The global flags.
+#[derive(Clone, Debug, Args)]
+pub struct Globals {
+    /// gRPC endpoints
+    #[arg(long, global = true, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
+    pub endpoints: Vec<String>,
+
+    /// Set the output format (fields, json, protobuf, simple, table)
+    #[arg(
+        long,
+        short = 'w',
+        global = true,
+        value_name = "string",
+        default_value = "simple"
+    )]
+    pub write_out: String,
+
+    /// Print byte strings as hex encoded strings
+    #[arg(long, global = true)]
+    pub hex: bool,
+
+    /// With 'auto', decode values: JSON, gzip, Kubernetes objects
+    #[arg(long, global = true, value_name = "string", default_value = "none", value_parser = ["auto", "none"], help_heading = OWN)]
+    pub decode: String,
+
+    /// Timeout for login and for the first lease renewal
+    #[arg(long, global = true, value_name = "duration", default_value = "2s", value_parser = go::parse_duration)]
+    pub dial_timeout: Duration,
+
+    /// Timeout for each short-running command
+    #[arg(long, global = true, value_name = "duration", default_value = "5s", value_parser = go::parse_duration)]
+    pub command_timeout: Duration,
+
+    /// Interval of keepalive pings on a connection in use
+    #[arg(long, global = true, value_name = "duration", default_value = "2s", value_parser = go::parse_duration)]
+    pub keepalive_time: Duration,
+
+    /// Timeout for the reply to a keepalive ping
+    #[arg(long, global = true, value_name = "duration", default_value = "6s", value_parser = go::parse_duration)]
+    pub keepalive_timeout: Duration,
+
+    /// Maximum request size in bytes (0 means 2 MiB)
+    #[arg(long, global = true, value_name = "int", default_value = "0")]
+    pub max_request_bytes: i64,
+
+    /// Maximum response size in bytes (0 means 2 GiB)
+    #[arg(long, global = true, value_name = "int", default_value = "0")]
+    pub max_recv_bytes: i64,
+
+    /// Print settings and connection events on standard error
+    #[arg(long, global = true)]
+    pub debug: bool,
+
+    /// Connect without TLS unless an endpoint or a certificate asks for it
+    #[arg(long, global = true, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    pub insecure_transport: bool,
+
+    /// Accept DNS records of endpoints without TLS
+    #[arg(long, global = true, value_name = "bool", default_value = "true", default_missing_value = "true", num_args = 0..=1, require_equals = true, action = clap::ArgAction::Set)]
+    pub insecure_discovery: bool,
+
+    /// Do not verify server certificates (for tests only)
+    #[arg(long, global = true)]
+    pub insecure_skip_tls_verify: bool,
+
+    /// Verify server certificates with this CA bundle
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub cacert: String,
+
+    /// Identify this client with this TLS certificate file
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub cert: String,
+
+    /// The private key file of the certificate
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub key: String,
+
+    /// Log in as username[:password]
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub user: String,
+
+    /// The password, if --user does not contain it
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub password: String,
+
+    /// Use this JWT token instead of --user and --password
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub auth_jwt_token: String,
+
+    /// Find the endpoints in the DNS SRV records of this domain
+    #[arg(
+        long,
+        short = 'd',
+        global = true,
+        value_name = "string",
+        default_value = ""
+    )]
+    pub discovery_srv: String,
+
+    /// Suffix of the service name in SRV records
+    #[arg(long, global = true, value_name = "string", default_value = "")]
+    pub discovery_srv_name: String,
+}
+
+/// The flags from the command line, by long name, with values normalised for clap.
+pub type GivenFlags = BTreeMap<String, Vec<OsString>>;
+
+impl Globals {
+    /// Merges the command line flags with the environment variables. Called once, before a client is created.
+    ///
+    /// For the `endpoint` commands, `--cluster` also has a variable.
+    pub fn read(
+        typed: &GivenFlags,
+        env: &BTreeMap<String, String>,
+        endpoint_group: bool,
+        voice: Voice,
+    ) -> Result<Globals, Failure> {
+        let command = Globals::augment_args(Command::new("etcdctl"));
+        let mut known: BTreeMap<String, Kind> = BTreeMap::new();
+        for flag in command.get_arguments() {
+            let name = flag.get_long().unwrap_or_default();
+            known.insert(name.to_string(), Kind::of(flag));
+        }
+        if endpoint_group {
+            known.insert("cluster".to_string(), Kind::Bool);
+        }
+        let merged = merge(&known, typed, env, voice)?;
+        let mut line: Vec<OsString> = vec!["etcdctl".into()];
+        for (name, values) in merged.iter().filter(|(name, _)| *name != "cluster") {
+            let switch = matches!(known.get(name), Some(Kind::Bool))
+                && !matches!(name.as_str(), "insecure-transport" | "insecure-discovery");
+            if switch {
+                line.extend((values[0] == "true").then(|| format!("--{name}").into()));
+                continue;
+            }
+            for value in values {
+                let mut flag = OsString::from(format!("--{name}="));
+                flag.push(value);
+                line.push(flag);
+            }
+        }
+        let matches = command.try_get_matches_from(line);
+        let globals = matches.and_then(|matches| Globals::from_arg_matches(&matches));
+        let mut globals = globals.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+        if merged.get("endpoints").is_some_and(Vec::is_empty) {
+            // An explicitly empty list does not fall back to the default.
+            globals.endpoints.clear();
+        }
+        Ok(globals)
+    }
+
+    /// Builds the client configuration.
+    pub fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
+        let (dialer, tls) = self.tls(typed)?;
+        let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
+        let (user, password) = self.login();
+        let endpoints = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.trim().to_string());
+        Ok(kv_client::Config {
+            endpoints: endpoints.filter(|endpoint| !endpoint.is_empty()).collect(),
+            dial_timeout: self.dial_timeout,
+            request_timeout: Some(self.command_timeout),
+            refused_limit: None,
+            keepalive: kv_client::Keepalive {
+                interval: self.keepalive_time,
+                timeout: self.keepalive_timeout,
+                ..kv_client::Keepalive::default()
+            },
+            dialer,
+            tls,
+            max_send_bytes: bytes(self.max_request_bytes),
+            max_receive_bytes: bytes(self.max_recv_bytes),
+            user,
+            password,
+            token: Some(self.auth_jwt_token.clone()).filter(|token| !token.is_empty()),
+            ..kv_client::Config::new(Vec::<String>::new())
+        })
+    }
+
+    /// Returns the user name and the password.
+    fn login(&self) -> (Option<String>, Option<String>) {
+        let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
+        if !self.password.is_empty() {
+            return (some(&self.user), some(&self.password));
+        }
+        match self.user.split_once(':') {
+            Some((name, password)) => (some(name), some(password)),
+            None => (some(&self.user), None),
+        }
+    }
+
+    /// Returns true if a user name was given without a password, so that a prompt is needed.
+    pub fn needs_password(&self) -> bool {
+        !self.user.is_empty()
+            && self.password.is_empty()
+            && self.auth_jwt_token.is_empty()
+            && !self.user.contains(':')
+    }
+
+    fn tls(&self, typed: &GivenFlags) -> Result<(Dialer, bool), Failure> {
+        for (name, path) in [
+            ("cert", &self.cert),
+            ("key", &self.key),
+            ("cacert", &self.cacert),
+        ] {
+            if path.is_empty() && typed.contains_key(name) {
+                return Err(Failure::args(format!(
+                    "empty string is passed to --{name} option"
+                )));
+            }
+        }
+        let options = tls::Options {
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+            trusted_ca: self.cacert.clone(),
+            skip_verify: self.insecure_skip_tls_verify,
+            // With secure discovery, the servers' certificates must be valid for the SRV domain.
+            server_name: match self.insecure_discovery {
+                true => String::new(),
+                false => self.discovery_srv.clone(),
+            },
+            ..tls::Options::default()
+        };
+        let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
+        Ok((dialer, asks || !self.insecure_transport))
+    }
+
+    /// Formats every setting as an environment variable, in alphabetical order.
+    pub fn variables(&self) -> Vec<String> {
+        let duration = |value: Duration| format_duration(value);
+        let values = [
+            ("AUTH_JWT_TOKEN", self.auth_jwt_token.clone()),
+            ("CACERT", self.cacert.clone()),
+            ("CERT", self.cert.clone()),
+            ("COMMAND_TIMEOUT", duration(self.command_timeout)),
+            ("DEBUG", self.debug.to_string()),
+            ("DIAL_TIMEOUT", duration(self.dial_timeout)),
+            ("DISCOVERY_SRV", self.discovery_srv.clone()),
+            ("DISCOVERY_SRV_NAME", self.discovery_srv_name.clone()),
+            ("ENDPOINTS", format!("[{}]", self.endpoints.join(","))),
+            ("HEX", self.hex.to_string()),
+            ("INSECURE_DISCOVERY", self.insecure_discovery.to_string()),
+            (
+                "INSECURE_SKIP_TLS_VERIFY",
+                self.insecure_skip_tls_verify.to_string(),
+            ),
+            ("INSECURE_TRANSPORT", self.insecure_transport.to_string()),
+            ("KEEPALIVE_TIME", duration(self.keepalive_time)),
+            ("KEEPALIVE_TIMEOUT", duration(self.keepalive_timeout)),
+            ("KEY", self.key.clone()),
+            ("MAX_RECV_BYTES", self.max_recv_bytes.to_string()),
+            ("MAX_REQUEST_BYTES", self.max_request_bytes.to_string()),
+            ("PASSWORD", self.password.clone()),
+            ("USER", self.user.clone()),
+            ("WRITE_OUT", self.write_out.clone()),
+        ];
+        let line = |(name, value)| format!("ETCDCTL_{name}={value}");
+        values.into_iter().map(line).collect()
+    }
+}
+
+/// Adds the values of environment variables to the typed flags. If both are set, `kv` uses the flag and `etcdctl` fails.
+fn merge(
+    known: &BTreeMap<String, Kind>,
+    typed: &GivenFlags,
+    env: &BTreeMap<String, String>,
+    voice: Voice,
+) -> Result<GivenFlags, Failure> {
+    let mut merged: GivenFlags = typed.clone();
+    merged.retain(|name, _| known.contains_key(name));
+    let mut variables = BTreeMap::new();
+    for (name, kind) in known {
+        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
+        if let Some(value) = env.get(&variable) {
+            if typed.contains_key(name) {
+                if voice == Voice::Etcd {
+                    return Err(conflict(&variable));
+                }
+                variables.insert(variable, ());
+                continue;
+            }
+            if value.is_empty() {
+                continue;
+            }
+            match kind.values(value.as_ref()) {
+                Ok(values) => drop(merged.insert(name.clone(), values)),
+                Err(error) => log::line(
+                    "warn",
+                    "ctl/flags.rs",
+                    "environment variable is ignored",
+                    vec![
+                        (
+                            "environment-variable".into(),
+                            Json::text(format!("{variable}={value}")),
+                        ),
+                        ("error".into(), Json::text(error)),
+                    ],
+                ),
+            }
+        }
+        variables.insert(variable, ());
+    }
+    let unknown = env.iter().filter(|(name, _)| {
+        name.starts_with("ETCDCTL_")
+            && !variables.contains_key(*name)
+            && !OTHER_VARIABLES.contains(&name.as_str())
+    });
+    for (name, value) in unknown {
+        log::line(
+            "warn",
+            "flags/flag.go:94",
+            "unrecognized environment variable",
+            vec![(
+                "environment-variable".into(),
+                Json::text(format!("{name}={value}")),
+            )],
+        );
+    }
+    Ok(merged)
+}
+
+fn conflict(variable: &str) -> Failure {
+    log::line(
+        "fatal",
+        "flags/flag.go:86",
+        "conflicting environment variable is shadowed by corresponding command-line flag \
+         (either unset environment variable or disable flag))",
+        vec![("environment-variable".into(), Json::text(variable))],
+    );
+    Failure::reported(Exit::Error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(typed: &[(&str, &str)], env: &[(&str, &str)]) -> Result<Globals, Failure> {
+        let typed = typed
+            .iter()
+            .map(|(name, value)| (name.to_string(), vec![value.into()]));
+        let env = env
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_string()));
+        Globals::read(&typed.collect(), &env.collect(), false, Voice::Etcd)
+    }
+
+    #[test]
+    fn variables_set_flags_that_were_not_given() {
+        let globals = read(
+            &[("write-out", "json")],
+            &[
+                ("ETCDCTL_ENDPOINTS", "a,b"),
+                ("ETCDCTL_HEX", "1"),
+                ("ETCDCTL_COMMAND_TIMEOUT", "zz"),
+                ("ETCDCTL_INSECURE_TRANSPORT", "false"),
+                ("ETCDCTL_USER", ""),
+            ],
+        )
+        .unwrap();
+        assert_eq!(globals.endpoints, ["a", "b"]);
+        assert!(globals.hex && !globals.insecure_transport);
+        assert_eq!(globals.write_out, "json");
+        assert_eq!(globals.command_timeout, Duration::from_secs(5));
+    }
+
+    #[test]
+    fn a_flag_and_its_variable_together_are_fatal() {
+        let failure = read(&[("hex", "true")], &[("ETCDCTL_HEX", "1")]).unwrap_err();
+        assert_eq!(failure, Failure::reported(Exit::Error));
+    }
+
+    #[test]
+    fn user_is_split_at_the_first_colon() {
+        let cases = [
+            ("a:b:c", "", Some("a"), Some("b:c")),
+            ("a:b", "p", Some("a:b"), Some("p")),
+            ("root:", "", Some("root"), None),
+            ("", "", None, None),
+        ];
+        for (user, password, name, secret) in cases {
+            let globals = read(&[("user", user), ("password", password)], &[]).unwrap();
+            let (name, secret) = (name.map(String::from), secret.map(String::from));
+            assert_eq!(globals.login(), (name, secret), "{user}");
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! `kv ctl`: the command line client, compatible with etcdctl byte for byte.
+//!
+//! Each command has one file with its arguments, its logic and its output. [`kv_cli::parse`] parses the command
+//! line, and clap then fills in the arguments. A command gets a [`Context`] and uses no global state.
+
+mod backup_source;
+mod child;
+pub mod commands;
+pub mod complete;
+pub mod console;
+pub mod context;
+mod diagnose;
+pub mod doctor;
+mod done;
+pub mod flags;
+mod input;
+mod long_call;
+pub mod render;
+mod shell;
+mod v2;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::CommandFactory;
+use clap::FromArgMatches;
+use clap::Parser;
+use clap::Subcommand;
+
+use context::Context;
+use flags::Globals;
+
+use kv_cli::about;
+use kv_cli::examples;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::help;
+use kv_cli::help::Group;
+use kv_cli::parse;
+use kv_cli::progress;
+use kv_cli::redis;
+use kv_cli::voice::Voice;
+use kv_runtime::task;
+
+/// The command line.
+#[derive(Debug, Parser)]
+#[command(
+    name = "etcdctl",
+    about = "A simple command line client for etcd3.",
+    long_about = None,
+    disable_help_subcommand = true
+)]
+pub struct Ctl {
+    #[command(flatten)]
+    pub globals: Globals,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Generates `Command`, its dispatch and `ALIASES`.
+macro_rules! commands {
+    ($($module:ident: $($command:ident),+ in $group:ident $([$($alias:literal = $words:literal),+])?;)*) => {
+        #[derive(Debug, Subcommand)]
+        enum Command {
+            $($(
+                #[command(display_order = Group::$group as usize, next_help_heading = Group::$group.own_heading())]
+                $command(commands::$module::$command),
+            )+)*
+            #[command(display_order = Group::Own as usize, next_help_heading = Group::Own.own_heading())]
+            Shell(shell::Shell),
+        }
+
+        impl Command {
+            async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
+                match self {
+                    $($(Command::$command(command) => command.run(context).await,)+)*
+                    // Not reached for the `shell` command: `run` starts the shell outside the async runtime, because
+                    // the shell blocks on input and on child processes.
+                    Command::Shell(_) => Ok(()),
+                }
+            }
+        }
+
+        /// Each row is an alias that users know from other tools, the command that `kv` runs for it, and its group in
+        /// the help.
+        const ALIASES: &[(&str, &str, Group)] = &[$($($(($alias, $words, Group::$group),)+)?)*];
+    };
+}
+
+// One row for each file: its module, its commands, their group in the help, and their aliases. `etcdctl` has neither
+// the group `Own` nor aliases. "Did you mean" suggestions are listed in this order.
+commands! {
+    get: Get in KeyValue;
+    put: Put in KeyValue ["set" = "put"];
+    del: Del in KeyValue;
+    txn: Txn in KeyValue;
+    compaction: Compaction in KeyValue;
+    alarm: Alarm in Maintenance;
+    defrag: Defrag in Maintenance;
+    endpoint: Endpoint in Maintenance ["status" = "endpoint status --cluster", "health" = "endpoint health --cluster"];
+    move_leader: MoveLeader in Maintenance;
+    watch: Watch in KeyValue;
+    version: Version in Utility;
+    lease: Lease in KeyValue ["ttl" = "lease timetolive"];
+    member: Member in Maintenance;
+    snapshot: Snapshot in Maintenance ["backup" = "snapshot save"];
+    make_mirror: MakeMirror in Utility;
+    lock: Lock in Concurrency;
+    elect: Elect in Concurrency;
+    auth: Auth in Authentication;
+    user: User in Authentication;
+    role: Role in Authentication;
+    check: Check in Utility;
+    downgrade: Downgrade in Maintenance;
+    doctor: Doctor in Own;
+    du: Du in Own;
+    keys: Keys in Own ["ls" = "keys"];
+    history: History, Blame, Log, Undo in Own;
+    top: Top in Own;
+    console: Console in Own;
+    usage: Completion, Options, Help in Utility;
+}
+
+/// Runs the program; the first argument is its name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let voice = Voice::of(&args);
+    kv_cli::end(voice, run(voice, &args))
+}
+
+/// Returns the clap definitions, named `etcdctl` or `kv ctl`.
+pub fn program(voice: Voice) -> clap::Command {
+    if voice == Voice::Etcd {
+        return Ctl::command();
+    }
+    // The help lists the aliases of whole commands first, then those of subcommands.
+    let mut aliases = ALIASES.to_vec();
+    aliases.sort_by_key(|&(_, command, group)| (command.contains(' '), group as usize));
+    let aliases = aliases
+        .iter()
+        .map(|(alias, command, _)| format!("\n  {alias:11}  {command}"));
+    let about = format!(
+        "Command line client for kv and etcd. The word ctl is optional.\n\nAliases:{}",
+        String::from_iter(aliases)
+    );
+    let put = "Puts the given key into the store\n\nWithout a value, it reads the value from standard input.";
+    let program = Ctl::command().name("kv ctl").long_about(about);
+    // Use `mut_subcommands`, because `mut_subcommand` would change the order of the commands.
+    program.mut_subcommands(|command| match command.get_name() {
+        "put" => command.long_about(put),
+        _ => command,
+    })
+}
+
+/// Returns true if `name` is a client command, which `kv` also accepts without `ctl`.
+pub fn is_command(name: &str) -> bool {
+    let program = Ctl::command();
+    let mut commands = program.get_subcommands();
+    commands.any(|command| command.get_name() == name && !command.is_hide_set())
+        || ALIASES.iter().any(|(alias, ..)| *alias == name)
+}
+
+/// Replaces an alias with its command. Under etcd's names, there are no aliases.
+fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
+    let mut args = args.to_vec();
+    if Voice::of_program(root) == Voice::Own
+        && let Some(at) = parse::first_word(&args[1..], &parse::flags(&[root])).map(|at| at + 1)
+        && let Some((_, command, _)) = ALIASES.iter().find(|(alias, ..)| args[at] == *alias)
+    {
+        args.splice(at..=at, command.split(' ').map(OsString::from));
+    }
+    args
+}
+
+fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
+    if v2::is_selected(std::env::var("ETCDCTL_API").ok().as_deref())? {
+        return v2::run(args, &mut context::standard_input());
+    }
+    let root = program(voice);
+    let line = parse::parse(&root, &expand_alias(&root, args)).map_err(|failure| {
+        let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
+        failure.with_advice(advice)
+    })?;
+    let mut context = Context::new(voice, &line);
+    if line.wants_help() || line.command().has_subcommands() {
+        return context.write(help::help(&line.path).as_bytes());
+    }
+    about::check_completion(&line)?;
+    parse::check_extra_words(&line)?;
+    if let Some(note) = redis::wildcard_note(&line).filter(|_| progress::is_shown(voice)) {
+        kv_cli::remark(note);
+    }
+    // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
+    let matches = root.clone().try_get_matches_from(line.normal());
+    let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));
+    let ctl = ctl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Failure::error)?;
+    let mut outcome = match ctl.command {
+        Command::Shell(shell) => shell.run(&mut context, &line, &runtime),
+        command => task::run(&runtime, command.run_async(&mut context)),
+    };
+    if let (Voice::Own, Err(failure)) = (voice, &outcome)
+        && let Some(settings) = context.known_settings()
+    {
+        let diagnosed = diagnose::add_diagnostics(failure.clone(), settings.config.clone());
+        outcome = Err(runtime.block_on(diagnosed));
+    }
+    if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
+        && failure.exit == Exit::BadArgs
+        && failure
+            .message
+            .as_ref()
+            .is_some_and(|it| it.contains("argument"))
+    {
+        failure.advice += &examples::hint(&parse::names(&line.path));
+    }
+    // Do not wait for threads: one may be blocked on standard input.
+    runtime.shutdown_background();
+    outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_help_names_every_command() {
+        let root = program(Voice::Own);
+        let help = help::help(&[&root]);
+        for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+            let line = format!("\n  {} ", command.get_name());
+            assert!(help.contains(&line), "{line}");
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! Renders replies in each `--write-out` format.
+
+use std::fmt::Display;
+
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::json::Json;
+use kv_api::mvccpb::KeyValue;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_base::text::table::Grid;
+use kv_cli::decode;
+use kv_cli::format::Format;
+use kv_cli::table;
+use kv_cli::terminal::Colour;
+use kv_cli::terminal::Terminal;
+
+/// Output options other than the format.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RenderOptions {
+    pub hex: bool,
+    /// Set if the output is a terminal. Control characters are then escaped.
+    pub terminal: Option<Terminal>,
+    /// If true, values are decoded (JSON, gzip, Kubernetes objects) instead of printed as raw bytes.
+    pub decode: bool,
+    /// True if the user has not chosen a format. On a terminal, the reply is then printed as a table, if it supports
+    /// that.
+    pub is_default_format: bool,
+}
+
+/// A reply that can be printed in the formats that `formats` returns.
+pub trait Render {
+    fn formats(&self) -> &'static [Format] {
+        use Format::*;
+        &[Simple, Json, Fields, Protobuf]
+    }
+
+    fn simple(&self, page: &mut Page);
+
+    fn json(&self, hex: bool) -> Json;
+
+    fn fields(&self, _: &mut Page) {}
+
+    fn table(&self) -> Grid {
+        Grid::default()
+    }
+
+    /// The table for a terminal. The most important columns come first, because columns that do not fit are
+    /// dropped from the right.
+    fn brief(&self) -> Grid {
+        self.table()
+    }
+
+    fn protobuf(&self) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+/// Renders a reply. Returns `None` if the reply does not support `format`.
+pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Option<Vec<u8>> {
+    if !reply.formats().contains(&format.base()) {
+        return None;
+    }
+    let has_table = reply.formats().contains(&Format::Table);
+    let format = match options.terminal {
+        Some(_) if options.is_default_format && has_table => Format::Table,
+        _ => format,
+    };
+    let mut page = Page::new(options);
+    let readable = || decode::readable(reply.json(options.hex), options.decode);
+    match format {
+        Format::Simple => reply.simple(&mut page),
+        Format::Fields => reply.fields(&mut page),
+        Format::Json => page.line(reply.json(options.hex)),
+        Format::PrettyJson => page.line(pretty(&readable())),
+        Format::Yaml => page.text = yaml(&readable()).into_bytes(),
+        Format::Table if options.terminal.is_none() => page.line(reply.table()),
+        Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
+        Format::Wide => {
+            let width = usize::MAX;
+            let unlimited = options.terminal.map(|it| Terminal { width, ..it });
+            page.line(table::draw(&reply.table(), unlimited));
+        }
+        Format::Protobuf => page.text = reply.protobuf(),
+    }
+    Some(page.text)
+}
+
+fn pretty(json: &Json) -> String {
+    serde_json::to_string_pretty(json).unwrap_or_default()
+}
+
+fn yaml(json: &Json) -> String {
+    serde_yaml_ng::to_string(json).unwrap_or_default()
+}
+
+/// On a terminal, a binary key or value of up to this many bytes is printed with escapes. A longer one is replaced by a
+/// description.
+const MAX_ESCAPED_BYTES: usize = 64;
+
+/// An output buffer. It may hold bytes that are not UTF-8.
+pub struct Page {
+    text: Vec<u8>,
+    options: RenderOptions,
+}
+
+impl Page {
+    pub fn new(options: RenderOptions) -> Page {
+        Page {
+            text: Vec::new(),
+            options,
+        }
+    }
+
+    pub fn line(&mut self, text: impl Display) {
+        self.text.extend_from_slice(format!("{text}\n").as_bytes());
+    }
+
+    /// Writes a key or value on its own line. With `--hex`, escapes every byte.
+    pub fn raw(&mut self, bytes: &[u8]) {
+        if self.options.hex {
+            let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
+            self.line(escaped.collect::<String>());
+        } else {
+            self.verbatim(bytes);
+        }
+    }
+
+    /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
+    pub fn verbatim(&mut self, bytes: &[u8]) {
+        match self.options.terminal {
+            Some(_) if decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
+            _ => {
+                self.text.extend_from_slice(bytes);
+                self.text.push(b'\n');
+            }
+        }
+    }
+
+    /// Writes a value, decoded if requested.
+    pub fn value(&mut self, bytes: &[u8]) {
+        let content = if self.options.decode {
+            decode::decode(bytes)
+        } else {
+            None
+        };
+        match content {
+            Some(Json::Text(text)) => self.verbatim(text.as_bytes()),
+            Some(json) if decode::is_object(bytes) => self.text.extend(yaml(&json).bytes()),
+            Some(json) => self.line(pretty(&json)),
+            None => self.raw(bytes),
+        }
+    }
+
+    pub fn key_value(&mut self, kv: &KeyValue) {
+        match (self.options.terminal, decode::text(&kv.key)) {
+            (Some(terminal), Some(key)) if !self.options.hex => {
+                self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
+            }
+            _ => self.raw(&kv.key),
+        }
+        self.value(&kv.value);
+    }
+
+    /// Writes one line of the `fields` format.
+    pub fn field(&mut self, name: &str, value: impl Display) {
+        self.line(format_args!("\"{name}\" : {value}"));
+    }
+
+    pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
+        self.field(name, go::quote(value.as_ref()));
+    }
+
+    /// Writes an ID in decimal, or in hexadecimal with `--hex`.
+    pub fn id(&mut self, name: &str, id: u64) {
+        if self.options.hex {
+            self.field(name, format_args!("{id:016x}"));
+        } else {
+            self.field(name, id);
+        }
+    }
+
+    /// Like [`Page::id`], but for a lease ID, which is signed.
+    pub fn lease(&mut self, name: &str, id: i64) {
+        if self.options.hex {
+            self.field(name, go::lease_id(id));
+        } else {
+            self.field(name, id);
+        }
+    }
+
+    pub fn header(&mut self, header: &Option<ResponseHeader>) {
+        let header = header.unwrap_or_default();
+        self.id("ClusterID", header.cluster_id);
+        self.id("MemberID", header.member_id);
+        if header.revision != 0 {
+            self.field("Revision", header.revision);
+        }
+        self.field("RaftTerm", header.raft_term);
+    }
+
+    /// Writes the fields of a key-value pair, with `prefix` before each name.
+    pub fn pair(&mut self, prefix: &str, kv: &KeyValue) {
+        self.quoted(&format!("{prefix}Key"), &kv.key);
+        self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
+        self.field(&format!("{prefix}ModRevision"), kv.mod_revision);
+        self.field(&format!("{prefix}Version"), kv.version);
+        self.quoted(&format!("{prefix}Value"), &kv.value);
+        self.lease(&format!("{prefix}Lease"), kv.lease);
+    }
+}
+
+/// Escapes or describes binary data, which a terminal could interpret as control sequences.
+fn escape_binary(bytes: &[u8]) -> String {
+    if bytes.len() <= MAX_ESCAPED_BYTES {
+        return bytes.escape_ascii().to_string();
+    }
+    let (kind, size) = (decode::kind(bytes), human_size(bytes.len() as u64));
+    format!("({kind}, {size}; to show it, use --decode=auto or --hex)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pairs_print_in_the_simple_and_fields_formats() {
+        let kv = KeyValue {
+            key: "a\n".into(),
+            value: vec![0xff].into(),
+            lease: 1,
+            ..Default::default()
+        };
+        let mut page = Page::new(RenderOptions {
+            hex: true,
+            ..RenderOptions::default()
+        });
+        page.key_value(&kv);
+        page.pair("Prev", &kv);
+        let wanted = "\\x61\\x0a\n\\xff\n\"PrevKey\" : \"a\\n\"\n\"PrevCreateRevision\" : 0\n\
+            \"PrevModRevision\" : 0\n\"PrevVersion\" : 0\n\"PrevValue\" : \"\\xff\"\n\
+            \"PrevLease\" : 0000000000000001\n";
+        assert_eq!(String::from_utf8(page.text).unwrap(), wanted);
+    }
+
+    #[test]
+    fn terminal_output_escapes_binary_data_and_decodes_on_request() {
+        let terminal = Some(Terminal {
+            width: 80,
+            colours: false,
+        });
+        let kv = |value: &[u8]| KeyValue {
+            key: "k".into(),
+            value: value.to_vec().into(),
+            ..Default::default()
+        };
+        let shown = |value: &[u8], decode| {
+            let mut page = Page::new(RenderOptions {
+                terminal,
+                decode,
+                ..RenderOptions::default()
+            });
+            page.key_value(&kv(value));
+            String::from_utf8(page.text).unwrap()
+        };
+        let cases = [
+            (&b"plain"[..], false, "k\nplain\n"),
+            (b"\x1b[31mred", false, "k\n\\x1b[31mred\n"),
+            (b"{\"a\":1}", false, "k\n{\"a\":1}\n"),
+            (b"{\"a\":1}", true, "k\n{\n  \"a\": 1\n}\n"),
+        ];
+        for (value, decode, wanted) in cases {
+            assert_eq!(shown(value, decode), wanted);
+        }
+        let long = [0xff; 100];
+        assert!(shown(&long, false).starts_with("k\n(binary data, 100 B; "));
+    }
+}

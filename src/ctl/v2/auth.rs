@@ -1,0 +1,242 @@
+//! The v2 commands `user`, `role` and `auth`.
+
+use http::Method;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::json;
+
+use super::client::Client;
+use super::client::Error;
+use super::client::HttpRequest;
+use super::client::escape;
+use super::client::name_and_password;
+use super::fail;
+use super::line::Line;
+use crate::input;
+use kv_cli::failure::Failure;
+use kv_cli::say;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct User {
+    user: String,
+    roles: Vec<Role>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Users {
+    users: Option<Vec<User>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Role {
+    role: String,
+    permissions: Permissions,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Roles {
+    roles: Option<Vec<Role>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Permissions {
+    kv: Patterns,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Patterns {
+    read: Option<Vec<String>>,
+    write: Option<Vec<String>>,
+}
+
+pub async fn run(line: &Line) -> Result<(), Failure> {
+    let takes_name = !matches!(
+        line.command,
+        "user list" | "role list" | "auth enable" | "auth disable"
+    );
+    let (group, action) = line.command.split_once(' ').unwrap_or_default();
+    let name = match (&line.args[..], takes_name) {
+        ([name], true) => name.as_str(),
+        ([], false) => "",
+        (_, false) => return Err(fail("No arguments accepted")),
+        _ if group == "user" => return Err(fail("Please provide a username")),
+        _ => return Err(fail("Please provide a role name")),
+    };
+    match (group, action) {
+        ("user", "grant" | "revoke") => user_roles(line, name, action).await,
+        ("role", "grant" | "revoke") => role_access(line, name, action).await,
+        ("user", _) => user(&Client::connect(line).await?, name, action).await,
+        ("role", _) => role(&Client::connect(line).await?, name, action).await,
+        _ => switch(&Client::connect(line).await?, action).await,
+    }
+}
+
+async fn switch(client: &Client, action: &str) -> Result<(), Failure> {
+    let (method, word) = match action {
+        "enable" => (Method::PUT, "Enabled"),
+        _ => (Method::DELETE, "Disabled"),
+    };
+    let ask = HttpRequest::new(method, "/v2/auth/enable");
+    client.ask(ask).await.map_err(Error::report)?;
+    say(format!("Authentication {word}"));
+    Ok(())
+}
+
+fn page(group: &str, name: &str) -> String {
+    format!("/v2/auth/{group}/{}", escape(name, ""))
+}
+
+async fn put(client: &Client, group: &str, name: &str, value: Value) -> Result<(), Failure> {
+    let ask = HttpRequest::new(Method::PUT, page(group, name)).json(&value);
+    client.ask(ask).await.map_err(Error::report).map(drop)
+}
+
+async fn get_user(client: &Client, name: &str) -> Result<User, Failure> {
+    let user = client.ask_json(HttpRequest::get(page("users", name)));
+    user.await.map_err(Error::report)
+}
+
+async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
+    match action {
+        "list" => {
+            let users: Users = client
+                .ask_json(HttpRequest::get("/v2/auth/users"))
+                .await
+                .map_err(Error::report)?;
+            users.users.iter().flatten().for_each(|it| say(&it.user));
+        }
+        "get" => {
+            let user = get_user(client, name).await?;
+            let roles: Vec<&str> = user.roles.iter().map(|role| role.role.as_str()).collect();
+            say(format!("User: {}\nRoles:  {}", user.user, roles.join(" ")));
+        }
+        "remove" => {
+            let ask = HttpRequest::new(Method::DELETE, page("users", name));
+            client.ask(ask).await.map_err(Error::report)?;
+            say(format!("User {name} removed"));
+        }
+        "passwd" => {
+            get_user(client, name).await?;
+            let password = input::ask_password("New password: ")?;
+            let value = json!({ "user": name, "password": password });
+            put(client, "users", name, value).await?;
+            say("Password updated");
+        }
+        _ => {
+            let user = name.split(':').next().unwrap_or_default();
+            if client
+                .ask(HttpRequest::get(page("users", user)))
+                .await
+                .is_ok()
+            {
+                return Err(fail(format!("User {user} already exists")));
+            }
+            let (user, password) = name_and_password(name, "New password: ")?;
+            let value = json!({ "user": user, "password": password });
+            put(client, "users", &user, value).await?;
+            say(format!("User {user} created"));
+        }
+    }
+    Ok(())
+}
+
+async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure> {
+    let roles = line.list("roles");
+    if roles.is_empty() {
+        return Err(fail("No roles specified; please use `--roles`"));
+    }
+    let client = Client::connect(line).await?;
+    get_user(&client, name).await?;
+    put(
+        &client,
+        "users",
+        name,
+        json!({ "user": name, action: roles }),
+    )
+    .await?;
+    say(format!("User {name} updated"));
+    Ok(())
+}
+
+async fn get_role(client: &Client, name: &str) -> Result<Role, Failure> {
+    let role = client.ask_json(HttpRequest::get(page("roles", name)));
+    role.await.map_err(Error::report)
+}
+
+async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
+    match action {
+        "list" => {
+            let roles: Roles = client
+                .ask_json(HttpRequest::get("/v2/auth/roles"))
+                .await
+                .map_err(Error::report)?;
+            roles.roles.iter().flatten().for_each(|it| say(&it.role));
+        }
+        "get" => {
+            let role = get_role(client, name).await?;
+            let list = |patterns: &Option<Vec<String>>| {
+                let patterns = patterns.iter().flatten();
+                patterns.map(|it| format!("\t{it}\n")).collect::<String>()
+            };
+            let kv = &role.permissions.kv;
+            let (read, write) = (list(&kv.read), list(&kv.write));
+            say(format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.role).trim_end());
+        }
+        "remove" => {
+            let ask = HttpRequest::new(Method::DELETE, page("roles", name));
+            client.ask(ask).await.map_err(Error::report)?;
+            say(format!("Role {name} removed"));
+        }
+        _ => {
+            if client
+                .ask(HttpRequest::get(page("roles", name)))
+                .await
+                .is_ok()
+            {
+                return Err(fail(format!("Role {name} already exists")));
+            }
+            put(client, "roles", name, json!({ "role": name })).await?;
+            say(format!("Role {name} created"));
+        }
+    }
+    Ok(())
+}
+
+async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failure> {
+    let path = line.get("path").unwrap_or_default();
+    if path.is_empty() {
+        return Err(fail("No path specified; please use `--path`"));
+    }
+    if !path.starts_with('/') {
+        let text = format!("Not canonical path; please use `--path=/{path}`");
+        return Err(fail(text));
+    }
+    let kinds = ["read", "write", "readwrite"].map(|name| line.is_on(name));
+    let (read, write) = match kinds {
+        [true, false, false] => (vec![path], vec![]),
+        [false, true, false] => (vec![], vec![path]),
+        [false, false, true] => (vec![path], vec![path]),
+        _ => {
+            let text = "Please specify exactly one of --read, --write or --readwrite";
+            return Err(fail(text));
+        }
+    };
+    let client = Client::connect(line).await?;
+    get_role(&client, name).await?;
+    let access = json!({ "kv": { "read": read, "write": write } });
+    put(
+        &client,
+        "roles",
+        name,
+        json!({ "role": name, action: access }),
+    )
+    .await?;
+    say(format!("Role {name} updated"));
+    Ok(())
+}

@@ -1,0 +1,443 @@
+//! HTTP client for the v2 API. Tries the endpoints in order until one answers.
+
+use std::io;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::Method;
+use http::Request;
+use http::StatusCode;
+use http::header;
+use http_body_util::BodyExt;
+use http_body_util::Full;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::BAD_CONNECTION;
+use super::SERVER_ERROR;
+use super::fail;
+use super::line::Line;
+use crate::input;
+use kv_base::text::go;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_client::discover;
+use kv_net::Address;
+use kv_net::Dialer;
+use kv_net::Scheme;
+use kv_net::Target;
+use kv_net::tls;
+
+const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
+const NO_ETCD: &str =
+    "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint";
+
+/// A member in the JSON of the v2 API.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Member {
+    pub id: String,
+    pub name: String,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    #[serde(rename = "clientURLs")]
+    pub client_urls: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Members {
+    members: Vec<Member>,
+}
+
+/// Why a request failed.
+#[derive(Debug)]
+pub enum Error {
+    /// No member answered. Holds the error of each endpoint that was tried.
+    Unreachable(Vec<String>),
+    /// The request was rejected. For an error about a key, the text starts with the error code.
+    Refused(String),
+}
+
+/// An HTTP request that can be sent to any member.
+#[derive(Clone, Debug)]
+pub struct HttpRequest {
+    pub method: Method,
+    /// The path, including the query string.
+    pub path: String,
+    pub kind: &'static str,
+    pub body: String,
+}
+
+impl HttpRequest {
+    pub fn get(path: impl Into<String>) -> HttpRequest {
+        HttpRequest::new(Method::GET, path)
+    }
+
+    pub fn new(method: Method, path: impl Into<String>) -> HttpRequest {
+        HttpRequest {
+            method,
+            path: path.into(),
+            kind: "",
+            body: String::new(),
+        }
+    }
+
+    pub fn form(mut self, body: String) -> HttpRequest {
+        self.kind = "application/x-www-form-urlencoded";
+        self.body = body;
+        self
+    }
+
+    pub fn json(mut self, value: &impl Serialize) -> HttpRequest {
+        self.kind = "application/json";
+        self.body = serde_json::to_string(value).unwrap_or_default();
+        self
+    }
+}
+
+/// A member's HTTP response.
+pub struct Reply {
+    pub status: StatusCode,
+    pub index: u64,
+    pub body: Bytes,
+}
+
+pub struct Client {
+    dialer: Dialer,
+    endpoints: Vec<String>,
+    login: Option<String>,
+    /// `timeout` limits the attempt at one endpoint, and `total` limits all attempts of a request.
+    timeout: Duration,
+    total: Duration,
+    debug: bool,
+}
+
+impl Client {
+    /// Creates a client from the flags and their environment variables.
+    pub async fn new(line: &Line) -> Result<Client, Failure> {
+        let endpoints = flag(line, "endpoints", &["ETCDCTL_ENDPOINTS"])
+            .or_else(|| flag(line, "endpoint", &["ETCDCTL_ENDPOINT"]))
+            .or_else(|| flag(line, "peers", &["ETCDCTL_PEERS"]));
+        let endpoints = endpoints.unwrap_or_else(|| DEFAULT.into());
+        let endpoints = endpoints.split(',').map(|url| match url.contains("://") {
+            true => url.to_string(),
+            false => format!("http://{url}"),
+        });
+        let mut endpoints: Vec<String> = endpoints.collect();
+        if let Some(domain) = flag(line, "discovery-srv", &["ETCDCTL_DISCOVERY_SRV"]) {
+            let name = std::env::var("ETCDCTL_DISCOVERY_SRV_NAME").unwrap_or_default();
+            let found = discover(&domain, &name, true).await;
+            (endpoints, _) = found.map_err(fail)?;
+        }
+        let time = |name, default| match line.get(name) {
+            Some(text) => go::parse_duration(text).map_err(fail),
+            None => Ok(Duration::from_secs(default)),
+        };
+        let login = flag(line, "username", &["ETCDCTL_USERNAME"]);
+        let file = |name, variable| flag(line, name, &[variable]).unwrap_or_default();
+        let (dialer, _) = Dialer::of_user(tls::Options {
+            cert: file("cert-file", "ETCDCTL_CERT_FILE"),
+            key: file("key-file", "ETCDCTL_KEY_FILE"),
+            trusted_ca: file("ca-file", "ETCDCTL_CA_FILE"),
+            ..tls::Options::default()
+        })
+        .map_err(fail)?;
+        Ok(Client {
+            dialer,
+            endpoints,
+            login: login.map(|text| login_of(&text)).transpose()?,
+            timeout: time("timeout", 2)?,
+            total: time("total-timeout", 5)?,
+            debug: line.is_on("debug"),
+        })
+    }
+
+    /// Like [`Client::new`], but replaces the endpoints with the members' client URLs unless `--no-sync` is set.
+    pub async fn connect(line: &Line) -> Result<Client, Failure> {
+        let mut client = Client::new(line).await?;
+        if line.is_on("no-sync") {
+            return Ok(client);
+        }
+        let members = client.members().await.map_err(|error| match &error {
+            Error::Unreachable(_) => error.end(BAD_CONNECTION),
+            Error::Refused(_) => error.end(SERVER_ERROR),
+        })?;
+        let urls = members.into_iter().flat_map(|member| member.client_urls);
+        let urls: Vec<String> = urls.collect();
+        if urls.is_empty() {
+            kv_cli::remark("etcd cluster has no published client endpoints.");
+            let given = client.endpoints.join(",");
+            kv_cli::remark(format_args!(
+                "Try '--no-sync' if you want to access non-published client endpoints({given})."
+            ));
+            let error = Error::Refused("client: no endpoints available".into());
+            return Err(error.end(SERVER_ERROR));
+        }
+        client.endpoints = urls;
+        Ok(client)
+    }
+
+    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+        let members: Members = self.ask_json(HttpRequest::get("/v2/members")).await?;
+        Ok(members.members)
+    }
+
+    /// Sends a request and parses the response as JSON.
+    pub async fn ask_json<T: for<'a> Deserialize<'a>>(&self, ask: HttpRequest) -> Result<T, Error> {
+        let reply = self.ask(ask).await?;
+        let garbled = |_| Error::Refused(NO_ETCD.into());
+        serde_json::from_slice(&reply.body).map_err(garbled)
+    }
+
+    /// Tries the endpoints in order, within `--total-timeout`.
+    pub async fn ask(&self, ask: HttpRequest) -> Result<Reply, Error> {
+        let asked = tokio::time::timeout(self.total, self.try_all(&ask, Some(self.timeout)));
+        let late = || Err(Error::Refused("context deadline exceeded".into()));
+        asked.await.unwrap_or_else(|_| late())
+    }
+
+    /// Like [`Client::ask`], but without timeouts. Used for watches.
+    pub async fn wait(&self, ask: HttpRequest) -> Result<Reply, Error> {
+        self.try_all(&ask, None).await
+    }
+
+    /// Fetches `path` from one member.
+    pub async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
+        let ask = HttpRequest::get(path);
+        let sent = tokio::time::timeout(self.total, self.send(url, &ask, &mut false)).await;
+        let sent = sent.unwrap_or_else(|_| Err("context deadline exceeded".into()));
+        Ok(sent?.body)
+    }
+
+    async fn try_all(&self, ask: &HttpRequest, timeout: Option<Duration>) -> Result<Reply, Error> {
+        let mut reasons = Vec::new();
+        for url in &self.endpoints {
+            if self.debug {
+                let body = match ask.body.is_empty() {
+                    true => String::new(),
+                    false => format!(" -d {:?}", ask.body),
+                };
+                kv_cli::remark(format_args!(
+                    "Curl command: curl -X {} {url}{}{body}",
+                    ask.method, ask.path
+                ));
+            }
+            let mut maybe_sent = false;
+            let sent = self.send(url, ask, &mut maybe_sent);
+            let reply = match timeout {
+                Some(timeout) => tokio::time::timeout(timeout, sent).await,
+                None => Ok(sent.await),
+            };
+            match reply {
+                // After a 5xx status, try the next member.
+                Ok(Ok(reply)) if reply.status.is_server_error() => {
+                    reasons.push(refusal(&reply));
+                }
+                Ok(Ok(reply)) if reply.status.is_success() => return Ok(reply),
+                Ok(Ok(reply)) => return Err(Error::Refused(refusal(&reply))),
+                Ok(Err(reason)) => reasons.push(reason),
+                Err(_) => reasons.push(format!("client: endpoint {url} exceeded header timeout")),
+            }
+            // The member may have applied the write despite the error. A retry could apply it twice.
+            if maybe_sent && ask.method != Method::GET {
+                break;
+            }
+        }
+        Err(Error::Unreachable(reasons))
+    }
+
+    /// Sends a request to one member. Sets `maybe_sent` once connected, because the member may receive the request from
+    /// then on.
+    async fn send(
+        &self,
+        url: &str,
+        ask: &HttpRequest,
+        maybe_sent: &mut bool,
+    ) -> Result<Reply, String> {
+        let (scheme, address) = Address::read(url);
+        let target = Target {
+            is_secure: scheme.and_then(Scheme::requires_tls).unwrap_or(false),
+            address,
+        };
+        let host = target.address.authority().into_owned();
+        let failed = |error: io::Error| target.address.unreached(&error);
+        let request = self
+            .request(&host, ask)
+            .map_err(|error| error.to_string())?;
+        let stream = self.dialer.connect(&target, false).await;
+        let stream = stream.map_err(failed)?;
+        *maybe_sent = true;
+        let response = Dialer::send_on(stream, request).await.map_err(failed)?;
+        let index = response.headers().get("x-etcd-index");
+        let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
+        let status = response.status();
+        let body = response.into_body().collect().await;
+        Ok(Reply {
+            status,
+            index: index.unwrap_or(0),
+            body: body.map_err(|error| error.to_string())?.to_bytes(),
+        })
+    }
+
+    fn request(&self, address: &str, ask: &HttpRequest) -> io::Result<Request<Full<Bytes>>> {
+        let request = Request::builder().method(&ask.method).uri(&ask.path);
+        let mut request = request.header(header::HOST, address);
+        if !ask.kind.is_empty() {
+            request = request.header(header::CONTENT_TYPE, ask.kind);
+        }
+        if let Some(login) = &self.login {
+            request = request.header(header::AUTHORIZATION, login);
+        }
+        let body = Full::new(Bytes::from(ask.body.clone()));
+        request.body(body).map_err(io::Error::other)
+    }
+}
+
+impl Error {
+    /// Converts the error of a command about keys, such as `get` or `set`, into a failure with the exit code `code`.
+    pub fn end(self, code: u8) -> Failure {
+        let exit = Exit::Child(code);
+        match self {
+            Error::Refused(text) => Failure::new(exit, format!(" {text}")),
+            Error::Unreachable(reasons) => {
+                let lines: String = reasons
+                    .iter()
+                    .enumerate()
+                    .map(|(at, reason)| format!("error #{at}: {reason}\n"))
+                    .collect();
+                let text = " client: etcd cluster is unavailable or misconfigured";
+                let list = lines.replace("error #", "; error #");
+                Failure::new(exit, format!("{text}{list}")).with_advice(lines + "\n")
+            }
+        }
+    }
+
+    /// Prints the error of a command that is not about keys, and returns a failure with exit code 1.
+    pub fn report(self) -> Failure {
+        match self {
+            Error::Refused(text) => fail(text),
+            Error::Unreachable(reasons) => {
+                let reasons = reasons.iter().enumerate();
+                let list: String = reasons
+                    .map(|(at, reason)| format!("; error #{at}: {reason}\n"))
+                    .collect();
+                fail(format!(
+                    "client: etcd cluster is unavailable or misconfigured{list}"
+                ))
+            }
+        }
+    }
+}
+
+/// Extracts the error message from a response.
+fn refusal(reply: &Reply) -> String {
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct Refusal {
+        error_code: u32,
+        message: String,
+        cause: String,
+        index: u64,
+    }
+    match serde_json::from_slice::<Refusal>(&reply.body) {
+        Ok(it) if it.error_code != 0 => {
+            let (code, index) = (it.error_code, it.index);
+            format!("{code}: {} ({}) [{index}]", it.message, it.cause)
+        }
+        Ok(it) => it.message,
+        Err(_) => NO_ETCD.into(),
+    }
+}
+
+/// Returns the value of a flag, or else of its environment variable.
+fn flag(line: &Line, name: &str, variables: &[&str]) -> Option<String> {
+    let typed = line.get(name).map(str::to_string);
+    let variable = || variables.iter().find_map(|name| std::env::var(name).ok());
+    typed.or_else(variable).filter(|value| !value.is_empty())
+}
+
+/// Builds the `Authorization` header from `name[:password]`.
+fn login_of(text: &str) -> Result<String, Failure> {
+    let (name, password) = name_and_password(text, "Password: ")?;
+    let code = BASE64_STANDARD.encode(format!("{name}:{password}"));
+    Ok(format!("Basic {code}"))
+}
+
+/// Splits `name[:password]`, and prompts for a missing password.
+pub fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), Failure> {
+    match text.split_once(':') {
+        Some((name, password)) => Ok((name.into(), password.into())),
+        None => Ok((text.into(), input::ask_password(prompt)?)),
+    }
+}
+
+/// Percent-encodes text for a URL or a form, except for the characters in `keep`.
+pub fn escape(text: &str, keep: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        let c = char::from(byte);
+        if c.is_ascii_alphanumeric() || "-_.~".contains(c) || (c.is_ascii() && keep.contains(c)) {
+            escaped.push(c);
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const CLOSED_PORT: &str = "http://127.0.0.1:1";
+    const INTERNAL_ERROR: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";
+
+    async fn listen() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        (listener, format!("http://{address}"))
+    }
+
+    /// Starts a fake member that sends `answer` to every request and closes the connection.
+    async fn member(answer: &'static str) -> String {
+        let (listener, url) = listen().await;
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut request = [0; 1000];
+                let length = stream.read(&mut request).await.expect("a request");
+                assert!(length > 0);
+                stream.write_all(answer.as_bytes()).await.ok();
+            }
+        });
+        url
+    }
+
+    #[tokio::test]
+    async fn a_write_with_unknown_outcome_is_not_retried() {
+        // This listener accepts connections but never responds.
+        let (_silent, silent) = listen().await;
+        for url in [silent, member("").await, member(INTERNAL_ERROR).await] {
+            let client = Client {
+                dialer: Dialer::default(),
+                endpoints: vec![CLOSED_PORT.into(), url.clone(), url],
+                login: None,
+                timeout: Duration::from_millis(500),
+                total: Duration::from_secs(20),
+                debug: false,
+            };
+            for (method, asked) in [(Method::GET, 3), (Method::POST, 2)] {
+                let reply = client.ask(HttpRequest::new(method, "/v2/keys/a")).await;
+                let Err(Error::Unreachable(reasons)) = reply else {
+                    panic!("no member can have answered");
+                };
+                assert_eq!(reasons.len(), asked, "{reasons:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! The v2 commands for keys and directories, such as `get`, `set` and `ls`.
+
+use std::io::Read;
+
+use http::Method;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::SERVER_ERROR;
+use super::bad_args;
+use super::client::Client;
+use super::client::Error;
+use super::client::HttpRequest;
+use super::client::escape;
+use super::fail;
+use super::line::Line;
+use kv_cli::failure::Failure;
+
+/// A node in the JSON form that etcdctl v2 prints.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Node {
+    pub key: String,
+    #[serde(skip_serializing_if = "is_false")]
+    pub dir: bool,
+    pub value: String,
+    pub nodes: Option<Vec<Node>>,
+    pub created_index: u64,
+    pub modified_index: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expiration: Option<String>,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub ttl: i64,
+}
+
+fn is_false(on: &bool) -> bool {
+    !on
+}
+
+fn is_zero(number: &i64) -> bool {
+    *number == 0
+}
+
+/// A response of the v2 keys API.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Answer {
+    pub action: String,
+    pub node: Node,
+    pub prev_node: Option<Node>,
+    #[serde(skip)]
+    pub index: u64,
+}
+
+impl Answer {
+    /// Prints the answer in the format of `--output`.
+    pub fn print(&self, format: &str) -> Result<(), Failure> {
+        let previous = self.prev_node.as_ref().map(|node| node.value.as_str());
+        let deleted = self.action == "delete";
+        let text = match format {
+            "simple" if deleted => format!("PrevNode.Value: {}\n", previous.unwrap_or_default()),
+            "simple" => format!("{}\n", self.node.value),
+            "json" => print_json(self),
+            "extended" => {
+                let previous =
+                    previous.map_or(String::new(), |value| format!("PrevNode.Value: {value}\n"));
+                let value = match deleted {
+                    true => String::new(),
+                    false => format!("\n{}\n", self.node.value),
+                };
+                let Node {
+                    key,
+                    created_index,
+                    modified_index,
+                    ttl,
+                    ..
+                } = &self.node;
+                format!(
+                    "Key: {key}\nCreated-Index: {created_index}\nModified-Index: {modified_index}\n{previous}TTL: {ttl}\nIndex: {}\n{value}",
+                    self.index
+                )
+            }
+            other => {
+                kv_cli::remark(format_args!("Unsupported output format: {other}"));
+                return Ok(());
+            }
+        };
+        kv_cli::write(text.as_bytes())
+    }
+}
+
+/// Formats JSON like Go, which escapes the HTML characters `<`, `>` and `&`.
+fn print_json(answer: &Answer) -> String {
+    let text = serde_json::to_string(answer).unwrap_or_default();
+    let text = text.replace('<', "\\u003c").replace('>', "\\u003e");
+    text.replace('&', "\\u0026") + "\n"
+}
+
+pub fn format(line: &Line) -> &str {
+    line.get("output").unwrap_or("simple")
+}
+
+/// Returns the URL path of a key.
+pub fn path(key: &str) -> String {
+    format!("/v2/keys/{}", escape(key.trim_start_matches('/'), "/"))
+}
+
+/// Returns the first argument, which is the key for most commands.
+pub fn key(line: &Line) -> Result<&str, Failure> {
+    let key = line.args.first().map(String::as_str);
+    key.ok_or_else(|| bad_args("key required"))
+}
+
+fn value(line: &Line, input: &mut impl Read) -> Result<String, Failure> {
+    if let Some(value) = line.args.get(1) {
+        return Ok(value.clone());
+    }
+    let mut text = Vec::new();
+    match input.read_to_end(&mut text) {
+        Ok(length) if length > 0 => Ok(String::from_utf8_lossy(&text).into_owned()),
+        _ => Err(bad_args("value required")),
+    }
+}
+
+pub async fn answer(client: &Client, ask: HttpRequest) -> Result<Answer, Error> {
+    let reply = client.ask(ask).await?;
+    let answer = serde_json::from_slice::<Answer>(&reply.body);
+    let mut answer = answer.map_err(|error| Error::Refused(error.to_string()))?;
+    answer.index = reply.index;
+    Ok(answer)
+}
+
+async fn ask(client: &Client, ask: HttpRequest) -> Result<Answer, Failure> {
+    let answered = answer(client, ask).await;
+    answered.map_err(|error| error.end(SERVER_ERROR))
+}
+
+pub async fn run(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
+    let client = Client::connect(line).await?;
+    match line.command {
+        "get" => get(line, &client).await,
+        "ls" => list(line, &client).await,
+        "rm" | "rmdir" => remove(line, &client).await,
+        "mkdir" | "setdir" | "updatedir" => make_directory(line, &client).await,
+        _ => write(line, &client, input).await,
+    }
+}
+
+/// Builds a query string with `name=true` for each enabled option.
+fn query(options: &[(&str, bool)]) -> String {
+    let on = options.iter().filter(|(_, on)| *on);
+    let on: Vec<String> = on.map(|(name, _)| format!("{name}=true")).collect();
+    on.join("&")
+}
+
+async fn get(line: &Line, client: &Client) -> Result<(), Failure> {
+    let (sort, quorum) = (line.is_on("sort"), line.is_on("quorum"));
+    let query = query(&[("quorum", quorum), ("sorted", sort)]);
+    let answer = ask(
+        client,
+        HttpRequest::get(format!("{}?{query}", path(key(line)?))),
+    )
+    .await?;
+    if answer.node.dir {
+        return Err(fail(format!("{}: is a directory", answer.node.key)));
+    }
+    answer.print(format(line))
+}
+
+async fn list(line: &Line, client: &Client) -> Result<(), Failure> {
+    let key = line.args.first().map_or("/", String::as_str);
+    let query = query(&[
+        ("quorum", line.is_on("quorum")),
+        ("recursive", line.is_on("recursive")),
+        ("sorted", line.is_on("sort")),
+    ]);
+    let answer = ask(client, HttpRequest::get(format!("{}?{query}", path(key)))).await?;
+    if format(line) == "json" {
+        return answer.print("json");
+    }
+    let mut out = String::new();
+    if !answer.node.dir {
+        out = format!("{}\n", answer.node.key);
+    }
+    add_names(&mut out, &answer.node, line.is_on("p"));
+    kv_cli::write(out.as_bytes())
+}
+
+fn add_names(out: &mut String, node: &Node, slash: bool) {
+    for node in node.nodes.iter().flatten() {
+        out.push_str(&node.key);
+        out.push_str(if node.dir && slash { "/\n" } else { "\n" });
+        add_names(out, node, slash);
+    }
+}
+
+async fn remove(line: &Line, client: &Client) -> Result<(), Failure> {
+    let dir = line.is_on("dir") || line.command == "rmdir";
+    let mut query = query(&[("dir", dir), ("recursive", line.is_on("recursive"))]);
+    add_condition(&mut query, "prevValue", line.get("with-value"));
+    add_condition(&mut query, "prevIndex", line.get("with-index"));
+    let path = format!("{}?{query}", path(key(line)?));
+    let answer = ask(client, HttpRequest::new(Method::DELETE, path)).await?;
+    match answer.node.dir {
+        true => Ok(()),
+        false => answer.print(format(line)),
+    }
+}
+
+fn add_condition(query: &mut String, name: &str, value: Option<&str>) {
+    if let Some(value) = value.filter(|value| !value.is_empty()) {
+        query.push_str(&format!("&{name}={}", escape(value, "")));
+    }
+}
+
+/// Returns the `&ttl=` form field, or an empty string without a positive `--ttl`.
+fn ttl(line: &Line) -> Result<String, Failure> {
+    let Some(ttl) = line.get("ttl") else {
+        return Ok(String::new());
+    };
+    match ttl.parse::<i64>() {
+        Ok(ttl) if ttl > 0 => Ok(format!("&ttl={ttl}")),
+        Ok(_) => Ok(String::new()),
+        Err(_) => Err(fail(format!("invalid value {ttl:?} for flag -ttl"))),
+    }
+}
+
+async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
+    let exists = match line.command {
+        "mkdir" => "&prevExist=false",
+        "updatedir" => "&prevExist=true",
+        _ => "",
+    };
+    let path = format!("{}?dir=true{exists}", path(key(line)?));
+    let ask_for = HttpRequest::new(Method::PUT, path).form(ttl(line)?);
+    let answer = ask(client, ask_for).await?;
+    match format(line) {
+        "json" => answer.print("json"),
+        _ => Ok(()),
+    }
+}
+
+/// Runs `set`, `mk` or `update`.
+async fn write(line: &Line, client: &Client, input: &mut impl Read) -> Result<(), Failure> {
+    let path = path(key(line)?);
+    let form = format!("value={}{}", escape(&value(line, input)?, ""), ttl(line)?);
+    let mut query = match line.command {
+        "mk" if !line.is_on("in-order") => "prevExist=false".to_string(),
+        "update" => "prevExist=true".to_string(),
+        _ => String::new(),
+    };
+    add_condition(&mut query, "prevValue", line.get("swap-with-value"));
+    add_condition(&mut query, "prevIndex", line.get("swap-with-index"));
+    let method = match line.is_on("in-order") {
+        true => Method::POST,
+        false => Method::PUT,
+    };
+    let asked = HttpRequest::new(method, format!("{path}?{query}")).form(form);
+    ask(client, asked).await?.print(format(line))
+}

@@ -1,0 +1,124 @@
+//! `ETCDCTL_API=2`: the commands of etcdctl v2, which use the v2 API.
+//!
+//! | | |
+//! |---|---|
+//! | [`line`] | command line parsing, and the table of all commands |
+//! | [`client`] | HTTP client with failover between members |
+//! | [`keys`] | keys and directories |
+//! | [`watch`] | watches |
+//! | [`members`] | membership and health |
+//! | [`auth`] | users and roles |
+//! | [`import`] | import from old snapshots |
+
+mod auth;
+mod client;
+mod import;
+mod keys;
+mod line;
+mod members;
+mod watch;
+
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::io::Read;
+
+use self::line::Action;
+use self::line::Line;
+use kv_cli::about;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_runtime::task;
+
+/// Exit codes of etcdctl v2.
+const BAD_CONNECTION: u8 = 2;
+const BAD_COMMAND: u8 = 3;
+const SERVER_ERROR: u8 = 4;
+const UNHEALTHY: u8 = 5;
+
+/// Returns true if this value of `ETCDCTL_API` selects the v2 commands.
+pub fn is_selected(api: Option<&str>) -> Result<bool, Failure> {
+    match api.unwrap_or_default() {
+        "" | "3" => Ok(false),
+        "2" => Ok(true),
+        other => {
+            let text = format!("unsupported API version {other}");
+            Err(say(Exit::Error, &text))
+        }
+    }
+}
+
+/// If `args` name a v2-only command, returns a hint with its v3 equivalent.
+pub fn advice(args: &[OsString]) -> Option<String> {
+    let words = args.iter().skip(1).map(|word| word.to_string_lossy());
+    let word = words.into_iter().find(|word| !word.starts_with('-'))?;
+    let new = match &*word {
+        "set" => "put KEY VALUE",
+        "ls" => "get KEY --prefix --keys-only",
+        "rm" | "rmdir" => "del KEY",
+        "mk" | "update" => "txn",
+        "cluster-health" => "endpoint health --cluster",
+        "mkdir" | "setdir" | "updatedir" => "put (keys need no directories)",
+        "exec-watch" => "watch KEY -- COMMAND",
+        "import" | "backup" => "snapshot save FILE",
+        _ => return None,
+    };
+    Some(format!(
+        "'{word}' is a command of the v2 API: run 'ETCDCTL_API=2 etcdctl {word} …', or with the v3 API '{new}'\n"
+    ))
+}
+
+/// Prints `text` on standard error without the `Error:` prefix, and returns a failure.
+fn say(exit: Exit, text: &dyn Display) -> Failure {
+    kv_cli::remark(text);
+    Failure::reported(exit)
+}
+
+/// Prints `text` on standard error, and returns a failure with exit code 1.
+fn fail(text: impl Display) -> Failure {
+    say(Exit::Error, &text)
+}
+
+/// An error in the arguments of a key command. etcdctl v2 prints two spaces after `Error:`.
+fn bad_args(text: &str) -> Failure {
+    Failure::error(format!(" {text}"))
+}
+
+/// Runs the program; the first argument is its name.
+pub fn run(args: &[OsString], input: &mut impl Read) -> Result<(), Failure> {
+    let words = args.iter().skip(1).map(|word| word.to_string_lossy());
+    let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
+        Ok(Action::Run(line)) => line,
+        Ok(Action::Help(text)) => return kv_cli::write(text.as_bytes()),
+        Ok(Action::Version) => {
+            let text = format!("etcdctl version: {}\nAPI version: 2\n", about::VERSION);
+            return kv_cli::write(text.as_bytes());
+        }
+        Err(line::ParseError::Flag(text)) => return Err(fail(text)),
+        Err(line::ParseError::Command(name)) => {
+            let text = format!("No help topic for '{name}'");
+            return Err(say(Exit::Child(BAD_COMMAND), &text));
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Failure::error)?;
+    let outcome = task::run(&runtime, dispatch(&line, input));
+    // Do not wait for threads: one may be blocked on standard input.
+    runtime.shutdown_background();
+    outcome
+}
+
+async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
+    let (group, _) = line.command.split_once(' ').unwrap_or((line.command, ""));
+    match group {
+        "member" | "cluster-health" => members::run(line).await,
+        "user" | "role" | "auth" => auth::run(line).await,
+        "watch" | "exec-watch" => watch::run(line).await,
+        "import" => import::run(line).await,
+        "backup" => Err(fail(
+            "to save the data of this server, including its v2 keys, run 'ETCDCTL_API=3 etcdctl snapshot save FILE'",
+        )),
+        _ => keys::run(line, input).await,
+    }
+}

@@ -1,0 +1,265 @@
+//! Where etcd's files and kv's files are, before and after an import.
+//!
+//! ```text
+//! DATA/member/      etcd's files, until the operator deletes them
+//! DATA/kv.tmp/      an import that is running or was interrupted; the next start deletes it
+//! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
+//! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
+//! DATA/kv.imported  a copy of it, so that the loss of DATA/kv never causes a second import
+//! WAL/kv.wal/       kv's log, if --wal-dir is set. An import never deletes it
+//! WAL/kv.wal.tmp/   that log until DATA/kv exists
+//! ```
+
+use std::fs;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::path::absolute;
+
+use tracing::info;
+
+use super::DATABASE;
+use super::SNAP_DIR;
+use super::WAL_DIR;
+use super::database;
+use super::wal;
+use kv_base::Fault;
+use kv_base::tables::Result;
+use kv_base::text::quote_for_shell;
+use kv_storage::disk;
+use kv_storage::disk::Disk;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+
+const OWN_DIR: &str = "kv";
+const UNFINISHED_DIR: &str = "kv.tmp";
+pub(super) const MARKER: &str = "imported";
+pub(super) const OUTER_MARKER: &str = "kv.imported";
+
+/// The directory of kv's log inside `--wal-dir`. The name ends in `.wal`, because etcd deletes a `--wal-dir` that has
+/// no such name, with all its contents.
+const OWN_WAL_DIR: &str = "kv.wal";
+const UNFINISHED_WAL_DIR: &str = "kv.wal.tmp";
+
+/// The directories that `--data-dir` and `--wal-dir` name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dirs {
+    pub data: PathBuf,
+    pub wal: Option<PathBuf>,
+}
+
+/// Returns the directories with kv's files. They differ from the given ones after an import.
+pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<PathBuf>) {
+    let given = Dirs {
+        data: data_dir.into(),
+        wal: wal_dir.map(PathBuf::from),
+    };
+    let dirs = if given.is_imported() {
+        given.own()
+    } else {
+        given
+    };
+    (dirs.data, dirs.wal)
+}
+
+impl Dirs {
+    pub fn is_imported(&self) -> bool {
+        self.markers().iter().any(|marker| marker.exists())
+    }
+
+    fn markers(&self) -> [PathBuf; 2] {
+        [
+            self.data.join(OWN_DIR).join(MARKER),
+            self.data.join(OUTER_MARKER),
+        ]
+    }
+
+    /// Reads the file that marks the directory as imported, or else its copy. Returns an empty string if neither
+    /// exists.
+    pub(super) fn marker(&self) -> Result<String> {
+        let texts = self.markers().map(|path| disk::read_text(&RealDisk, &path));
+        let first = texts.into_iter().find_map(Result::transpose);
+        Ok(first.transpose()?.unwrap_or_default())
+    }
+
+    /// Returns true if the directory was imported, but kv's files are gone.
+    pub fn has_lost_data(&self) -> Result<bool> {
+        let own = self.own();
+        Ok(self.is_imported() && kv_raft::is_blank(&RealDisk, &own.data, own.wal.as_deref())?)
+    }
+
+    /// Returns true if `--wal-dir` has the log of an imported member.
+    pub fn has_own_log(&self) -> bool {
+        self.own().wal.is_some_and(|wal| wal.exists())
+    }
+
+    /// Returns true if any of etcd's files is present. All kinds are checked, so that one damaged file does not hide
+    /// the others.
+    pub fn has_etcd_files(&self) -> bool {
+        let snap = self.data.join(SNAP_DIR);
+        if !matches!(engine::find(&snap), Ok(None)) {
+            return false;
+        }
+        let is_snap = |path: &PathBuf| path.extension().is_some_and(|it| it == "snap");
+        // Recognise etcd's log files by their first frame, which is a short checksum record.
+        let is_log =
+            |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);
+        database::is_database(&self.data.join(DATABASE))
+            || RealDisk
+                .list(&snap)
+                .is_ok_and(|paths| paths.iter().any(is_snap))
+            || wal::read::files(&self.etcd_wal()).is_ok_and(|paths| paths.iter().any(is_log))
+    }
+
+    /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which the operator
+    /// deletes.
+    pub fn own(&self) -> Dirs {
+        let (data, member) = (self.data.join(OWN_DIR), self.data.join("member"));
+        let is_in_member = |wal: &Path| match (member.canonicalize(), wal.exists()) {
+            (Ok(member), true) => absolute(wal).is_ok_and(|wal| leads_through(&wal, &member)),
+            _ => wal.starts_with(&member),
+        };
+        let wal = self.wal.as_ref();
+        // If kv's log already exists in its data directory, keep it there. `is_in_member` alone is not enough: it no
+        // longer detects a `--wal-dir` inside etcd's directory `member` once the operator has deleted that directory.
+        let wal = wal.filter(|wal| !is_in_member(wal) && !data.join(WAL_DIR).exists());
+        Dirs {
+            wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
+            data,
+        }
+    }
+
+    /// Returns the temporary directories in which an import builds kv's files. They are then renamed to [`Dirs::own`].
+    pub(super) fn unfinished(&self) -> Dirs {
+        let wal = self.own().wal;
+        Dirs {
+            data: self.data.join(UNFINISHED_DIR),
+            wal: wal.map(|wal| wal.with_file_name(UNFINISHED_WAL_DIR)),
+        }
+    }
+
+    pub fn etcd_wal(&self) -> PathBuf {
+        self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
+    }
+
+    /// The shell command that deletes etcd's files.
+    pub(super) fn removal(&self) -> String {
+        let wal = self.own().wal.and(self.wal.as_ref());
+        let wal = wal.map(|wal| format!(" {}/0*.wal", quote(wal)));
+        let member = self.data.join("member");
+        format!("rm -r {}{}", quote(&member), wal.unwrap_or_default())
+    }
+
+    /// The shell command that deletes kv's files, so that the next start imports again.
+    fn undo(&self) -> String {
+        let own = self.own();
+        let paths = [own.data, self.data.join(OUTER_MARKER)]
+            .into_iter()
+            .chain(own.wal);
+        format!(
+            "rm -rf {}",
+            Vec::from_iter(paths.map(|it| quote(&it))).join(" ")
+        )
+    }
+
+    /// After an import, fails if etcd runs on its old files, or has added to them.
+    pub fn check_one_history(&self) -> Result<()> {
+        if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
+            return Err(fault);
+        }
+        let imported = self.marker()?;
+        let (data, undo, removal) = (self.data.display(), self.undo(), self.removal());
+        let change = match wal::read::fingerprint(&self.etcd_wal()) {
+            Ok(None) => return Ok(()),
+            Ok(Some(found)) if found == imported.trim() => {
+                // Do not suggest deleting etcd's files if kv's data is lost: they may be the only copy.
+                if !self.has_lost_data()? {
+                    info!(
+                        "etcd's files were imported earlier and are outdated. To delete them: {removal}"
+                    );
+                }
+                return Ok(());
+            }
+            Ok(Some(_)) => format!("etcd has run on {data} since kv imported it"),
+            Err(fault) => {
+                format!("cannot tell whether etcd has run since kv imported {data} ({fault})")
+            }
+        };
+        if self.has_lost_data()? {
+            return Err(Fault::Diverged(format!(
+                "{change}, and kv's data is missing. If other members run kv, start this one with empty directories \
+                 and --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
+            )));
+        }
+        Err(Fault::Diverged(format!(
+            "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
+             keep kv's data: {removal}. To import etcd's data again: {undo}"
+        )))
+    }
+}
+
+/// Returns true if deleting the canonical directory `dir` would break `path`, also through a symbolic link. `path` must
+/// exist, so that its links have no cycle.
+fn leads_through(path: &Path, dir: &Path) -> bool {
+    // Remove a trailing slash, because a path with one is not recognised as a symbolic link.
+    let path: PathBuf = path.components().collect();
+    path.ancestors().any(|step| {
+        let target = step.read_link().map(|target| step.with_file_name(target));
+        step.canonicalize().is_ok_and(|step| step.starts_with(dir))
+            || target.is_ok_and(|target| leads_through(&target, dir))
+    })
+}
+
+fn quote(path: &Path) -> String {
+    quote_for_shell(&path.to_string_lossy())
+}
+
+/// The first bytes of a file; none if it cannot be read.
+fn head(path: &Path) -> Vec<u8> {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(20).read_to_end(&mut head));
+    read.map(|_| head).unwrap_or_default()
+}
+
+/// The error for an imported member whose files are gone. etcd's files lack its later writes and votes.
+pub fn lost_data(dirs: &Dirs) -> Fault {
+    let mut text = format!(
+        "kv has imported {} before, but its data in {} is missing. Put it back, or restore a snapshot there",
+        dirs.data.display(),
+        dirs.own().data.display(),
+    );
+    if dirs.has_etcd_files() {
+        text += ". To give up all writes since the import, on all members: ";
+        text += &dirs.undo();
+    }
+    Fault::WrongFiles(text)
+}
+
+/// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
+pub fn check_target(dirs: &Dirs) -> Result<()> {
+    if let Some(log) = dirs.own().wal.filter(|log| log.exists()) {
+        return Err(Fault::WrongFiles(format!(
+            "{} is the log of an earlier import. If that was into another --data-dir, pass that one. Otherwise {}",
+            log.display(),
+            lost_data(dirs)
+        )));
+    }
+    let own = dirs.own().data;
+    if fs::symlink_metadata(&own).is_ok() {
+        let reason = format!("kv needs {} for its files; move it away", own.display());
+        return Err(Fault::WrongFiles(reason));
+    }
+    // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
+    // again.
+    let disk = |path: &Path| path.metadata().map(|it| it.dev());
+    match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
+        (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::WrongFiles(format!(
+            "etcd's database is on another disk than {}, where kv would store its files; mount that disk at the data \
+             directory, with etcd's files in its subdirectory member",
+            own.display()
+        ))),
+        _ => Ok(()),
+    }
+}

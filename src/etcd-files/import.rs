@@ -1,0 +1,301 @@
+//! Imports etcd's data directory once, into a subdirectory. etcd's files are only read.
+//!
+//! The import applies nothing. The database becomes kv's tables, and the later entries become kv's log, so the member
+//! continues like after a restart: see "Import from etcd" in `docs/architecture.md`.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use tracing::info;
+use tracing::warn;
+
+use super::DATABASE;
+use super::ambiguity;
+use super::database;
+use super::database::Contents;
+use super::directory::Directory;
+use super::directory::Rules;
+use super::dirs::Dirs;
+use super::dirs::MARKER;
+use super::dirs::OUTER_MARKER;
+use super::dirs::check_target;
+use super::dirs::lost_data;
+use super::wal;
+use kv_base::Fault;
+use kv_base::disk_space;
+use kv_base::tables::Batch;
+use kv_base::tables::Result;
+use kv_base::text::format_duration;
+use kv_base::text::human_size;
+use kv_raft::Identity;
+use kv_runtime::telemetry;
+use kv_state::machine::Context;
+use kv_state::machine::founding;
+use kv_storage::disk;
+use kv_storage::disk::Disk;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::wal::Position;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Bytes of disk space that even an empty member needs, for its first log segments and its storage engine.
+const BASE_BYTES: u64 = 16 << 20;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    pub engine: engine::Kind,
+    pub rules: Rules,
+    /// True with `--enable-v2`, so that clients may need the keys of the v2 API.
+    pub needs_v2: bool,
+    /// True if `--initial-cluster` lists other members, from which lost data can be copied again.
+    pub has_others: bool,
+}
+
+/// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
+pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
+    match dirs.is_imported() {
+        true => dirs.check_one_history()?,
+        false => import(dirs, options).map_err(|fault| explain(dirs, fault))?,
+    }
+    if !dirs.data.join(OUTER_MARKER).exists() {
+        rename_log(dirs)?;
+        disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
+    }
+    if dirs.has_lost_data()? {
+        if !options.has_others {
+            return Err(lost_data(dirs));
+        }
+        warn!("{}", lost_data(dirs));
+        warn!("trying to get the data from the other members");
+    }
+    Ok(())
+}
+
+/// Renames kv's imported log in `--wal-dir` from its temporary name to its final name. A crash may have interrupted the
+/// import just before this step.
+fn rename_log(dirs: &Dirs) -> Result<()> {
+    if let Some((unfinished, log)) = dirs.unfinished().wal.zip(dirs.own().wal)
+        && unfinished.exists()
+        && !log.exists()
+    {
+        RealDisk.rename(&unfinished, &log)?;
+        RealDisk.sync_dir(&dirs.etcd_wal())?;
+    }
+    Ok(())
+}
+
+/// Adds advice to the error of an import.
+fn explain(dirs: &Dirs, fault: Fault) -> Fault {
+    let reason = match fault {
+        Fault::Damaged { place, reason } => format!(
+            "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
+                 directories and --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
+        ),
+        _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
+        _ => fault.to_string(),
+    };
+    Fault::CannotImport(format!(
+        "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
+        dirs.data.display()
+    ))
+}
+
+fn import(dirs: &Dirs, options: &Options) -> Result<()> {
+    if options.engine == engine::Kind::Memory {
+        let reason = "the memory engine cannot store it; use --storage-engine=sled or redb";
+        return Err(Fault::Misconfigured(reason.into()));
+    }
+    check_target(dirs)?;
+    let _locks = (
+        disk::lock_dir(&dirs.data)?,
+        database::lock(&dirs.data.join(DATABASE))?,
+    );
+    // Another process may have finished an import before the lock was taken.
+    check_target(dirs)?;
+    let start = Instant::now();
+    let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
+    if directory.has_v2_keys && options.needs_v2 {
+        return Err(Fault::CannotImport(format!(
+            "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
+        )));
+    }
+    ambiguity::check(&directory, false)?;
+    let unfinished = dirs.unfinished();
+    let remove_unfinished = || {
+        let mut dirs = unfinished.wal.iter().chain([&unfinished.data]);
+        dirs.try_for_each(|dir| disk::remove_if_there(&RealDisk, dir))
+    };
+    remove_unfinished()?;
+    // The size of the database file is an upper bound for the needed space. Read the data for an exact size only if
+    // that bound does not fit.
+    if check_space(dirs, needed_bytes(&directory, None)).is_err() {
+        let contents = directory.database.read(&mut |_, _| Ok(()))?;
+        check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
+    }
+    announce(&directory, dirs);
+    let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
+        // Report the original error. The next start deletes any files that remain.
+        remove_unfinished().ok();
+    })?;
+    RealDisk.rename(&unfinished.data, &dirs.own().data)?;
+    RealDisk.sync_dir(&dirs.data)?;
+    report(&format!(
+        "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
+         etcd, use `kv utl export`. To delete them: {}",
+        contents.status.total_keys,
+        contents.status.revision,
+        format_duration(Duration::from_millis(start.elapsed().as_millis() as u64)),
+        dirs.removal()
+    ));
+    if directory.members.current.len() > 1 {
+        report(
+            "kv and etcd cannot be members of one cluster: this member serves clients once a majority runs kv",
+        );
+    }
+    Ok(())
+}
+
+pub const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";
+
+/// Describes the program that wrote the database, such as `etcd 3.6`.
+pub fn origin(database: &database::Database) -> String {
+    let versions = [&database.storage_version, &database.cluster_version];
+    // Ignore version 3.0, which a new cluster has until all its members have started.
+    let version = versions
+        .into_iter()
+        .find(|it| !matches!(it.as_str(), "" | "3.0.0"));
+    version.map_or("etcd".into(), |it| {
+        format!("etcd {}", it.strip_suffix(".0").unwrap_or(it))
+    })
+}
+
+fn announce(directory: &Directory, dirs: &Dirs) {
+    let Directory { database, log, .. } = directory;
+    report(&format!(
+        "found the data of {} in {}: member {:x} of cluster {:x}, a database of {}, and {} later log entries. \
+         Importing it into {}; etcd's files stay unchanged",
+        origin(database),
+        dirs.data.display(),
+        log.metadata.member_id,
+        log.metadata.cluster_id,
+        human_size(database.size()),
+        log.last_index - directory.applied.index,
+        dirs.own().data.display()
+    ));
+    for warning in warnings(directory) {
+        warn!("{warning}");
+    }
+}
+
+/// Returns the warnings that an operator should read before the import of `directory`.
+pub fn warnings(directory: &Directory) -> Vec<String> {
+    let torn = format!(
+        "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
+         not after a copy",
+        directory.log.last_index
+    );
+    let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
+    let all = [
+        (directory.has_v2_keys, V2_WARNING.into()),
+        (directory.log.is_torn, torn),
+        (directory.has_alarms, alarm.into()),
+    ];
+    let warnings = all.into_iter().filter(|(applies, _)| *applies);
+    warnings.map(|(_, text)| text).collect()
+}
+
+/// Logs a step of the import. At a terminal, the log shows only warnings, so the text is printed.
+fn report(text: &str) {
+    info!("{text}");
+    telemetry::tell(text);
+}
+
+/// Estimates the disk space for kv's tables. Without `contents`, all pages of the database count as used.
+pub fn table_bytes(database: &database::Database, contents: Option<&Contents>) -> u64 {
+    let bytes = contents.map_or(database.size(), |it| it.bytes + 16 * it.records);
+    BASE_BYTES + bytes + bytes / 4
+}
+
+/// Estimates the disk space for the import of `directory`. Each log entry is stored again when it is applied.
+pub fn needed_bytes(directory: &Directory, contents: Option<&Contents>) -> u64 {
+    table_bytes(&directory.database, contents) + 2 * directory.log_bytes
+}
+
+/// Fails unless a member could still accept writes after `needed` more bytes are stored in the data directory. Returns
+/// the free bytes, if they are known.
+pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
+    let Some((free, size)) = RealDisk.free(&dirs.data) else {
+        return Ok(None);
+    };
+    // Add twice the threshold for low disk space: a member allocates a reserve file, and rejects writes if the
+    // remaining space is below that threshold.
+    let needed = needed + 2 * disk_space::low(size);
+    match needed <= free {
+        true => Ok(Some(free)),
+        false => Err(Fault::NoResource(format!(
+            "it needs {} of free disk space, but only {} are free; delete other files or enlarge the disk",
+            human_size(needed),
+            human_size(free)
+        ))),
+    }
+}
+
+/// Creates a complete member in `dirs`.
+fn write(directory: &Directory, dirs: &Dirs, engine: engine::Kind) -> Result<Contents> {
+    let Directory {
+        database,
+        log,
+        applied,
+        ..
+    } = directory;
+    let identity = Identity {
+        cluster_id: log.metadata.cluster_id,
+        member_id: log.metadata.member_id,
+    };
+    let mut member =
+        kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), engine, identity, *applied)?;
+    let mut reported = Instant::now();
+    let contents = database.read(&mut |records, share| {
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            reported = Instant::now();
+            report(&format!("importing etcd's data: {:.0}%", share * 100.0));
+        }
+        member.write(records)
+    })?;
+    directory.convert_log(&mut |position, entry| member.append(position, &entry))?;
+    let index = log.state.commit.max(applied.index);
+    let term = log.term_at(index)?;
+    let last_term = log.state.term.max(log.term_at(log.last_index)?);
+    let committed = Position { term, index };
+    member.finish(last_records(directory, &contents), committed, last_term)?;
+    let end = wal::read::fingerprint(&log.dir)?.unwrap_or_default();
+    disk::replace_text(&RealDisk, &dirs.data, MARKER, &end)?;
+    Ok(contents)
+}
+
+/// Returns the records that store the cluster's members and the last applied entry.
+fn last_records(directory: &Directory, contents: &Contents) -> Batch {
+    let (members, mut batch) = (&directory.members, Batch::default());
+    let mut cluster = directory.database.cluster.clone();
+    let removed = members.removed.iter().copied();
+    cluster.set_imported(&mut batch, removed);
+    let membership = members.membership();
+    cluster.set_membership(&mut batch, &membership);
+    for member in members.current.values() {
+        cluster.set_attributes(&mut batch, member.id, &member.name, &member.client_urls);
+    }
+    let context = Context {
+        index: directory.applied.index,
+        term: directory.applied.term,
+        ..Context::default()
+    };
+    founding::continue_etcd(
+        &mut cluster,
+        &mut batch,
+        &contents.status,
+        context,
+        &membership,
+    );
+    batch
+}

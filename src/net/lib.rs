@@ -1,0 +1,50 @@
+//! Networking for all programs: addresses, streams, listeners and outgoing connections.
+//!
+//! A [`Url`] is a listen or advertise URL, an [`Address`] is what is dialled, and a [`Stream`] is a connection of any
+//! kind. [`listen`] accepts connections and detects their protocol. [`Dialer`] opens connections and sends HTTP
+//! requests.
+
+mod dial;
+pub mod dns;
+mod hosts;
+mod http;
+mod listen;
+pub mod memory;
+mod outgoing;
+pub mod packet;
+mod permits;
+mod pool;
+mod remote;
+pub mod rpc;
+mod stream;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tls;
+mod turns;
+mod unread;
+mod url;
+
+pub use dial::Dialer;
+pub use dial::Page;
+pub use dns::lookup_srv;
+pub use http::Service;
+pub use http::Settings;
+pub use http::serve_stream;
+pub use listen::Bound;
+pub use listen::UPGRADED_SHARE;
+pub use listen::connection_limit;
+pub use listen::raise_file_limit;
+pub use listen::serve;
+pub use permits::Permits;
+pub use permits::convert;
+pub use pool::Pool;
+pub use remote::ClientKey;
+pub use remote::Remote;
+pub use stream::Stream;
+pub use turns::Turns;
+pub use unread::RECEIVE_TIMEOUT;
+pub use unread::RequestBody;
+pub use url::Address;
+pub use url::Scheme;
+pub use url::Target;
+pub use url::Url;

@@ -1,0 +1,229 @@
+//! The headers of gRPC requests and responses: validation, timeouts and error statuses. Error texts match grpc-go.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use http::HeaderMap;
+use http::HeaderName;
+use http::HeaderValue;
+use http::Request;
+use http::Response;
+use http::StatusCode;
+use http::header;
+use tonic::Status;
+
+use super::message::Encoding;
+use super::method::is_service;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+
+/// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
+const MAX_HEADER_FIELDS: usize = 128;
+
+/// An error repeats at most this many bytes of a header. With HTTP/2, one byte of a request can stand for a header of
+/// 4 KiB, and escaping can make it nine times as long.
+const EXCERPT_BYTES: usize = 128;
+
+// The headers that every call looks up. A name that is given as text is parsed for each lookup.
+pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
+pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+pub const TOKEN: HeaderName = HeaderName::from_static("token");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// Chooses the format of a snapshot: `kv` or `etcd`.
+pub const SNAPSHOT_FORMAT: &str = "kv-snapshot-format";
+
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+
+/// Returns the start of a header's value, for an error message.
+pub(super) fn excerpt(value: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&value[..value.len().min(EXCERPT_BYTES)])
+}
+
+/// Checks that a request is a valid gRPC call. Returns its timeout, or else the error response.
+pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
+    let text = |name| {
+        let value: Option<&HeaderValue> = request.headers().get(name);
+        value.map(|value| excerpt(value.as_bytes()))
+    };
+    let kind = text(header::CONTENT_TYPE).unwrap_or_default();
+    if !matches!(
+        kind.strip_prefix("application/grpc").map(str::as_bytes),
+        Some([] | [b'+' | b';', ..])
+    ) {
+        let kind = kind.into_owned();
+        return Err(refuse_with(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            &Detailed::WrongContentType { kind }.into(),
+        ));
+    }
+    if request.headers().len() > MAX_HEADER_FIELDS {
+        return Err(refuse_with(
+            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            &Status::from(Unlisted::TooManyHeaders),
+        ));
+    }
+    if request.method() != http::Method::POST {
+        let method = excerpt(request.method().as_str().as_bytes()).into_owned();
+        return Err(refuse_with(
+            StatusCode::METHOD_NOT_ALLOWED,
+            &Detailed::WrongHttpMethod { method }.into(),
+        ));
+    }
+    let timeout = text(TIMEOUT).map(|value| timeout(&value));
+    timeout.transpose().map_err(|reason| {
+        let status = Detailed::MalformedTimeout { reason }.into();
+        refuse_with(StatusCode::BAD_REQUEST, &status)
+    })
+}
+
+/// Reads a `grpc-timeout` value such as `5S` or `100m`.
+pub fn timeout(value: &str) -> Result<Duration, String> {
+    let invalid = |what: &str| Err(format!("transport: timeout {what}: {value:?}"));
+    let (digits, unit) = match value.len() {
+        ..2 => return invalid("string is too short"),
+        2..=9 => value.split_at_checked(value.len() - 1).unwrap_or_default(),
+        _ => return invalid("string is too long"),
+    };
+    let nanos: u64 = match unit {
+        "H" => 3600 * 1_000_000_000,
+        "M" => 60 * 1_000_000_000,
+        "S" => 1_000_000_000,
+        "m" => 1_000_000,
+        "u" => 1_000,
+        "n" => 1,
+        _ => return invalid("unit is not recognized"),
+    };
+    if !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return Err(format!(
+            "strconv.ParseUint: parsing {digits:?}: invalid syntax"
+        ));
+    }
+    let number: u64 = digits.parse().unwrap_or_default();
+    Ok(Duration::from_nanos(number.saturating_mul(nanos)))
+}
+
+/// Returns the headers of a successful response.
+pub fn reply(encoding: Encoding) -> Response<()> {
+    let mut response = Response::new(());
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, GRPC);
+    if encoding == Encoding::Gzip {
+        headers.insert(ENCODING, HeaderValue::from_static("gzip"));
+    }
+    response
+}
+
+/// Returns a trailers-only response, for a call that fails before it has sent a message.
+pub fn refuse(status: &Status) -> Response<()> {
+    refuse_with(StatusCode::OK, status)
+}
+
+fn refuse_with(code: StatusCode, status: &Status) -> Response<()> {
+    let mut response = Response::new(());
+    *response.status_mut() = code;
+    response.headers_mut().insert(header::CONTENT_TYPE, GRPC);
+    put_status(response.headers_mut(), status);
+    response
+}
+
+/// Adds the status of a call to headers or trailers.
+pub fn put_status(headers: &mut HeaderMap, status: &Status) {
+    headers.insert(STATUS, HeaderValue::from(status.code() as i32));
+    let text = HeaderValue::try_from(escape(status.message()));
+    headers.insert(
+        "grpc-message",
+        text.expect("printable ASCII makes a header value"),
+    );
+}
+
+/// Escapes a status text as grpc-go does: bytes that are not printable ASCII become `%XX`.
+fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'%' | ..b' ' | 0x7f.. => escaped.push_str(&format!("%{byte:02X}")),
+            _ => escaped.push(byte.into()),
+        }
+    }
+    escaped
+}
+
+/// Returns the error for a path that matches no method.
+pub fn unknown(path: &str) -> Status {
+    let path = excerpt(path.as_bytes());
+    let parts = path.strip_prefix('/').and_then(|it| it.rsplit_once('/'));
+    Status::from(match parts {
+        Some((service, method)) if is_service(service) => Detailed::NoSuchMethod {
+            service: service.into(),
+            method: method.into(),
+        },
+        Some((service, _)) => Detailed::NoSuchService {
+            service: service.into(),
+        },
+        None => Detailed::MalformedPath {
+            path: path.to_string(),
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_have_a_number_and_a_unit() {
+        let good = [
+            ("5S", Duration::from_secs(5)),
+            ("100m", Duration::from_millis(100)),
+            ("99999999u", Duration::from_micros(99_999_999)),
+            ("1H", Duration::from_secs(3600)),
+            ("99999999H", Duration::from_nanos(u64::MAX)),
+        ];
+        for (value, want) in good {
+            assert_eq!(timeout(value), Ok(want), "{value}");
+        }
+        let bad = [
+            ("S", r#"transport: timeout string is too short: "S""#),
+            ("", r#"transport: timeout string is too short: """#),
+            (
+                "123456789S",
+                r#"transport: timeout string is too long: "123456789S""#,
+            ),
+            ("-1S", r#"strconv.ParseUint: parsing "-1": invalid syntax"#),
+            ("5s", r#"transport: timeout unit is not recognized: "5s""#),
+        ];
+        for (value, want) in bad {
+            assert_eq!(timeout(value), Err(want.to_string()), "{value}");
+        }
+    }
+
+    #[test]
+    fn errors_repeat_only_the_start_of_a_long_header() {
+        let long = "x".repeat(4000);
+        let post = || Request::post("/").header("content-type", "application/grpc");
+        let requests = [
+            Request::post("/").header("content-type", long.as_str()),
+            post().header("grpc-timeout", long.as_str()),
+            post().method(long.as_str()),
+        ];
+        let check_one = |request: http::request::Builder| {
+            check(&request.body(()).expect("a request")).expect_err("a refusal")
+        };
+        let mut refusals = Vec::from(requests.map(check_one));
+        refusals.push(refuse(&unknown(&format!("/{long}/Put"))));
+        let request = post().header("grpc-encoding", long.as_str()).body(());
+        let encoding = Encoding::of(request.expect("a request").headers());
+        refusals.push(refuse(&encoding.expect_err("an unknown encoding")));
+        for refusal in refusals {
+            assert!(refusal.headers()["grpc-message"].len() < 2 * EXCERPT_BYTES);
+        }
+    }
+
+    #[test]
+    fn status_texts_are_escaped_like_go() {
+        assert_eq!(escape("a \"b\"/100%\né"), "a \"b\"/100%25%0A%C3%A9");
+    }
+}

@@ -1,0 +1,942 @@
+//! Encodes and decodes gRPC messages. Framing, compression and errors match grpc-go.
+//!
+//! A message that arrives in one HTTP/2 frame is decoded from that buffer, and a response is sent as one buffer. Memory
+//! is allocated for the bytes received, never for the length that a client announces.
+
+use std::io;
+use std::io::Read;
+use std::io::Write;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::time::Instant;
+
+use bytes::Buf;
+use bytes::Bytes;
+use bytes::BytesMut;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use futures_util::FutureExt;
+use http::HeaderMap;
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use prost::DecodeError;
+use prost::Message;
+use tokio::time::Sleep;
+use tonic::Code;
+use tonic::Status;
+
+use super::head::ENCODING;
+use super::head::excerpt;
+use crate::Permits;
+use crate::RECEIVE_TIMEOUT;
+use crate::Remote;
+use crate::memory::Account;
+use crate::memory::Charge;
+use crate::memory::Kind;
+use crate::memory::call_bytes;
+use kv_api::encoded::Encoded;
+use kv_api::encoded::LONGEST_BYTES;
+use kv_api::encoded::too_long;
+use kv_api::error::ApiError;
+use kv_api::error::Detailed;
+use kv_api::error::Unlisted;
+use kv_api::txn;
+use kv_api::txn::has_more_fields_than;
+use kv_runtime::task::Boxed;
+use kv_runtime::task::boxed;
+use kv_runtime::task::spawn;
+
+/// Size of a message's prefix: one byte for the compression flag, four for the length.
+pub const PREFIX: usize = 5;
+
+/// The memory in bytes of one frame in the send buffer of an HTTP/2 stream, without its data. Even short frames need a
+/// charge, because HTTP/2 buffers thousands of them for each stream.
+pub const BUFFERED_FRAME_BYTES: usize = 512;
+
+/// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
+const LARGE_BYTES: usize = 64 << 10;
+
+/// Compressed messages of this size or larger are decompressed on a blocking thread. Decompressing that much input is
+/// slow even if the output is small.
+const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
+
+/// A message that decompresses to at most this many bytes is decompressed on its connection's thread, because that is
+/// fast. A larger one moves to a blocking thread.
+const SHORT_BYTES: usize = 4 << 10;
+
+/// Permits to decompress large messages. More threads would take CPU time from the main thread.
+static UNPACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
+
+/// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
+static PACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
+
+/// Permits for [`run_inline`]. Even a short message can take 3 ms, so together they delay another task by 50 ms.
+static INLINE: LazyLock<Permits> = LazyLock::new(|| Permits::new(16));
+
+/// How the messages of a call are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    Identity,
+    Gzip,
+}
+
+impl Encoding {
+    pub fn of(headers: &HeaderMap) -> Result<Encoding, Status> {
+        match headers.get(ENCODING).map(|name| name.as_bytes()) {
+            None | Some(b"" | b"identity") => Ok(Encoding::Identity),
+            Some(b"gzip") => Ok(Encoding::Gzip),
+            Some(name) => {
+                let name = excerpt(name).into_owned();
+                Err(Detailed::UnknownEncoding { name }.into())
+            }
+        }
+    }
+}
+
+/// Reads and decompresses the first message of a body. Does not read the rest.
+pub async fn receive<B>(
+    body: &mut B,
+    encoding: Encoding,
+    limit: usize,
+    remote: &Remote,
+) -> Result<Bytes, Status>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let frame = receive_frame(body, limit, remote).await?;
+    match encoding {
+        Encoding::Identity => unpack(frame, encoding, limit),
+        Encoding::Gzip => unpack_compressed(frame, limit, remote).await,
+    }
+}
+
+/// Reads the first message of a body with its prefix, without decompressing it.
+pub async fn receive_frame<B>(body: &mut B, limit: usize, remote: &Remote) -> Result<Bytes, Status>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    // Usually the message has already arrived. If not, wait for it with a timeout, because a client may open thousands
+    // of idle calls.
+    let first = match next_data(body).now_or_never() {
+        Some(first) => first,
+        None => Box::pin(begin(body, remote)).await,
+    };
+    let first = first?.unwrap_or_default();
+    if let Some(end) = frame_end(&first, limit)? {
+        return Ok(first.slice(..end));
+    }
+    // Box the future that waits for more frames, so that it does not enlarge the future of a request that arrives in
+    // one frame.
+    let rest = Box::pin(tokio::time::timeout(
+        RECEIVE_TIMEOUT,
+        gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
+    ));
+    rest.await
+        .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
+}
+
+/// Waits for the first bytes of a request message, with a timeout. Meanwhile, the memory of the open call is charged to
+/// its connection's budget.
+async fn begin<B>(body: &mut B, remote: &Remote) -> Result<Option<Bytes>, Status>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let _open = remote.memory.open_call(0)?;
+    tokio::time::timeout(RECEIVE_TIMEOUT, next_data(body))
+        .await
+        .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
+}
+
+/// Assembles a message that arrives in several frames.
+async fn gather<B>(
+    body: &mut B,
+    first: &[u8],
+    limit: usize,
+    mut charge: Charge,
+) -> Result<Bytes, Status>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let mut gathered = BytesMut::from(first);
+    while let Some(data) = next_data(body).await? {
+        gathered.extend_from_slice(&data);
+        if let Some(end) = frame_end(&gathered, limit)? {
+            return Ok(gathered.split_to(end).freeze());
+        }
+        charge.resize(gathered.len())?;
+    }
+    Err(cut_short(gathered.len()))
+}
+
+/// Returns the error for a body that ends after `length` bytes of a message.
+fn cut_short(length: usize) -> Status {
+    Status::from(match length < PREFIX {
+        true => Unlisted::PrefixCutShort,
+        false => Unlisted::MessageCutShort,
+    })
+}
+
+/// Reads the messages of a stream. Frees the buffer after each message, unlike tonic's reader: a client may leave
+/// thousands of streams open after sending a large message on each.
+pub struct Inbound<B> {
+    body: B,
+    encoding: Encoding,
+    limit: usize,
+    pub remote: Arc<Remote>,
+    /// Received bytes that are not decoded yet.
+    gathered: BytesMut,
+    /// The memory charge for the received bytes that are not decoded yet. It includes complete messages, because a
+    /// stream may stop reading them.
+    charge: Charge,
+    /// The deadline for the rest of an incomplete message.
+    until: Option<Pin<Box<Sleep>>>,
+    /// The decompression of a received message, while it is in progress.
+    unpacking: Option<Boxed<Result<Bytes, Status>>>,
+}
+
+impl<B> Inbound<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    pub fn new(body: B, encoding: Encoding, limit: usize, remote: &Arc<Remote>) -> Inbound<B> {
+        Inbound {
+            body,
+            encoding,
+            limit,
+            remote: remote.clone(),
+            gathered: BytesMut::new(),
+            charge: remote.memory.charge(Kind::Requests),
+            until: None,
+            unpacking: None,
+        }
+    }
+
+    /// Returns the next message, or `None` at the end of the stream. Cancel safe.
+    pub async fn message<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
+        loop {
+            if let Some(unpacking) = &mut self.unpacking {
+                let message = unpacking.await;
+                self.unpacking = None;
+                return decode(&message?).map(Some);
+            }
+            if let Some(end) = frame_end(&self.gathered, self.limit)? {
+                // Thousands of messages may have arrived at once, so yield to other tasks.
+                tokio::task::coop::consume_budget().await;
+                self.until = None;
+                let frame = self.take(end);
+                if self.encoding == Encoding::Gzip {
+                    self.unpacking = Some(unpack_compressed(frame, self.limit, &self.remote));
+                    continue;
+                }
+                let message = unpack(frame, self.encoding, self.limit)?;
+                return decode(&message).map(Some);
+            }
+            match self.more().await? {
+                Some(data) => self.gathered.extend_from_slice(&data),
+                None if self.gathered.is_empty() => return Ok(None),
+                None => return Err(cut_short(self.gathered.len())),
+            }
+            let bytes = self.buffered().max(self.charge.bytes());
+            self.charge.resize(bytes)?;
+        }
+    }
+
+    /// Waits for more bytes. The rest of an incomplete message has a deadline.
+    async fn more(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.gathered.is_empty() {
+            return next_data(&mut self.body).await;
+        }
+        let timeout = || Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT));
+        let until = self.until.get_or_insert_with(timeout);
+        tokio::select! {
+            biased;
+            data = next_data(&mut self.body) => data,
+            () = until => Err(Unlisted::RequestUnfinished.into()),
+        }
+    }
+
+    fn take(&mut self, end: usize) -> Bytes {
+        let frame = self.gathered.split_to(end).freeze();
+        if self.gathered.len() < end {
+            // If only a few bytes follow the decoded message, copy them to a new buffer. Otherwise they would keep the
+            // whole receive buffer allocated.
+            self.gathered = BytesMut::from(&self.gathered[..]);
+            self.charge.set(self.buffered());
+        }
+        frame
+    }
+
+    /// Returns how many bytes to charge to the memory budget for the receive buffer. Excludes the fixed amount that is
+    /// already charged for every open call.
+    fn buffered(&self) -> usize {
+        call_bytes(self.gathered.len()) - call_bytes(0)
+    }
+}
+
+/// Returns the next bytes of a body, or `None` at its end.
+async fn next_data<B>(body: &mut B) -> Result<Option<Bytes>, Status>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the end offset of the first message, if it is complete.
+pub(super) fn frame_end(data: &[u8], limit: usize) -> Result<Option<usize>, Status> {
+    let Some(mut length) = data.get(1..PREFIX) else {
+        return Ok(None);
+    };
+    let length = length.get_u32() as usize;
+    if length > limit {
+        return Err(Detailed::ReceivedTooLarge { length, limit }.into());
+    }
+    let end = PREFIX + length;
+    Ok((data.len() >= end).then_some(end))
+}
+
+/// Removes the prefix of a frame, and decompresses the message if needed.
+pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Bytes, Status> {
+    let format = frame[0];
+    frame.advance(PREFIX);
+    match (format, encoding) {
+        (0, _) => Ok(frame),
+        (1, Encoding::Gzip) => {
+            let mut inflater = Inflater::new(frame, limit);
+            loop {
+                if let Some(message) = inflater.step()? {
+                    return Ok(message);
+                }
+            }
+        }
+        (1, Encoding::Identity) => Err(Unlisted::WronglyCompressed.into()),
+        _ => Err(Detailed::UnknownPayloadFormat { format }.into()),
+    }
+}
+
+/// Like [`unpack`], for a call that uses gzip. A message can grow a thousandfold, so a large one is decompressed on a
+/// blocking thread.
+pub fn unpack_compressed(
+    frame: Bytes,
+    limit: usize,
+    remote: &Remote,
+) -> Boxed<Result<Bytes, Status>> {
+    if frame[0] != 1 {
+        return boxed(std::future::ready(unpack(frame, Encoding::Gzip, limit)));
+    }
+    let mut charge = remote.memory.charge(Kind::Requests);
+    // Decompress in a separate task. A stream may stop polling this future, which would then hold a decompression
+    // permit without using it.
+    let unpacked = spawn("decompress", async move {
+        if frame.len() < LARGE_COMPRESSED_BYTES {
+            let short = || unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
+            let short = run_inline(charge.account(), short).await;
+            if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
+                return short.map(|message| (message, charge));
+            }
+        }
+        charge.resize(frame.len())?;
+        let mut inflater = None;
+        loop {
+            let data = frame.slice(PREFIX..);
+            let step = UNPACKING.run(charge.account(), move || {
+                let mut inflater = inflater.unwrap_or_else(|| Inflater::new(data, limit));
+                (inflater.run(), inflater)
+            });
+            let (message, rest) = step.await;
+            if let Some(message) = message? {
+                charge.resize(message.len())?;
+                return Ok::<_, Status>((message, charge));
+            }
+            charge.resize(frame.len() + INFLATER_BYTES + rest.message.len())?;
+            inflater = Some(rest);
+        }
+    });
+    boxed(async move {
+        let unpacked = unpacked.await;
+        let (message, _charge) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;
+        Ok(message)
+    })
+}
+
+/// Compresses or decompresses a short message on the connection's thread, after the other ready tasks. Thousands of
+/// calls can become ready at once, and would otherwise block the thread for seconds.
+async fn run_inline<T>(account: &Account, work: impl FnOnce() -> T) -> T {
+    let _permit = INLINE.acquire(account).await;
+    // Yield with the permit, so that the other calls move from the run queue to the semaphore.
+    tokio::task::yield_now().await;
+    work()
+}
+
+/// The compressed bytes of one step. They can take 25 ms, because each empty block of 10 bits rebuilds the tables.
+const STEP_BYTES: usize = 8 << 10;
+/// After this time, a decompression passes its permit on.
+const STEPS_TIME: Duration = Duration::from_millis(10);
+/// The memory in bytes that the state of a decompression takes.
+const INFLATER_BYTES: usize = 80 << 10;
+
+/// Decompresses a message in steps.
+struct Inflater {
+    decoder: GzDecoder<Input>,
+    message: Vec<u8>,
+    limit: usize,
+}
+
+/// Compressed bytes, of which the current step may read `allowed`.
+struct Input {
+    data: Bytes,
+    allowed: usize,
+}
+
+impl Read for Input {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.allowed == 0 {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let length = buffer.len().min(self.allowed).min(self.data.len());
+        self.data.copy_to_slice(&mut buffer[..length]);
+        self.allowed -= length;
+        Ok(length)
+    }
+}
+
+impl Inflater {
+    fn new(data: Bytes, limit: usize) -> Inflater {
+        Inflater {
+            decoder: GzDecoder::new(Input { data, allowed: 0 }),
+            message: Vec::new(),
+            limit,
+        }
+    }
+
+    /// Runs steps for about [`STEPS_TIME`].
+    fn run(&mut self) -> Result<Option<Bytes>, Status> {
+        let start = Instant::now();
+        loop {
+            match self.step()? {
+                None if start.elapsed() < STEPS_TIME => {}
+                message => return Ok(message),
+            }
+        }
+    }
+
+    /// Returns the message once it is complete.
+    fn step(&mut self) -> Result<Option<Bytes>, Status> {
+        let limit = self.limit;
+        self.decoder.get_mut().allowed = STEP_BYTES;
+        let left = ((limit - self.message.len()) as u64).saturating_add(1);
+        let read = (&mut self.decoder)
+            .take(left)
+            .read_to_end(&mut self.message);
+        let reason = match read.map_err(|error| error.kind()) {
+            _ if self.message.len() > limit => {
+                return Err(Detailed::DecompressedTooLarge { limit }.into());
+            }
+            Ok(_) => return Ok(Some(std::mem::take(&mut self.message).into())),
+            Err(io::ErrorKind::WouldBlock) => return Ok(None),
+            Err(io::ErrorKind::UnexpectedEof) => "unexpected EOF",
+            Err(_) => "gzip: invalid header",
+        };
+        Err(Detailed::BadCompression { reason }.into())
+    }
+}
+
+/// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
+pub const MAX_ORIGINS: usize = 1000;
+
+/// Rejects an `OriginsRequest` that lists more than `MAX_ORIGINS` changes. Call it before decoding, because a decoded
+/// change takes 16 times the memory of an encoded one.
+pub fn check_origins(message: &[u8]) -> Result<(), Status> {
+    match has_more_fields_than(MAX_ORIGINS, message) {
+        true => Err(Unlisted::TooManyChanges.into()),
+        false => Ok(()),
+    }
+}
+
+/// A message may be this many bytes longer than the encoding of its fields. Some clients also encode default values.
+const PADDING_BYTES: usize = 256;
+
+/// Decodes a message, so that its fields take about as much memory as their length.
+///
+/// If a field occurs twice, prost keeps the last value in the buffer of the first, which can have megabytes. The log
+/// and the watches count only lengths. So a message with such padding is decoded again without it.
+pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
+    let decoded = M::decode(message).map_err(refusal)?;
+    if message.len() <= PADDING_BYTES || message.len() <= decoded.encoded_len() + PADDING_BYTES {
+        return Ok(decoded);
+    }
+    let unpadded = decoded.encode_to_vec();
+    drop(decoded);
+    M::decode(unpadded.as_slice()).map_err(refusal)
+}
+
+/// Converts prost's error to the less detailed one of Go's protobuf. prost exposes the cause only as text.
+fn refusal(error: DecodeError) -> Status {
+    let error = error.to_string();
+    if error.contains(txn::TOO_DEEP) {
+        return ApiError::TooManyOps.into();
+    }
+    let reason = match error.contains("UTF-8") {
+        true => "string field contains invalid UTF-8",
+        false => "proto: cannot parse invalid wire-format data",
+    };
+    Detailed::MalformedRequest { reason }.into()
+}
+
+/// Encodes a message as one frame.
+pub fn encode<M: Message>(message: &M, encoding: Encoding) -> Result<Bytes, Status> {
+    seal(write(message)?, encoding)
+}
+
+/// Encodes a message, leaving space for its prefix.
+pub fn write<M: Message>(message: &M) -> Result<Encoded, Status> {
+    let length = message.encoded_len();
+    check_length(length)?;
+    let mut bytes = Vec::with_capacity(PREFIX + length);
+    bytes.resize(PREFIX, 0);
+    message.encode_raw(&mut bytes);
+    Ok(Encoded {
+        bytes,
+        start: PREFIX,
+    })
+}
+
+/// Like [`seal`], but compresses a large message on a blocking thread. That thread keeps working if the call is
+/// cancelled, so it holds the message's `charge` meanwhile.
+pub async fn pack(
+    encoded: Encoded,
+    encoding: Encoding,
+    charge: Charge,
+) -> Result<(Bytes, Charge), Status> {
+    if encoding == Encoding::Identity {
+        return Ok((seal(encoded, encoding)?, charge));
+    }
+    if encoded.message().len() < LARGE_BYTES {
+        let frame = run_inline(charge.account(), move || seal(encoded, encoding)).await?;
+        return Ok((frame, charge));
+    }
+    let client = charge.account().clone();
+    let compress = move || seal(encoded, encoding).map(|frame| (frame, charge));
+    PACKING.run(&client, compress).await
+}
+
+/// Turns an encoded message into a frame: compresses it if needed, and adds the prefix.
+pub fn seal(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
+    if encoding == Encoding::Gzip {
+        return deflate(encoded.message());
+    }
+    let length = check_length(encoded.message().len())?;
+    let Encoded { mut bytes, start } = encoded;
+    let frame = start - PREFIX;
+    bytes[frame] = 0;
+    bytes[frame + 1..start].copy_from_slice(&length);
+    let mut bytes = Bytes::from(bytes);
+    bytes.advance(frame);
+    Ok(bytes)
+}
+
+/// Checks the size limit and returns the length field of a frame. The limit applies to the size after compression.
+pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
+    match length {
+        ..=LONGEST_BYTES => Ok((length as u32).to_be_bytes()),
+        _ => Err(too_long(length)),
+    }
+}
+
+fn deflate(message: &[u8]) -> Result<Bytes, Status> {
+    let mut frame = vec![0; PREFIX];
+    frame[0] = 1;
+    let mut encoder = GzEncoder::new(frame, Compression::default());
+    encoder
+        .write_all(message)
+        .expect("writing to a Vec cannot fail");
+    let mut frame = encoder.finish().expect("writing to a Vec cannot fail");
+    let length = check_length(frame.len() - PREFIX)?;
+    frame[1..PREFIX].copy_from_slice(&length);
+    Ok(frame.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::StreamExt;
+    use futures_util::stream;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use kv_api::etcdserverpb::PutRequest;
+    use kv_runtime::blocking::SimScheduler;
+    use kv_runtime::blocking::blocking;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
+
+    const LIMIT: usize = 1000;
+
+    fn remote() -> Arc<Remote> {
+        Remote::new("127.0.0.1:1".into())
+    }
+
+    fn body(chunks: &[&[u8]]) -> impl Body<Data = Bytes, Error = io::Error> + Send + Unpin + use<> {
+        let frames = chunks
+            .iter()
+            .map(|chunk| Ok::<_, io::Error>(Frame::data(Bytes::copy_from_slice(chunk))));
+        StreamBody::new(stream::iter(frames.collect::<Vec<_>>()))
+    }
+
+    fn receive_chunks(chunks: &[&[u8]], encoding: Encoding) -> Result<Vec<u8>, String> {
+        let mut body = body(chunks);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build();
+        runtime
+            .expect("a runtime")
+            .block_on(receive(&mut body, encoding, LIMIT, &remote()))
+            .map(|message| message.to_vec())
+            .map_err(|status| format!("{:?}: {}", status.code(), status.message()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_without_a_message_times_out() {
+        let silence = stream::pending::<Result<Frame<Bytes>, io::Error>>();
+        let mut body = StreamBody::new(silence);
+        let remote = remote();
+        let received = receive(&mut body, Encoding::Identity, LIMIT, &remote);
+        let refused = received.await.expect_err("no message arrived");
+        assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
+    }
+
+    #[test]
+    fn a_message_is_assembled_from_frames_of_any_size() {
+        let stream = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0];
+        for step in 1..=stream.len() {
+            let chunks: Vec<&[u8]> = stream.chunks(step).collect();
+            let received = receive_chunks(&chunks, Encoding::Identity);
+            assert_eq!(received, Ok(vec![1, 2, 3]), "in steps of {step}");
+        }
+    }
+
+    #[test]
+    fn overwritten_field_keeps_no_memory() {
+        let put = |length: usize| PutRequest {
+            value: vec![1; length],
+            ..PutRequest::default()
+        };
+        let message = [put(1 << 20).encode_to_vec(), put(1).encode_to_vec()].concat();
+        let decoded: PutRequest = decode(&message).expect("it is valid");
+        assert_eq!(decoded, put(1));
+        assert!(decoded.value.capacity() <= PADDING_BYTES);
+    }
+
+    #[test]
+    fn invalid_frames_get_the_errors_of_grpc_go() {
+        let large =
+            "ResourceExhausted: grpc: received message larger than max (4294967295 vs. 1000)";
+        let cases: &[(&[u8], &str)] = &[
+            (&[], "Unknown: EOF"),
+            (&[0, 0, 0], "Unknown: EOF"),
+            (&[0, 0, 0, 0, 9, 1], "Unknown: unexpected EOF"),
+            (&[0, 255, 255, 255, 255], large),
+            (
+                &[1, 0, 0, 0, 0],
+                "Internal: grpc: compressed flag set with identity or empty encoding",
+            ),
+            (
+                &[7, 0, 0, 0, 0],
+                "Internal: grpc: received unexpected payload format 7",
+            ),
+        ];
+        for (stream, want) in cases {
+            let received = receive_chunks(&[stream], Encoding::Identity);
+            assert_eq!(received, Err(want.to_string()), "{stream:?}");
+        }
+    }
+
+    #[test]
+    fn compressed_messages_round_trip_within_the_size_limit() {
+        let frame = encode(&put(900), Encoding::Gzip).expect("a frame");
+        assert!(frame.len() < 100 && frame[0] == 1);
+        let message = receive_chunks(&[&frame], Encoding::Gzip).expect("a message");
+        assert_eq!(decode::<PutRequest>(&message).expect("a put"), put(900));
+        let bomb = encode(&put(1_000_000), Encoding::Gzip).expect("a frame");
+        let refusal =
+            "ResourceExhausted: grpc: received message after decompression larger than max 1000";
+        let small_limit_but_fits = receive_chunks(&[&bomb], Encoding::Gzip);
+        assert_eq!(small_limit_but_fits, Err(refusal_for(&bomb, refusal)));
+        let cut = [1, 0, 0, 0, 2, 0x1f, 0x8b];
+        let refusal = "Internal: grpc: failed to decompress the message: unexpected EOF";
+        assert_eq!(
+            receive_chunks(&[&cut], Encoding::Gzip),
+            Err(refusal.to_string())
+        );
+    }
+
+    fn put(bytes: usize) -> PutRequest {
+        PutRequest {
+            value: vec![7; bytes],
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stream_is_split_into_its_messages() {
+        let frame = |bytes, encoding| {
+            let frame = encode(&put(bytes), encoding);
+            frame.expect("a frame").to_vec()
+        };
+        let (gzip, plain) = (Encoding::Gzip, Encoding::Identity);
+        // A stream with gzip may also contain uncompressed messages.
+        let sent = [frame(900, gzip), frame(3, plain), frame(0, gzip)].concat();
+        for step in 1..=sent.len() {
+            let chunks: Vec<&[u8]> = sent.chunks(step).collect();
+            let mut inbound = Inbound::new(body(&chunks), gzip, LIMIT, &remote());
+            for want in [Some(put(900)), Some(put(3)), Some(put(0)), None] {
+                let message = inbound.message::<PutRequest>().await;
+                assert_eq!(message.expect("no error"), want, "in steps of {step}");
+            }
+        }
+        let bomb = frame(10_000, gzip);
+        for (broken, code) in [
+            (&bomb[..], tonic::Code::ResourceExhausted),
+            (&sent[..3], tonic::Code::Unknown),
+        ] {
+            let mut inbound = Inbound::new(body(&[broken]), gzip, LIMIT, &remote());
+            let message = inbound.message::<PutRequest>().await;
+            assert_eq!(message.expect_err("a refusal").code(), code);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_cancelled_during_decompression_loses_no_message() {
+        let dense = encode(&put(100_000), Encoding::Gzip).expect("a frame");
+        assert!(dense.len() < 1000);
+        let open = |_| Inbound::new(body(&[&dense]), Encoding::Gzip, 1 << 20, &remote());
+        let mut streams: Vec<_> = (0..10).map(open).collect();
+        for inbound in &mut streams {
+            let message = inbound.message::<PutRequest>().now_or_never();
+            assert!(
+                message.is_none(),
+                "the message must not be decompressed inline"
+            );
+        }
+        // Earlier decompressions get their permits first, although their callers no longer wait.
+        while let Some(mut inbound) = streams.pop() {
+            for want in [Some(put(100_000)), None] {
+                let message = inbound.message::<PutRequest>().await;
+                assert_eq!(message.expect("no error"), want);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn reading_many_buffered_messages_yields_to_other_tasks() {
+        let frame = encode(&put(0), Encoding::Identity).expect("a frame");
+        let sent = frame.repeat(1000);
+        let mut inbound = Inbound::new(body(&[&sent]), Encoding::Identity, LIMIT, &remote());
+        let at_once = std::iter::from_fn(|| inbound.message::<PutRequest>().now_or_never());
+        let read = at_once.take(1000).count();
+        assert!((1..1000).contains(&read), "{read} messages");
+        let message = inbound.message::<PutRequest>().await;
+        assert_eq!(message.expect("no error"), Some(put(0)));
+    }
+
+    #[tokio::test]
+    async fn a_stream_frees_its_buffer_after_a_message() {
+        let long = encode(&put(1 << 20), Encoding::Identity).expect("a frame");
+        // The first two bytes of the next message follow.
+        let sent = [&long[..], &[0, 0]].concat();
+        let mut inbound = Inbound::new(body(&[&sent]), Encoding::Identity, 2 << 20, &remote());
+        let message = inbound.message::<PutRequest>().await;
+        assert_eq!(message.expect("no error"), Some(put(1 << 20)));
+        assert_eq!(inbound.gathered, b"\0\0"[..]);
+        assert!(inbound.gathered.capacity() < 100);
+    }
+
+    #[tokio::test]
+    async fn buffered_messages_are_charged_until_they_are_read() {
+        let sent = encode(&put(900), Encoding::Identity).expect("a frame");
+        let remote = remote();
+        let mut inbound = Inbound::new(
+            body(&[&sent.repeat(50)]),
+            Encoding::Identity,
+            LIMIT,
+            &remote,
+        );
+        for unread in (0..50).rev() {
+            let message = inbound.message::<PutRequest>().await;
+            assert_eq!(message.expect("no error"), Some(put(900)));
+            assert_eq!(remote.memory.used(Kind::Requests) > 40_000, unread > 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_incomplete_message_times_out() {
+        let begun = Ok::<_, io::Error>(Frame::data(Bytes::from_static(&[0, 0])));
+        let silence = StreamBody::new(stream::iter([begun]).chain(stream::pending()));
+        let mut inbound = Inbound::new(silence, Encoding::Identity, LIMIT, &remote());
+        let message = inbound.message::<PutRequest>().await;
+        let refused = message.expect_err("half a prefix");
+        assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
+    }
+
+    #[tokio::test]
+    async fn long_messages_are_compressed_on_a_blocking_thread() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..))
+            .take(LARGE_BYTES)
+            .collect();
+        let encoded = |length| Encoded {
+            bytes: [&[0; PREFIX][..], &bytes[..length]].concat(),
+            start: PREFIX,
+        };
+        let charge = || remote().memory.charge(Kind::Responses);
+        // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
+        SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
+        for (length, encoding, at_once) in [
+            (LARGE_BYTES, Encoding::Identity, true),
+            (LARGE_BYTES, Encoding::Gzip, false),
+        ] {
+            let packed = pack(encoded(length), encoding, charge()).now_or_never();
+            assert_eq!(packed.is_some(), at_once, "{length} bytes, {encoding:?}");
+        }
+        let packed = pack(encoded(LARGE_BYTES), Encoding::Gzip, charge()).await;
+        let remote = remote();
+        let mut body = body(&[&packed.expect("a frame").0]);
+        let mut received = Box::pin(receive(&mut body, Encoding::Gzip, 2 * LARGE_BYTES, &remote));
+        assert!(received.as_mut().now_or_never().is_none());
+        assert_eq!(received.await.expect("a message"), bytes);
+        SimScheduler::set(None);
+    }
+
+    #[tokio::test]
+    async fn flood_of_short_gzip_messages_does_not_delay_other_tasks() {
+        for is_request in [true, false] {
+            let finished = Arc::new(AtomicUsize::new(0));
+            let start = |_| {
+                let (remote, finished) = (remote(), finished.clone());
+                tokio::spawn(async move {
+                    if is_request {
+                        let frame = encode(&put(1), Encoding::Gzip).expect("a frame");
+                        let unpacked = unpack_compressed(frame, LIMIT, &remote).await;
+                        unpacked.expect("a message");
+                    } else {
+                        let encoded = write(&put(1)).expect("a message");
+                        let charge = remote.memory.charge(Kind::Responses);
+                        let packed = pack(encoded, Encoding::Gzip, charge).await;
+                        packed.expect("a frame");
+                    }
+                    finished.fetch_add(1, SeqCst);
+                })
+            };
+            let flood: Vec<_> = (0..200).map(start).collect();
+            let other = tokio::spawn(async move { finished.load(SeqCst) });
+            assert!(other.await.expect("no panic") < 50);
+            for call in flood {
+                call.await.expect("no panic");
+            }
+        }
+    }
+
+    #[test]
+    fn a_cancelled_compression_stays_charged_until_it_ends() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
+        runtime.block_on(async {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let _busy = tokio::task::spawn_blocking(move || released.recv());
+            // Use an address of its own, so that other tests do not hold its permits.
+            let account = Remote::new("10.0.1.1:1".into()).memory.clone();
+            let mut charge = account.charge(Kind::Responses);
+            charge.set(LARGE_BYTES);
+            let encoded = write(&put(LARGE_BYTES)).expect("a message");
+            assert!(
+                pack(encoded, Encoding::Gzip, charge)
+                    .now_or_never()
+                    .is_none()
+            );
+            assert_eq!(account.used(Kind::Responses), LARGE_BYTES);
+            drop(release);
+            blocking(|| ()).await;
+            assert_eq!(account.used(Kind::Responses), 0);
+        });
+    }
+
+    /// Returns the expected error. The compressed frame may itself exceed the limit, which gives another error.
+    fn refusal_for(frame: &[u8], inflated: &str) -> String {
+        let length = frame.len() - PREFIX;
+        match length > LIMIT {
+            true => format!(
+                "ResourceExhausted: grpc: received message larger than max ({length} vs. {LIMIT})"
+            ),
+            false => inflated.to_string(),
+        }
+    }
+
+    #[test]
+    fn decode_errors_have_gos_text() {
+        let cases: &[(&[u8], &str)] = &[
+            (b"\x0a\xff", "proto: cannot parse invalid wire-format data"),
+            (b"\x02\x01a", "proto: cannot parse invalid wire-format data"),
+        ];
+        for (message, want) in cases {
+            let status = decode::<PutRequest>(message).expect_err("a refusal");
+            assert_eq!(
+                status.message(),
+                format!("grpc: error unmarshalling request: {want}")
+            );
+        }
+        type Named = kv_api::etcdserverpb::AuthUserGetRequest;
+        let status = decode::<Named>(b"\x0a\x02\xff\xfe").expect_err("a refusal");
+        assert!(status.message().ends_with("contains invalid UTF-8"));
+    }
+
+    #[test]
+    fn a_response_too_long_for_the_length_prefix_is_rejected() {
+        assert_eq!(check_length(258).expect("a length"), [0, 0, 1, 2]);
+        assert!(check_length(LONGEST_BYTES).is_ok());
+        for length in [LONGEST_BYTES + 1, (1 << 32) + 7] {
+            let status = check_length(length).expect_err("a refusal");
+            assert_eq!(status.code(), tonic::Code::ResourceExhausted);
+            let text =
+                format!("grpc: trying to send message larger than max ({length} vs. 2147483647)");
+            assert_eq!(status.message(), text);
+        }
+    }
+
+    #[test]
+    fn empty_blocks_are_decompressed_in_steps() {
+        let header = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+        let blocks = [2, 8, 0x20, 0x80, 0].repeat(STEP_BYTES / 4);
+        let data = [&header[..], &blocks, &[3, 0], &[0; 8]].concat();
+        let mut inflater = Inflater::new(data.into(), 100);
+        assert_eq!(inflater.step().expect("valid"), None);
+        assert_eq!(inflater.step().expect("valid"), Some(Bytes::new()));
+    }
+
+    #[test]
+    fn message_survives_a_step_that_ends_anywhere_in_its_last_bytes() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for length in STEP_BYTES - 40..STEP_BYTES {
+            let message = Vec::from_iter(std::iter::repeat_with(|| random.u8(..)).take(length));
+            let mut encoder = GzEncoder::new(vec![1, 0, 0, 0, 0], Compression::fast());
+            encoder.write_all(&message).expect("in memory");
+            let frame = encoder.finish().expect("in memory");
+            assert_eq!(
+                unpack(frame.into(), Encoding::Gzip, length).expect("valid"),
+                message
+            );
+        }
+    }
+}

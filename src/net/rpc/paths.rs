@@ -1,0 +1,106 @@
+//! Maps the paths of the JSON gateway to methods.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use super::Method;
+use kv_api::json::Type;
+
+/// A method with its request and response types.
+pub struct Route {
+    pub method: Method,
+    pub takes: &'static Type,
+    pub gives: &'static Type,
+}
+
+/// Finds the method of a path.
+pub fn find(path: &str) -> Option<&'static Route> {
+    ROUTES.get(path)
+}
+
+#[rustfmt::skip]
+const PATHS: &[(&str, Method)] = &[
+    ("/v3/kv/range", Method::Range),
+    ("/v3/kv/put", Method::Put),
+    ("/v3/kv/deleterange", Method::DeleteRange),
+    ("/v3/kv/txn", Method::Txn),
+    ("/v3/kv/compaction", Method::Compact),
+    ("/v3/watch", Method::Watch),
+    ("/v3/lease/grant", Method::LeaseGrant),
+    ("/v3/lease/revoke", Method::LeaseRevoke),
+    ("/v3/kv/lease/revoke", Method::LeaseRevoke),
+    ("/v3/lease/keepalive", Method::LeaseKeepAlive),
+    ("/v3/lease/timetolive", Method::LeaseTimeToLive),
+    ("/v3/kv/lease/timetolive", Method::LeaseTimeToLive),
+    ("/v3/lease/leases", Method::LeaseLeases),
+    ("/v3/kv/lease/leases", Method::LeaseLeases),
+    ("/v3/cluster/member/add", Method::MemberAdd),
+    ("/v3/cluster/member/remove", Method::MemberRemove),
+    ("/v3/cluster/member/update", Method::MemberUpdate),
+    ("/v3/cluster/member/list", Method::MemberList),
+    ("/v3/cluster/member/promote", Method::MemberPromote),
+    ("/v3/maintenance/alarm", Method::Alarm),
+    ("/v3/maintenance/status", Method::Status),
+    ("/v3/maintenance/defragment", Method::Defragment),
+    ("/v3/maintenance/hash", Method::Hash),
+    ("/v3/maintenance/hashkv", Method::HashKv),
+    ("/v3/maintenance/snapshot", Method::Snapshot),
+    ("/v3/maintenance/transfer-leadership", Method::MoveLeader),
+    ("/v3/maintenance/downgrade", Method::Downgrade),
+    ("/v3/auth/enable", Method::AuthEnable),
+    ("/v3/auth/disable", Method::AuthDisable),
+    ("/v3/auth/status", Method::AuthStatus),
+    ("/v3/auth/authenticate", Method::Authenticate),
+    ("/v3/auth/user/add", Method::UserAdd),
+    ("/v3/auth/user/get", Method::UserGet),
+    ("/v3/auth/user/list", Method::UserList),
+    ("/v3/auth/user/delete", Method::UserDelete),
+    ("/v3/auth/user/changepw", Method::UserChangePassword),
+    ("/v3/auth/user/grant", Method::UserGrantRole),
+    ("/v3/auth/user/revoke", Method::UserRevokeRole),
+    ("/v3/auth/role/add", Method::RoleAdd),
+    ("/v3/auth/role/get", Method::RoleGet),
+    ("/v3/auth/role/list", Method::RoleList),
+    ("/v3/auth/role/delete", Method::RoleDelete),
+    ("/v3/auth/role/grant", Method::RoleGrantPermission),
+    ("/v3/auth/role/revoke", Method::RoleRevokePermission),
+    ("/v3/lock/lock", Method::Lock),
+    ("/v3/lock/unlock", Method::Unlock),
+    ("/v3/election/campaign", Method::Campaign),
+    ("/v3/election/proclaim", Method::Proclaim),
+    ("/v3/election/leader", Method::Leader),
+    ("/v3/election/observe", Method::Observe),
+    ("/v3/election/resign", Method::Resign),
+];
+
+static ROUTES: LazyLock<HashMap<&'static str, Route>> = LazyLock::new(|| {
+    let routes = PATHS.iter().map(|(path, method)| {
+        let types = Type::of_method(method.path());
+        let (takes, gives) = types.expect("every method is declared");
+        let route = Route {
+            method: *method,
+            takes,
+            gives,
+        };
+        (*path, route)
+    });
+    routes.collect()
+});
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// etcd's gateway has no path for RangeStream, for the health service, and for kv's own methods.
+    #[test]
+    fn every_method_except_range_stream_and_health_has_a_path() {
+        assert_eq!(ROUTES.len(), PATHS.len());
+        for method in Method::ALL {
+            let none = method.service() == "grpc.health.v1.Health"
+                || method.service().starts_with("kvpb.")
+                || *method == Method::RangeStream;
+            let found = ROUTES.values().any(|route| route.method == *method);
+            assert_eq!(found, !none, "{method:?}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Assigns the watch IDs of a stream, and charges the memory of a watcher.
+
+use std::sync::Arc;
+
+use crate::memory::Account;
+use crate::memory::Charge;
+use crate::memory::Kind;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+
+/// The estimated bytes of memory for a watcher, without its key range.
+const WATCH_BYTES: usize = 1024;
+/// A watcher's key range is charged to the memory budget this many times, because the server keeps several copies of
+/// it.
+const KEY_COPIES: usize = 5;
+
+/// Charges a new watch to a connection, if the budget allows it.
+pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
+    let bytes = WATCH_BYTES + KEY_COPIES * request_bytes(request);
+    account.try_charge(Kind::Watches, bytes).ok()
+}
+
+/// Returns the size in bytes of a create request's variable-length fields: the key, the range end and the filters.
+pub fn request_bytes(request: &WatchCreateRequest) -> usize {
+    request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
+}
+
+/// Removes unknown and repeated filters. They have no effect, and a request can have millions of them.
+pub fn reduce_filters(request: &mut WatchCreateRequest) {
+    let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
+    let given = known.into_iter().filter(|it| request.filters.contains(it));
+    request.filters = given.collect();
+}
+
+/// Assigns the watch IDs of one stream, as etcd does.
+#[derive(Default)]
+pub struct WatchIds {
+    next: i64,
+}
+
+impl WatchIds {
+    /// Returns the ID `wanted`, or `None` if it is in use. For 0, returns the next free ID. Automatic IDs are never
+    /// reused.
+    pub fn choose(&mut self, wanted: i64, is_taken: impl Fn(i64) -> bool) -> Option<i64> {
+        if wanted != 0 {
+            return (!is_taken(wanted)).then_some(wanted);
+        }
+        while is_taken(self.next) {
+            self.next += 1;
+        }
+        self.next += 1;
+        Some(self.next - 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watch_gets_the_requested_id_if_free_or_the_next_automatic_id() {
+        let mut ids = WatchIds::default();
+        let cases: &[(i64, &[i64], Option<i64>)] = &[
+            // Columns: requested ID, IDs in use, expected ID.
+            (0, &[], Some(0)),
+            (0, &[], Some(1)),
+            (2, &[1], Some(2)),
+            (2, &[1, 2], None),
+            (0, &[2, 3], Some(4)),
+            (-1, &[], Some(-1)),
+        ];
+        for (wanted, taken, chosen) in cases {
+            let found = ids.choose(*wanted, |id| taken.contains(&id));
+            assert_eq!(found, *chosen, "{wanted} beside {taken:?}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! `kv proxy`: serves many clients with few requests to the cluster.
+//!
+//! A proxy has no state to lose, so any number can run side by side. It forwards calls unchanged, with the caller's
+//! token. It combines watches of the same range into one watch, and lease renewals into one stream. Only clients with
+//! the same token share a watch, because the cluster checks permissions by token.
+//!
+//! | | |
+//! |---|---|
+//! | [`command`] | flags of `kv proxy`, `etcd grpc-proxy` and `etcd gateway` |
+//! | [`start`] | startup and shutdown |
+//! | [`front`] | routes each call |
+//! | [`watch`] | combines watches of the same range |
+//! | [`renewals`] | combines lease renewals into one stream |
+//! | [`namespaced`] | adds the `--namespace` prefix to keys |
+//! | [`registry`] | registers the proxy and lists all proxies |
+//! | [`pages`] | health and metrics |
+//! | [`discovery`] | finds the cluster's endpoints in DNS |
+//! | [`gateway`] | forwards TCP connections instead of calls |
+
+mod body;
+mod caller;
+mod command;
+mod discovery;
+mod front;
+mod gateway;
+mod namespaced;
+mod pages;
+mod registry;
+mod renewals;
+mod start;
+mod watch;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::CommandFactory;
+
+use self::command::Program;
+use kv_cli::failure::Failure;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice::Voice;
+use kv_runtime::telemetry;
+
+/// The command definition of `kv proxy`, for help, completions and the manual page.
+pub fn command() -> clap::Command {
+    command::Kv::command()
+}
+
+/// The command definition of `etcd gateway` and `etcd grpc-proxy`.
+pub fn command_of_etcd() -> clap::Command {
+    command::Etcd::command()
+}
+
+/// The subcommands of `etcd` that run this program.
+pub const ETCD_NAMES: [&str; 2] = ["gateway", "grpc-proxy"];
+
+/// Runs `kv proxy`; the first argument is the program's name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    run(Voice::of(&args), command::read_kv(&args))
+}
+
+/// Runs `etcd gateway` and `etcd grpc-proxy`.
+pub fn main_of_etcd(args: Vec<OsString>) -> ExitCode {
+    run(Voice::of(&args), command::read_etcd(&args))
+}
+
+fn run(voice: Voice, program: Result<Program, Failure>) -> ExitCode {
+    telemetry::init();
+    if voice == Voice::Own && Terminal::errors().is_some() {
+        telemetry::configure_for_terminal();
+    }
+    match program {
+        Ok(Program::Proxy(start)) => start::proxy(*start),
+        Ok(Program::Gateway(gateway)) => start::gateway(gateway),
+        Ok(Program::Nothing) => ExitCode::SUCCESS,
+        Err(failure) => kv_cli::end(voice, Err(failure)),
+    }
+}

@@ -1,0 +1,66 @@
+//! Consensus: the only module that knows openraft.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`node`] | [`Node`], the handle that the server uses, and the background tasks of a member |
+//! | [`propose`] | batches proposals into log entries, or forwards them to the leader |
+//! | [`log`] | openraft's entries on the write-ahead log |
+//! | [`state`] | applies committed entries; sends, receives and installs snapshots |
+//! | [`tail`] | follows the applied changes, for watchers |
+//! | [`peers`] | connections to the other members, and what is known about them |
+//! | [`role`] | the leader, as this member knows it |
+//! | [`placement`] | which thread runs openraft's tasks |
+//! | [`sole_voter`] | the fast path of a cluster of one, and why it is safe |
+//! | [`start`] | how a member founds or joins a cluster, or opens its data |
+//! | [`repair`] | replaces a member whose data is damaged |
+//! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
+
+mod config;
+mod fatal;
+mod identity;
+mod log;
+mod node;
+mod options;
+mod peers;
+mod placement;
+mod propose;
+pub mod repair;
+mod role;
+mod runtime;
+mod sole_voter;
+mod start;
+mod state;
+mod tail;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use config::Timing;
+pub use fatal::Fatal;
+pub use identity::Identity;
+pub use node::Arrival;
+pub use node::Node;
+pub use node::Stall;
+pub use node::response_memory;
+pub use options::Environment;
+pub use options::Options;
+pub use options::Rules;
+pub use peers::wire::Connect;
+pub use peers::wire::Lane;
+pub use peers::wire::Wire;
+pub use start::data_dir::is_blank;
+pub use start::data_dir::member_dirs;
+pub use start::data_dir::remove_unfinished;
+pub use start::imported::Imported;
+pub use start::initial::Initial;
+pub use start::initial::InitialCluster;
+pub use start::initial::InitialState;
+pub use start::newcomer::KnownMember;
+pub use start::newcomer::Newcomer;
+pub use start::restore::Restore;
+pub use start::stopped::Stopped;
+pub use state::hashes::diverged_members;
+pub use state::history::Change;
+pub use tail::Slice;
+pub use tail::Tail;

@@ -1,0 +1,16 @@
+//! The execution environment of the process: threads, tasks, the clock, signals and systemd. Simulations replace the
+//! threads and the clock.
+
+pub mod blocking;
+pub mod clock;
+pub mod process_memory;
+pub mod signals;
+pub mod supervisor;
+pub mod sync;
+pub mod systemd;
+pub mod task;
+pub mod telemetry;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod threads;
+pub mod worker;

@@ -1,0 +1,190 @@
+//! Builds the validated configuration from flags and the environment, or from a file. Also sets up logging and the
+//! memory limit. No code changes the configuration after [`configure`] has returned it.
+
+use std::net::UdpSocket;
+use std::path::Path;
+
+use tracing::info;
+use tracing::warn;
+
+use crate::config;
+use crate::config::Config;
+use crate::config::LogRefusal;
+use crate::config::config_file;
+use crate::flags;
+use crate::flags::Conflict;
+use crate::flags::FlagValues;
+use crate::flags::Note;
+use crate::startup::import;
+use crate::v2_proxy;
+use kv_base::Fault;
+use kv_base::os_text;
+use kv_cli::voice::Voice;
+use kv_net::memory;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::raw;
+
+/// A configuration error that prevents the server from starting.
+pub enum ConfigError {
+    /// An unknown log level. etcd panics in this case.
+    Level(String),
+    /// The named environment variable sets a flag that is also on the command line.
+    Shadowed(String),
+    Flags(String),
+    /// The data directory does not fit the role of this process.
+    DataDir(Fault),
+}
+
+/// The final configuration, and the role in which the process starts.
+pub struct Configured {
+    pub config: Config,
+    /// True if the process runs as a v2 proxy instead of a member.
+    pub is_proxy: bool,
+}
+
+/// Returns the environment variables of this process, except those that are not valid UTF-8.
+pub fn environment() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
+}
+
+/// Logs the command line and returns the error. Use it for errors that occur before the command line is logged.
+fn early(reason: String) -> ConfigError {
+    log_command_line();
+    ConfigError::Flags(reason)
+}
+
+pub fn log_command_line() {
+    let words: Vec<String> = std::env::args().collect();
+    info!(args = ?raw(words), "Running: ");
+}
+
+/// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
+pub fn configure(
+    voice: Voice,
+    typed: FlagValues,
+    environment: Vec<(String, String)>,
+    is_at_terminal: bool,
+) -> Result<Configured, ConfigError> {
+    let typed = match config_file(&typed, &environment) {
+        Some(path) => from_file(&path)?,
+        None => from_environment(typed, environment, is_at_terminal)?,
+    };
+    let logging = config::logging(&typed).map_err(|refusal| match refusal {
+        LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
+        LogRefusal::Flags(reason) => early(reason),
+    })?;
+    let log_flags = ["logger", "log-outputs", "log-level", "log-format"];
+    let keeps_terminal_log =
+        is_at_terminal && !log_flags.iter().any(|flag| typed.is_explicit(flag));
+    if !keeps_terminal_log && let Err(error) = telemetry::configure(logging) {
+        return Err(early(os_text(&error)));
+    }
+    let checked = Config::check(&typed);
+    if checked.is_ok() {
+        let default_warnings = config::default_warnings(&typed, voice);
+        let default_warnings = default_warnings.iter().filter(|_| !telemetry::is_plain());
+        for warning in default_warnings.chain(&config::warnings(&typed)) {
+            warn!("{warning}");
+        }
+    }
+    log_command_line();
+    complete(checked.map_err(ConfigError::Flags)?).map_err(ConfigError::DataDir)
+}
+
+/// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.
+fn complete(checked: Config) -> Result<Configured, Fault> {
+    let limit = memory::set_limit(checked.memory_limit);
+    let config = Config {
+        cache_bytes: checked.cache_bytes.min(limit / 4),
+        ..checked
+    };
+    let is_proxy = v2_proxy::is_wanted(&config)?;
+    let config = match is_proxy {
+        true => config,
+        false => import::with_own_dirs(config),
+    };
+    Ok(Configured { config, is_proxy })
+}
+
+fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<String> {
+    let typed = Some(typed.text("config-file")).filter(|path| !path.is_empty());
+    let variable = || {
+        let found = environment
+            .iter()
+            .find(|(key, _)| key == "ETCD_CONFIG_FILE");
+        found.map(|(_, value)| value.as_str())
+    };
+    typed
+        .or_else(variable)
+        .filter(|path| !path.is_empty())
+        .map(str::to_string)
+}
+
+fn from_file(path: &str) -> Result<FlagValues, ConfigError> {
+    info!(
+        path,
+        "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided"
+    );
+    let mut typed = config_file::load(Path::new(path)).map_err(early)?;
+    use_default_host(&mut typed);
+    Ok(typed)
+}
+
+fn use_default_host(typed: &mut FlagValues) {
+    let host = default_host();
+    if config::use_default_host(typed, host.as_deref()) {
+        info!(
+            host = host.unwrap_or_default(),
+            "detected default host for advertise"
+        );
+    }
+}
+
+/// Sets flags from environment variables. If both a flag and its variable are set, the flag wins at a terminal: the
+/// user has just typed it and sees the warning. In a service or a script, the conflict is an error as in etcd.
+fn from_environment(
+    mut typed: FlagValues,
+    mut environment: Vec<(String, String)>,
+    is_at_terminal: bool,
+) -> Result<FlagValues, ConfigError> {
+    let is_overridden = |name: &str| is_at_terminal && flags::is_shadowed(&typed, name);
+    for (name, _) in environment.extract_if(.., |(name, _)| is_overridden(name)) {
+        warn!("a flag overrides {name}; without a terminal, this is an error");
+    }
+    match flags::read_environment(&mut typed, &environment) {
+        Ok(notes) => notes.into_iter().for_each(note),
+        Err(Conflict::Shadowed(name)) => return Err(ConfigError::Shadowed(name)),
+        Err(Conflict::Invalid(reason)) => return Err(early(reason)),
+    }
+    config::derive_defaults(&mut typed);
+    use_default_host(&mut typed);
+    Ok(typed)
+}
+
+fn note(note: Note) {
+    match note {
+        Note::Used { name, value } => info!(
+            "variable-name" = name,
+            "variable-value" = value,
+            "recognized and used environment variable"
+        ),
+        Note::Unknown(pair) => warn!(
+            "environment-variable" = pair,
+            "unrecognized environment variable"
+        ),
+        Note::Unset => warn!(
+            "environment-variable" = "ETCD_VERSION",
+            "cannot set special environment variable"
+        ),
+    }
+}
+
+/// Returns the source address of this machine's default route. No packet is sent.
+fn default_host() -> Option<String> {
+    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
+    socket.connect("192.0.2.1:9").ok()?;
+    let address = socket.local_addr().ok()?.ip();
+    (!address.is_loopback() && !address.is_unspecified()).then(|| address.to_string())
+}

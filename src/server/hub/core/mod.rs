@@ -1,0 +1,973 @@
+//! Decides which watcher receives which events. It has no tasks or locks, and does not read the store.
+//!
+//! A watcher is a cursor: `next` is the first revision that it has not received. It is in one of three states:
+//!
+//! - At the tip (synced): it is matched against each new change.
+//! - Behind (unsynced): it receives slices of history until it has caught up. It is "served" while its slice is loaded.
+//! - Dead: its next revision was compacted. Its ID stays in use until the client cancels the watch.
+//!
+//! All changes up to `tip` were dispatched to the synced watchers. So no event is skipped or repeated when a watcher
+//! changes its state.
+//!
+//! The `async` methods never wait. They only yield, because the hub shares its thread with apply, and there may be
+//! millions of watchers. Do not cancel them while the hub is still in use.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use slab::Slab;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::backlog::Backlog;
+use super::by_key::ByKey;
+use super::encoded::EVENTS_PER_STEP;
+use super::encoded::Encoded;
+use super::encoded::Previous;
+use super::frame;
+use super::frame::Frame;
+use super::matching::Synced;
+use super::outbox::Outbox;
+use super::watcher::State;
+use super::watcher::Watcher;
+use kv_api::KeyRange;
+use kv_api::error::ApiError;
+use kv_api::error::DUPLICATE_WATCH;
+use kv_api::error::EMPTY_RANGE;
+use kv_api::error::Unlisted;
+use kv_api::error::reason;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::WatchResponse;
+use kv_base::metrics;
+use kv_net::rpc::WatchIds;
+use kv_net::rpc::charge_watch;
+use kv_state::auth::Who;
+use kv_state::mvcc::Event;
+
+/// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
+const WATCHERS_PER_SLICE: usize = 512;
+
+/// Maximum number of watchers that pass one slice of history, with or without events. After a failover, all watchers
+/// resume at once, and each has to pass the revisions faster than they are written.
+const PASSING_WATCHERS: usize = 32_768;
+
+/// A slice with very many events may serve more watchers: one for this many events. Serving them takes less time than
+/// reading the slice again.
+const EVENTS_PER_WATCHER: usize = 10;
+
+/// Maximum number of watcher-event pairs matched in one step. Matching a large deletion against all its watchers at
+/// once could take seconds and gigabytes.
+const MAX_PAIRS: usize = 1_000_000;
+
+/// The previous values of a revision with more events are loaded as history, because that may take seconds.
+pub const MAX_SYNCED_PREVIOUS: usize = 8192;
+
+/// A slice of history that takes this long is slow.
+const SLOW_SLICE: Duration = Duration::from_millis(50);
+
+/// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
+const PAIRS_PER_YIELD: usize = 100_000;
+
+/// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
+const SHORT_HISTORY_REVISIONS: i64 = 10_000;
+
+/// The index in `Core::behind` of the queue for unsynced watchers that have missed many revisions.
+const LONG_HISTORY: usize = 0;
+/// The index of the queue for unsynced watchers that have missed a few revisions with very many events.
+const LARGE_REVISIONS: usize = 1;
+/// The index of the queue for unsynced watchers that have missed only a few small revisions.
+const SHORT_HISTORY: usize = 2;
+
+/// Returns the cost of matching one watcher against this event, where a match with a short key costs 1. Long keys cost
+/// more, because they take longer to compare.
+fn weight(event: &Event) -> usize {
+    1 + event.kv.key.len() / 256
+}
+
+/// Returns the cost of adding or removing a watcher of this range. The unit is one match of a watcher against an event.
+fn listing_weight(range: &KeyRange) -> usize {
+    10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
+}
+
+/// Returns true if sending all `events` to [`WATCHERS_PER_SLICE`] watchers would exceed [`MAX_PAIRS`].
+fn is_large(events: &[Arc<Event>]) -> bool {
+    let pairs: usize = events.iter().map(|event| weight(event)).sum();
+    pairs > MAX_PAIRS / WATCHERS_PER_SLICE
+}
+
+/// An unsynced watcher that gets the current slice of history.
+struct Served {
+    id: usize,
+    /// The positions in the slice of the events in the watcher's key range.
+    found: Vec<usize>,
+}
+
+/// A slice of history that is still being read while another one is sent.
+pub struct Interrupted {
+    queue: usize,
+    served: Option<Vec<Served>>,
+    lacks_memory: bool,
+}
+
+/// Returns the events before `revision`.
+pub fn before(events: &[Arc<Event>], revision: i64) -> &[Arc<Event>] {
+    &events[..events.partition_point(|event| event.revision() < revision)]
+}
+
+struct Stream {
+    outbox: Arc<Outbox>,
+    /// The index in `Core::watchers` for each watch ID in use.
+    ids: BTreeMap<i64, usize>,
+    free: WatchIds,
+    /// Number of the stream's watchers that are synced.
+    synced_count: usize,
+    /// The start revisions and indexes of the watchers that were created with a start after the tip.
+    starts: BTreeSet<(i64, usize)>,
+}
+
+/// Sets the state of a watcher, and updates the number of synced watchers of its stream.
+fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: State) {
+    let was = std::mem::replace(&mut watcher.state, state);
+    if (was == State::Synced) == (state == State::Synced) {
+        return;
+    }
+    if let Some(of) = streams.get_mut(&watcher.outbox.stream) {
+        match state {
+            State::Synced => of.synced_count += 1,
+            _ => of.synced_count -= 1,
+        }
+    }
+}
+
+pub struct Core {
+    identity: ResponseHeader,
+    fragment_bytes: usize,
+    tip: i64,
+    /// All watchers. They are contiguous in memory, because a change is often sent to all of them.
+    watchers: Slab<Watcher>,
+    /// The number of watchers that have requested previous values (`prev_kv`).
+    prev_kvs: usize,
+    /// The revisions whose previous values are too large to be loaded for synced watchers. They are sent as history.
+    incomplete: Vec<i64>,
+    streams: HashMap<u64, Stream>,
+    matching: Synced,
+    /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
+    behind: [Backlog; 3],
+    /// After a slow slice, its queue rests until this time, unless the other queues are empty.
+    rests: [Option<Instant>; 3],
+    /// The index of the queue of unsynced watchers that gets the current slice of history.
+    current_queue: usize,
+    /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
+    served: Option<Vec<Served>>,
+    /// True if the client that gets the current slice of history is short of memory. Its events are then sent to only
+    /// one watcher, and only if the response is small.
+    lacks_memory: bool,
+    /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
+    /// Watchers that need this or an earlier revision stay out of the `SHORT_HISTORY` queue.
+    large: i64,
+    /// The revision of the last compaction.
+    compacted: i64,
+    /// The work that the hub has done since it last yielded, counted in matches of one watcher against one event. A
+    /// progress check of a watcher counts as one match. Adding or removing a watcher counts as [`listing_weight`].
+    pairs: usize,
+}
+
+impl Core {
+    /// Creates a core without watchers at the store's revision `tip`. `identity` is the template for response headers:
+    /// all fields except the revision.
+    pub fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
+        Core {
+            identity,
+            fragment_bytes,
+            tip,
+            watchers: Slab::new(),
+            prev_kvs: 0,
+            incomplete: Vec::new(),
+            streams: HashMap::new(),
+            matching: Synced::default(),
+            behind: Default::default(),
+            rests: [None; 3],
+            current_queue: LONG_HISTORY,
+            served: None,
+            lacks_memory: false,
+            large: 0,
+            compacted: 0,
+            pairs: 0,
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.watchers.is_empty()
+    }
+
+    /// The last revision that was dispatched to the synced watchers.
+    pub fn tip(&self) -> i64 {
+        self.tip
+    }
+
+    /// Sets the term and the leader in the headers of responses.
+    pub fn set_term(&mut self, term: u64, leader: u64) {
+        self.identity.raft_term = term;
+        self.identity.leader_id = leader;
+    }
+
+    pub fn set_compacted(&mut self, compacted: i64) {
+        self.compacted = compacted;
+    }
+
+    fn header(&self, revision: i64) -> Bytes {
+        frame::header(&ResponseHeader {
+            revision,
+            ..self.identity
+        })
+    }
+
+    pub fn open(&mut self, stream: u64, outbox: Arc<Outbox>) {
+        let opened = Stream {
+            outbox,
+            ids: BTreeMap::new(),
+            free: WatchIds::default(),
+            synced_count: 0,
+            starts: BTreeSet::new(),
+        };
+        self.streams.insert(stream, opened);
+    }
+
+    pub async fn close(&mut self, stream: u64) {
+        if let Some(closed) = self.streams.remove(&stream) {
+            for id in closed.ids.into_values() {
+                self.forget(id);
+                self.yield_if_due().await;
+            }
+        }
+    }
+
+    fn forget(&mut self, id: usize) {
+        if let Some(mut watcher) = self.watchers.try_remove(id) {
+            self.prev_kvs -= usize::from(watcher.prev_kv);
+            set_state(&mut self.streams, &mut watcher, State::Dead);
+            if let Some(of) = self.streams.get_mut(&watcher.outbox.stream) {
+                of.starts.remove(&(watcher.start, id));
+            }
+            self.matching.remove(id, &watcher);
+            let behind = &mut self.behind[watcher.queue];
+            behind.remove(watcher.outbox.stream, watcher.next, id);
+            self.pairs += listing_weight(&watcher.range);
+        }
+        if self.watchers.is_empty() {
+            // No watcher is left. Replace the collections to free their memory, because they do not shrink.
+            (self.watchers, self.matching) = (Slab::new(), Synced::default());
+        }
+    }
+
+    /// Registers a watcher and sends the response.
+    ///
+    /// `now` is the store's revision when the request arrived. It may be before or after the last dispatched revision.
+    /// A watch without a start revision reports exactly the writes after `now`.
+    pub fn create(
+        &mut self,
+        stream: u64,
+        request: &WatchCreateRequest,
+        who: Option<Arc<Who>>,
+        now: i64,
+    ) {
+        let header = self.header(now);
+        let Some(of) = self.streams.get_mut(&stream) else {
+            return;
+        };
+        let Some(charge) = charge_watch(&of.outbox.watches, request) else {
+            self.refuse(stream, &reason(ApiError::TooManyRequests), now);
+            return;
+        };
+        let watch_id = match of.admit(request) {
+            Ok(watch_id) => watch_id,
+            Err(reason) => {
+                self.refuse(stream, reason, now);
+                return;
+            }
+        };
+        let created = WatchResponse {
+            created: true,
+            ..WatchResponse::default()
+        };
+        of.outbox.push(Frame::control(header, watch_id, &created));
+        let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
+        let start = watcher.start;
+        self.prev_kvs += usize::from(watcher.prev_kv);
+        let id = self.watchers.insert(watcher);
+        of.ids.insert(watch_id, id);
+        if start > self.tip {
+            of.starts.insert((start, id));
+        }
+        match (1..self.compacted).contains(&request.start_revision) {
+            true => self.end_compacted(id, self.compacted),
+            false => self.place(id),
+        }
+    }
+
+    /// Rejects a create request.
+    pub fn refuse(&mut self, stream: u64, reason: &str, now: i64) {
+        let header = self.header(now);
+        if let Some(of) = self.streams.get(&stream) {
+            let refusal = WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: reason.to_string(),
+                ..WatchResponse::default()
+            };
+            of.outbox.push(Frame::control(header, -1, &refusal));
+        }
+    }
+
+    /// Checks the permission of every watcher again, after users, roles or authentication have changed.
+    ///
+    /// A watch without permission is cancelled. If its user is no longer known, the whole stream ends: clients then
+    /// open another one, and authenticate again.
+    pub async fn recheck_permissions(
+        &mut self,
+        may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>,
+    ) {
+        let streams: Vec<u64> = self.streams.keys().copied().collect();
+        for stream in streams {
+            let ids: Vec<usize> = self.streams[&stream].ids.values().copied().collect();
+            for id in ids {
+                let watcher = &self.watchers[id];
+                let watch_id = watcher.watch_id;
+                self.pairs += listing_weight(&watcher.range);
+                let allowed = may(
+                    watcher.who.as_deref().unwrap_or(&Who::Anonymous),
+                    &watcher.range,
+                );
+                match allowed {
+                    Ok(()) => {}
+                    Err(ApiError::PermissionDenied) => {
+                        self.cancel_with(stream, watch_id, reason(ApiError::PermissionDenied));
+                    }
+                    Err(_) => {
+                        self.streams[&stream]
+                            .outbox
+                            .end(Unlisted::WatcherUnknown.into());
+                        self.close(stream).await;
+                        break;
+                    }
+                }
+                self.yield_if_due().await;
+            }
+        }
+    }
+
+    /// Adds a watcher to the synced or to the unsynced watchers, depending on the next revision that it needs.
+    fn place(&mut self, id: usize) {
+        let Some(watcher) = self.watchers.get_mut(id) else {
+            return;
+        };
+        self.pairs += listing_weight(&watcher.range);
+        let is_new = if watcher.next > self.tip {
+            set_state(&mut self.streams, watcher, State::Synced);
+            self.matching.add(id, watcher, self.tip + 1)
+        } else {
+            set_state(&mut self.streams, watcher, State::Unsynced);
+            watcher.queue = match watcher.next {
+                next if next <= self.tip - SHORT_HISTORY_REVISIONS => LONG_HISTORY,
+                next if next <= self.large => LARGE_REVISIONS,
+                _ => SHORT_HISTORY,
+            };
+            let behind = &mut self.behind[watcher.queue];
+            behind.insert(
+                watcher.outbox.client(),
+                watcher.outbox.stream,
+                watcher.next,
+                id,
+            )
+        };
+        debug_assert!(is_new, "watcher {id} is already listed");
+    }
+
+    pub fn cancel(&mut self, stream: u64, watch_id: i64) {
+        self.cancel_with(stream, watch_id, String::new());
+    }
+
+    fn cancel_with(&mut self, stream: u64, watch_id: i64, cancel_reason: String) {
+        let header = self.header(self.tip);
+        let Some(of) = self.streams.get_mut(&stream) else {
+            return;
+        };
+        if let Some(id) = of.ids.remove(&watch_id) {
+            let canceled = WatchResponse {
+                canceled: true,
+                cancel_reason,
+                ..WatchResponse::default()
+            };
+            of.outbox.push(Frame::control(header, watch_id, &canceled));
+            self.forget(id);
+        }
+    }
+
+    /// Responds to a progress request, if all watchers of the stream have received all dispatched events.
+    pub fn progress(&mut self, stream: u64) {
+        let header = self.header(self.tip);
+        let Some(of) = self.streams.get(&stream) else {
+            return;
+        };
+        debug_assert!(of.synced_count <= of.ids.len());
+        let have_started = of.starts.last().is_none_or(|(start, _)| *start <= self.tip);
+        let are_synced = have_started && of.synced_count == of.ids.len();
+        if are_synced && !of.ids.is_empty() && of.outbox.has_capacity() {
+            of.outbox
+                .push(Frame::control(header, -1, &WatchResponse::default()));
+        }
+    }
+
+    /// Sends a progress notification to each idle watcher of a stream that has requested them.
+    pub fn tick(&mut self, stream: u64) {
+        let header = self.header(self.tip);
+        let Some(of) = self.streams.get(&stream) else {
+            return;
+        };
+        self.pairs += of.ids.len();
+        for id in of.ids.values() {
+            let Some(watcher) = self.watchers.get_mut(*id) else {
+                continue;
+            };
+            let busy = std::mem::take(&mut watcher.busy);
+            if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_capacity()
+            {
+                let progress =
+                    Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
+                of.outbox.push(progress);
+            }
+        }
+    }
+
+    /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
+    /// remaining events are included without a check.
+    pub async fn with_previous<'a>(
+        &mut self,
+        events: impl IntoIterator<Item = &'a Arc<Event>>,
+    ) -> Vec<Arc<Event>> {
+        if self.prev_kvs == 0 {
+            return Vec::new();
+        }
+        let events = Vec::from_iter(events);
+        let last = events.last().map_or(0, |event| event.revision());
+        self.start_watchers(last).await;
+        let (mut wanted, mut pairs) = (Vec::new(), 0);
+        let revisions = events.chunk_by(|a, b| a.revision() == b.revision());
+        let small: Vec<_> = revisions
+            .filter(|it| it.len() <= MAX_SYNCED_PREVIOUS)
+            .flatten()
+            .collect();
+        for &event in small {
+            let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
+            if !is_wanted {
+                self.matching.matching(event, |id| {
+                    matched += weight(event);
+                    is_wanted |= self.watchers[id].prev_kv;
+                });
+            }
+            if is_wanted {
+                wanted.push(event.clone());
+            }
+            pairs += matched;
+            self.pairs += weight(event) + matched;
+            self.yield_if_due().await;
+        }
+        wanted
+    }
+
+    /// Chooses the watchers that get the `events` before revision `to`, and returns the events whose previous values
+    /// they need. [`Core::catch_up`] must follow, with the same events.
+    pub async fn with_previous_behind(
+        &mut self,
+        events: &[Arc<Event>],
+        to: i64,
+    ) -> Vec<Arc<Event>> {
+        if self.prev_kvs == 0 {
+            return Vec::new();
+        }
+        let mut is_wanted = vec![false; events.len()];
+        let served = self.take_behind(events, to).await;
+        for Served { id, found } in &served {
+            let watcher = &self.watchers[*id];
+            // Include a watcher even if its response queue is full, because the queue may drain while the previous
+            // values are loaded.
+            for at in found.iter().filter(|_| watcher.prev_kv) {
+                is_wanted[*at] |= watcher.wants(&events[*at]);
+            }
+            self.pairs += found.len();
+            self.yield_if_due().await;
+        }
+        self.served = Some(served);
+        let wanted = events
+            .iter()
+            .zip(is_wanted)
+            .filter(|(_, is_wanted)| *is_wanted);
+        wanted.map(|(event, _)| event.clone()).collect()
+    }
+
+    /// Yields to other tasks if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded.
+    pub async fn yield_if_due(&mut self) {
+        if self.pairs >= PAIRS_PER_YIELD {
+            self.pairs = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Starts to match the synced watchers whose start revision is at most `revision`.
+    async fn start_watchers(&mut self, revision: i64) {
+        while let Some(id) = self.matching.pop_due(revision) {
+            self.matching.add(id, &self.watchers[id], revision);
+            self.pairs += listing_weight(&self.watchers[id].range);
+            self.yield_if_due().await;
+        }
+    }
+
+    /// Sets the revisions that lack previous values in the next calls of [`Core::dispatch`].
+    pub fn set_incomplete(&mut self, revisions: &[i64]) {
+        revisions.clone_into(&mut self.incomplete);
+    }
+
+    /// Sends a change to the synced watchers, with one response for each revision.
+    pub async fn dispatch(
+        &mut self,
+        events: &[Arc<Event>],
+        revision: i64,
+        previous: &mut Previous<'_>,
+    ) {
+        let mut rest = &events[before(events, self.tip + 1).len()..];
+        while let Some(first) = rest.first() {
+            self.tip = first.revision();
+            let group = before(rest, self.tip + 1);
+            rest = &rest[group.len()..];
+            self.start_watchers(self.tip).await;
+            self.dispatch_revision(group, previous).await;
+        }
+        self.tip = self.tip.max(revision);
+    }
+
+    async fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
+        if events.len() > MAX_SYNCED_PREVIOUS {
+            self.large = self.tip;
+        }
+        let mut hits: Vec<(usize, usize)> = Vec::new();
+        let mut pairs = 0;
+        for (at, event) in events.iter().enumerate() {
+            if pairs > MAX_PAIRS {
+                return self.unsync_watchers_of(events).await;
+            }
+            let known = hits.len();
+            self.matching.matching(event, |id| hits.push((id, at)));
+            let matched = (hits.len() - known) * weight(event);
+            pairs += matched;
+            self.pairs += weight(event) + matched;
+            self.yield_if_due().await;
+        }
+        if hits.is_empty() {
+            return;
+        }
+        hits.sort_unstable();
+        let has_previous =
+            events.len() <= MAX_SYNCED_PREVIOUS && !self.incomplete.contains(&self.tip);
+        let header = self.header(self.tip);
+        let mut encoded = Encoded::new(events, previous);
+        let mut wanted = Vec::new();
+        let mut rest = &hits[..];
+        while let Some(&(id, _)) = rest.first() {
+            self.yield_if_due().await;
+            let hit = &rest[..rest.iter().take_while(|it| it.0 == id).count()];
+            rest = &rest[hit.len()..];
+            let Some(watcher) = self.watchers.get_mut(id) else {
+                continue;
+            };
+            debug_assert_eq!(watcher.state, State::Synced, "watcher {id} is matched");
+            let matched = hit.iter().map(|(_, at)| *at);
+            wanted.clear();
+            wanted.extend(matched.filter(|at| watcher.wants(&events[*at])));
+            if wanted.is_empty() {
+                continue;
+            }
+            let encode = || encoded.take(&wanted, watcher.prev_kv);
+            let is_loaded = !watcher.prev_kv || has_previous;
+            if is_loaded && let Some(events) = watcher.outbox.admit(encode) {
+                watcher.deliver(&header, events, self.fragment_bytes);
+                watcher.next = self.tip + 1;
+                self.pairs += wanted.len();
+            } else {
+                self.continue_at(id, self.tip);
+            }
+        }
+    }
+
+    /// Skips to revision `tip` without dispatching the changes. All synced watchers become unsynced, and catch up from
+    /// the history.
+    pub async fn fall_behind(&mut self, tip: i64) {
+        let missed = self.tip + 1;
+        self.tip = self.tip.max(tip);
+        for id in self.matching.ids() {
+            self.continue_at(id, missed);
+            self.yield_if_due().await;
+        }
+    }
+
+    /// Marks all synced watchers that match one of `events` as unsynced. They then receive these events from the
+    /// history, a limited number of watchers at a time.
+    async fn unsync_watchers_of(&mut self, events: &[Arc<Event>]) {
+        let mut removed = Vec::new();
+        for event in events {
+            let mut ids = Vec::new();
+            self.matching.matching(event, |id| ids.push(id));
+            // Remove the watchers first and place them later, so that each matches only one event. A watcher that
+            // starts at a later revision stays synced.
+            for id in ids {
+                self.matching.remove(id, &self.watchers[id]);
+                removed.push(id);
+                self.pairs += listing_weight(&self.watchers[id].range);
+                self.yield_if_due().await;
+            }
+            self.pairs += weight(event);
+            self.yield_if_due().await;
+        }
+        for id in removed {
+            self.continue_at(id, self.tip);
+            self.yield_if_due().await;
+        }
+    }
+
+    /// Makes a synced watcher continue at `revision`, as a synced or an unsynced watcher. It must have received all
+    /// earlier events.
+    fn continue_at(&mut self, id: usize, revision: i64) {
+        if let Some(watcher) = self.watchers.get_mut(id) {
+            self.matching.remove(id, watcher);
+            // The watcher's next revision may still be below `revision`, because it advances only with changes in the
+            // watcher's key range.
+            watcher.next = watcher.next.max(revision);
+            self.place(id);
+        }
+    }
+
+    /// Resumes sending history to the streams whose response queues were full and have now drained.
+    pub fn resume(&mut self, streams: &[u64]) {
+        for stream in streams {
+            self.behind.iter_mut().for_each(|it| it.resume(*stream));
+        }
+    }
+
+    /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
+    /// if no watcher can receive history now.
+    pub fn wanted(&mut self) -> Option<i64> {
+        for _ in 0..self.behind.len() {
+            self.current_queue = (self.current_queue + 1) % self.behind.len();
+            let is_alone = self.behind.iter().filter(|it| !it.is_empty()).count() <= 1;
+            let rest = &mut self.rests[self.current_queue];
+            rest.take_if(|end| is_alone || *end <= Instant::now());
+            if rest.is_none()
+                && let Some(next) = self.select()
+            {
+                return Some(next);
+            }
+        }
+        None
+    }
+
+    /// Selects a stream of the current queue, and returns the first revision that it needs.
+    pub fn select(&mut self) -> Option<i64> {
+        let behind = &mut self.behind[self.current_queue];
+        while let Some((next, stream)) = behind.select() {
+            let of = self.streams.get(&stream);
+            if let Some(of) = of.filter(|of| of.outbox.is_light()) {
+                self.lacks_memory = !of.outbox.has_memory();
+                return Some(next);
+            }
+            behind.park(stream);
+        }
+        None
+    }
+
+    /// Interrupts the current slice if watchers with a short history wait for it, and makes their queue the current one.
+    /// Their slice must be complete before [`Core::restore`].
+    pub fn interrupt(&mut self) -> Option<Interrupted> {
+        if self.current_queue == SHORT_HISTORY || self.behind[SHORT_HISTORY].is_empty() {
+            return None;
+        }
+        Some(Interrupted {
+            queue: std::mem::replace(&mut self.current_queue, SHORT_HISTORY),
+            served: self.served.take(),
+            lacks_memory: self.lacks_memory,
+        })
+    }
+
+    pub fn restore(&mut self, slice: Interrupted) {
+        (self.current_queue, self.served) = (slice.queue, slice.served);
+        self.lacks_memory = slice.lacks_memory;
+    }
+
+    /// Moves the watchers that need `previous` values out of the queue for short histories, if these take long to load.
+    /// Returns true if the others can get the `events` before revision `to` without any.
+    pub async fn defer_previous(
+        &mut self,
+        events: &[Arc<Event>],
+        to: i64,
+        previous: usize,
+    ) -> bool {
+        if self.current_queue != SHORT_HISTORY || previous <= MAX_SYNCED_PREVIOUS {
+            return false;
+        }
+        self.large = self.large.max(to - 1);
+        let mut others = Vec::new();
+        for served in self.served.take().unwrap_or_default() {
+            let watcher = &self.watchers[served.id];
+            let is_wanted = |at: &usize| !events[*at].is_creation();
+            match watcher.prev_kv && served.found.iter().any(is_wanted) {
+                true => self.place(served.id),
+                false => others.push(served),
+            }
+            self.yield_if_due().await;
+        }
+        self.served = Some(others);
+        true
+    }
+
+    /// Records the time that the last slice has taken. If it was slow, the other queues get as much time.
+    pub fn note_slice(&mut self, took: Duration) {
+        self.rests[self.current_queue] = (took >= SLOW_SLICE).then(|| Instant::now() + took);
+    }
+
+    /// The next time at which a queue ends its rest.
+    pub fn rest_end(&self) -> Option<Instant> {
+        self.rests.into_iter().flatten().min()
+    }
+
+    /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
+    pub fn lacks_memory(&self) -> bool {
+        self.lacks_memory
+    }
+
+    /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
+    /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
+    async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
+        let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
+        let most = match self.lacks_memory {
+            true => 1,
+            false => WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER),
+        };
+        let sorted = ByKey::new(events);
+        let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);
+        let comparisons = 1 + events.len().max(1).ilog2() as usize;
+        let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
+        while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
+            let Some((_, id)) = self.behind[self.current_queue].pop(to) else {
+                break;
+            };
+            self.watchers[id].state = State::Served;
+            let range = &self.watchers[id].range;
+            // A comparison ends with the shorter key.
+            let search_weight = comparisons * heaviest.min(listing_weight(range));
+            let found = sorted.find(range);
+            receivers += usize::from(!found.is_empty());
+            pairs += search_weight + found.len();
+            self.pairs += search_weight + found.len();
+            served.push(Served { id, found });
+            self.yield_if_due().await;
+        }
+        served
+    }
+
+    /// Keeps `revision`, the first of the current slice, from the watchers that need a previous value that is not loaded.
+    /// They try again, unless no watcher has all its previous values. Then those with the most `loaded` bytes are
+    /// cancelled, as after a compaction.
+    pub fn hold_back(
+        &mut self,
+        events: &[Arc<Event>],
+        revision: i64,
+        loaded: impl Fn(&Event) -> Option<usize>,
+    ) {
+        let events = before(events, revision + 1);
+        let (mut held, mut has_progress) = (Vec::new(), false);
+        self.served
+            .get_or_insert_default()
+            .retain(|Served { id, found }| {
+                let watcher = self.watchers.get(*id);
+                let Some(watcher) = watcher.filter(|it| it.state == State::Served) else {
+                    // The values may have been loaded for this watcher, which was cancelled meanwhile.
+                    has_progress = true;
+                    return false;
+                };
+                if !watcher.prev_kv {
+                    return true;
+                }
+                let found = found.iter().filter_map(|at| events.get(*at));
+                let needed = found.filter(|it| watcher.wants(it) && !it.is_creation());
+                let mut sizes = needed.map(|it| loaded(it));
+                let bytes: usize = sizes.clone().flatten().sum();
+                let is_held = sizes.any(|it| it.is_none());
+                held.extend(is_held.then_some((bytes, *id)));
+                has_progress |= bytes > 0
+                    && !is_held
+                    && watcher.outbox.has_memory()
+                    && watcher.outbox.has_capacity();
+                !is_held
+            });
+        let most = held.iter().max().filter(|_| !has_progress).map(|it| it.0);
+        for (bytes, id) in held {
+            match most.is_some_and(|most| bytes >= most / 2) {
+                true => self.end_compacted(id, revision + 1),
+                false => self.place(id),
+            }
+        }
+        if most.is_some() {
+            warn!(
+                revision,
+                "the previous values of a revision are damaged or exceed --memory-limit: canceled watches as compacted"
+            );
+        }
+    }
+
+    /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
+    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent.
+    pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
+        let served = match self.served.take() {
+            Some(served) => served,
+            None => self.take_behind(events, to).await,
+        };
+        let is_large = is_large(events);
+        let events = before(events, to);
+        let header = self.header(self.tip);
+        let mut encoded = Encoded::new(events, previous);
+        for Served { id, found } in served {
+            self.yield_if_due().await;
+            // The watcher may have been cancelled meanwhile, and a new one may have its index.
+            let Some(watcher) = self
+                .watchers
+                .get_mut(id)
+                .filter(|it| it.state == State::Served)
+            else {
+                continue;
+            };
+            self.pairs += found.len();
+            let wanted: Vec<usize> = found
+                .into_iter()
+                .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
+                .collect();
+            if !wanted.is_empty() {
+                let many = match wanted.len() > EVENTS_PER_STEP && watcher.outbox.has_capacity() {
+                    true => Some(encoded.take_in_steps(&wanted, watcher.prev_kv).await),
+                    false => None,
+                };
+                // Check for space again: events for earlier watchers may have filled the response queue or the budget.
+                let encode = || many.unwrap_or_else(|| encoded.take(&wanted, watcher.prev_kv));
+                let admitted = match self.lacks_memory {
+                    true => watcher.outbox.admit_small(encode),
+                    false => watcher.outbox.admit(encode),
+                };
+                let Some(events) = admitted else {
+                    self.place(id);
+                    continue;
+                };
+                watcher.deliver(&header, events, self.fragment_bytes);
+            }
+            watcher.next = to.max(watcher.next);
+            self.place(id);
+        }
+        if self.current_queue != LARGE_REVISIONS && is_large {
+            // This slice of history may have too many events to send to all its watchers at once. Move the remaining
+            // watchers to the `LARGE_REVISIONS` queue. They would delay all other watchers of their queue.
+            self.large = self.large.max(to - 1);
+            while let Some((next, id)) = self.behind[self.current_queue].pop(to) {
+                let watcher = &mut self.watchers[id];
+                watcher.queue = LARGE_REVISIONS;
+                let outbox = &watcher.outbox;
+                self.behind[LARGE_REVISIONS].insert(outbox.client(), outbox.stream, next, id);
+                self.pairs += listing_weight(&watcher.range);
+                self.yield_if_due().await;
+            }
+        }
+    }
+
+    /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
+    /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
+    pub async fn end_before(&mut self, next: i64) {
+        while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
+            self.end_compacted(id, next);
+            self.yield_if_due().await;
+        }
+    }
+
+    /// Skips the first revision of the current slice, which does not fit into memory. Its keys are within `keys`. The
+    /// watchers of these keys are cancelled, as after a compaction.
+    pub async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
+        self.large = self.large.max(revision);
+        let mut cancelled = 0;
+        while let Some((_, id)) = self.behind[self.current_queue].pop(revision + 1) {
+            let watcher = &mut self.watchers[id];
+            if keys.contains(&watcher.range.start) || watcher.range.contains(&keys.start) {
+                self.end_compacted(id, revision + 1);
+                cancelled += 1;
+            } else {
+                watcher.next = revision + 1;
+                self.place(id);
+            }
+            self.yield_if_due().await;
+        }
+        if cancelled > 0 {
+            warn!(
+                revision,
+                watches = cancelled,
+                "the events of a revision do not fit into memory: canceled its watches as compacted; raise --memory-limit"
+            );
+        }
+    }
+
+    /// Cancels a watcher whose next revision was compacted. Its client can continue from `compacted`. The caller must
+    /// first remove the watcher from `matching` and `behind`.
+    fn end_compacted(&mut self, id: usize, compacted: i64) {
+        let header = self.header(0);
+        let Some(watcher) = self.watchers.get_mut(id) else {
+            return;
+        };
+        watcher.state = State::Dead;
+        self.pairs += listing_weight(&watcher.range);
+        let ended = WatchResponse {
+            canceled: true,
+            compact_revision: compacted,
+            ..WatchResponse::default()
+        };
+        let ended = Frame::control(header, watcher.watch_id, &ended);
+        watcher.outbox.push(ended);
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        !self.behind.iter().all(Backlog::is_empty)
+    }
+
+    /// The number of watchers that are unsynced or dead.
+    pub fn unsynced(&self) -> usize {
+        self.watchers.len() - self.matching.len()
+    }
+
+    pub fn measure(&self) {
+        metrics::WATCH_STREAMS.set(self.streams.len() as i64);
+        metrics::WATCHERS.set(self.watchers.len() as i64);
+        metrics::SLOW_WATCHERS.set(self.unsynced() as i64);
+    }
+}
+
+impl Stream {
+    /// Checks a create request and chooses the watch ID. A rejected request uses no ID.
+    fn admit(&mut self, request: &WatchCreateRequest) -> Result<i64, &'static str> {
+        let (key, end) = (&request.key, &request.range_end);
+        if !end.is_empty() && *end != [0] && key >= end {
+            return Err(EMPTY_RANGE);
+        }
+        let is_taken = |id: i64| self.ids.contains_key(&id);
+        let chosen = self.free.choose(request.watch_id, is_taken);
+        chosen.ok_or(DUPLICATE_WATCH)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,203 @@
+//! The server: parses the command line, starts its components in order, and stops them in reverse order.
+//!
+//! | step | where |
+//! |---|---|
+//! | command line and configuration | `flags`, `file`, `configure`, [`config`] |
+//! | startup: sockets, cluster membership, the Raft node | `start`, with [`discovery`], `import`, `join`, `startup_listener`, `dial`, `repair`, `late_disk` and `startup_log` |
+//! | background tasks and shutdown | `running`, the watch [`hub`], `leases`, `compactor`, `corruption`, `version` |
+//! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
+//! | services for clients and peers | `router`, [`grpc`], [`http`] |
+//! | authentication | `session`, `logins`, `tls` |
+//! | shared by all of these | [`member`], [`body`], `data`, `process` |
+//! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
+
+pub mod body;
+pub mod config;
+pub mod discovery;
+pub mod flags;
+pub mod grpc;
+pub mod http;
+pub mod hub;
+mod logins;
+pub mod member;
+mod router;
+mod session;
+pub mod startup;
+pub mod tasks;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod tls;
+mod traces;
+pub mod v2_proxy;
+
+use std::ffi::OsString;
+use std::io::IsTerminal;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tracing::error;
+use tracing::warn;
+
+use self::flags::Refusal;
+use crate::config::load::ConfigError;
+use crate::config::load::Configured;
+use crate::config::load::configure;
+use crate::config::load::log_command_line;
+use kv_base::release::ARCH;
+use kv_base::release::VERSION;
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_runtime::task;
+use kv_runtime::telemetry;
+use kv_runtime::threads;
+use kv_runtime::threads::Threads;
+use kv_storage::engine;
+
+const OK: u8 = 0;
+const REFUSED: u8 = 1;
+const MISUSED: u8 = 2;
+
+/// Runs the server. `args` is the command line, including the program name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    engine::prepare_process();
+    telemetry::init();
+    let voice = Voice::of(&args);
+    let is_interactive = voice == Voice::Own && std::io::stderr().is_terminal();
+    if is_interactive {
+        telemetry::configure_for_terminal();
+    }
+    tasks::resource_usage::use_small_pages();
+    kv_net::raise_file_limit();
+    report_panics();
+    if let Some(word) = args.iter().find(|word| word.to_str().is_none()) {
+        return refuse(&format!("the argument {word:?} is not valid UTF-8"));
+    }
+    let words = args.iter().skip(1).map(|word| word.to_string_lossy());
+    let words: Vec<String> = words.map(|word| word.into_owned()).collect();
+    let environment = config::load::environment();
+    let request = match voice {
+        Voice::Etcd => flags::parse(&words),
+        Voice::Own => flags::parse_with_port(&words, &environment),
+    };
+    let typed = match request {
+        Ok(flags::Request::Run(typed)) => typed,
+        Ok(flags::Request::Version) => {
+            kv_cli::show(&version_text());
+            return ExitCode::from(OK);
+        }
+        Ok(flags::Request::Help) if voice == Voice::Own => {
+            kv_cli::show(&flags::own_help());
+            return ExitCode::from(OK);
+        }
+        Ok(flags::Request::Help) => {
+            kv_cli::eprint(flags::USAGE);
+            kv_cli::show(&flags::help());
+            return ExitCode::from(OK);
+        }
+        Err(Refusal::Syntax(message)) => {
+            match voice {
+                Voice::Etcd => kv_cli::eprint(&format!("{message}\n{}", flags::USAGE)),
+                Voice::Own => {
+                    let advice = "Run `kv server --help` for a list of flags.\n".into();
+                    kv_cli::print_error(voice, &Failure::error(message).with_advice(advice));
+                }
+            }
+            return ExitCode::from(MISUSED);
+        }
+        Err(Refusal::Stray(message)) => {
+            log_command_line();
+            return refuse(&message);
+        }
+    };
+    match configure(voice, typed, environment, is_interactive) {
+        Ok(configured) => run(voice, configured),
+        Err(ConfigError::DataDir(fault)) => fail(voice, &fault.to_string()),
+        Err(ConfigError::Flags(reason)) => refuse(&reason),
+        Err(ConfigError::Level(reason)) => {
+            kv_cli::eprint(&format!("panic: {reason}\n"));
+            ExitCode::from(MISUSED)
+        }
+        Err(ConfigError::Shadowed(name)) => {
+            error!(
+                target: telemetry::FATAL,
+                { "environment-variable" = name },
+                "conflicting environment variable is shadowed by corresponding command-line flag (either unset environment variable or disable flag))"
+            );
+            ExitCode::from(REFUSED)
+        }
+    }
+}
+
+/// Installs a panic hook, because some storage corruption makes the engine's library panic. The hook reports such a
+/// panic as one line that names the files, and starts a repair.
+fn report_panics() {
+    let otherwise = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
+        Some(fault) => {
+            error!("{fault}");
+            startup::repair::restart_after(&fault);
+        }
+        None => {
+            if let Some(task) = task::name() {
+                error!(task, "a background task panicked; this is a bug in kv");
+            }
+            telemetry::flush();
+            otherwise(panic);
+        }
+    }));
+}
+
+fn version_text() -> String {
+    format!(
+        "etcd Version: {VERSION}\nGit SHA: kv-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{ARCH}\n",
+        env!("CARGO_PKG_VERSION"),
+        std::env::consts::OS
+    )
+}
+
+fn refuse(reason: &str) -> ExitCode {
+    if telemetry::is_plain() {
+        return print_error(reason);
+    }
+    warn!(target: telemetry::REASON, { error = reason }, "failed to verify flags");
+    ExitCode::from(REFUSED)
+}
+
+/// Prints the reason for a failure at a terminal, and returns the exit code.
+fn print_error(reason: &str) -> ExitCode {
+    kv_cli::end(Voice::Own, Err(Failure::error(reason)))
+}
+
+/// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.
+fn run(voice: Voice, configured: Configured) -> ExitCode {
+    let connection_threads = configured.config.connection_threads();
+    let started = threads::runtime().and_then(|runtime| {
+        let threads = Threads::start(runtime.handle().clone(), connection_threads)?;
+        Ok((runtime, threads))
+    });
+    let (runtime, threads) = match started {
+        Ok(started) => started,
+        Err(error) => return fail(voice, &format!("cannot start the threads: {error}")),
+    };
+    let ended = task::run(&runtime, startup::run(configured, threads));
+    // Wait at most one second for storage calls that are still running: no request needs their results.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    telemetry::flush();
+    match ended {
+        Ok(ending) => ending.end_process(),
+        Err(fault) => fail(voice, &fault.to_string()),
+    }
+}
+
+fn fail(voice: Voice, reason: &str) -> ExitCode {
+    if telemetry::is_plain() {
+        return print_error(reason);
+    }
+    let message = match voice {
+        // etcd logs "discovery failed" for a failed start, even if discovery was not used.
+        Voice::Etcd => "discovery failed",
+        Voice::Own => "cannot start",
+    };
+    error!(target: telemetry::FATAL, { error = reason }, "{message}");
+    ExitCode::from(REFUSED)
+}

@@ -1,0 +1,96 @@
+//! Detects that a disk is mounted over the data directory while this process runs.
+
+use std::fs;
+use std::fs::File;
+use std::future::pending;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tracing::warn;
+
+use super::repair;
+use crate::config::Config;
+use kv_base::Fault;
+use kv_etcd_files::dirs;
+use kv_runtime::blocking::blocking;
+use kv_storage::disk::RealDisk;
+
+/// How often the directories are checked if the kernel does not report mounts.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Device and inode of a directory.
+type Id = (u64, u64);
+
+/// The directories with the data and the log of a member, as they were when the process started.
+#[derive(Clone)]
+pub struct Directories {
+    data_dir: PathBuf,
+    wal_dir: Option<PathBuf>,
+    /// Path and ID of each directory, or of its nearest existing ancestor. Only a mount changes these IDs.
+    ids: Vec<(PathBuf, Option<Id>)>,
+}
+
+impl Directories {
+    pub fn of(config: &Config) -> Directories {
+        let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
+        let paths = [Some(data_dir.join("member")), wal_dir.clone()];
+        let ids = paths.iter().flatten().filter_map(|path| {
+            let path = std::path::absolute(path).ok()?;
+            let mut existing = path.ancestors().filter(|path| id(path).is_some());
+            existing.next().map(|path| (path.into(), id(path)))
+        });
+        Directories {
+            ids: ids.collect(),
+            data_dir,
+            wal_dir,
+        }
+    }
+
+    /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files
+    /// would be mixed with that data. Returns only if the restart fails.
+    pub async fn restart_if_covered(&self) -> Fault {
+        // The kernel reports a priority event on `mountinfo` whenever the mounts change.
+        let mounts = File::open("/proc/self/mountinfo");
+        #[expect(deprecated, reason = "sound, because the file owns its descriptor")]
+        let mounts = mounts.and_then(|file| AsyncFd::with_interest(file, Interest::PRIORITY));
+        let is_changed = async || match &mounts {
+            Ok(mounts) => match mounts.ready(Interest::PRIORITY).await {
+                Ok(mut event) => event.clear_ready(),
+                Err(_) => pending().await,
+            },
+            Err(_) => pending().await,
+        };
+        loop {
+            let _ = tokio::time::timeout(INTERVAL, is_changed()).await;
+            let before = self.clone();
+            // Check the data directories for a new mount on a blocking thread, because the disk may hang.
+            if blocking(move || before.are_covered()).await {
+                warn!(
+                    "a disk with data was mounted over the data directory; starting again with that data"
+                );
+                repair::restart();
+                return Fault::WrongFiles("a disk was mounted over the data directory".into());
+            }
+        }
+    }
+
+    /// Returns true if a disk was mounted over the data or log directory since the process started, and that disk
+    /// contains data.
+    pub fn are_covered(&self) -> bool {
+        let is_blank = || {
+            let (data, wal) = dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
+            kv_raft::is_blank(&RealDisk, &data, wal.as_deref())
+        };
+        let is_other = |(path, before): &(PathBuf, Option<Id>)| id(path) != *before;
+        self.ids.iter().any(is_other) && matches!(is_blank(), Ok(false))
+    }
+}
+
+fn id(dir: &Path) -> Option<Id> {
+    let found = fs::metadata(dir).ok()?;
+    Some((found.dev(), found.ino()))
+}

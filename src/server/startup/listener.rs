@@ -1,0 +1,138 @@
+//! Serves the peer and metrics addresses during startup, until the Raft node runs.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use http::Request;
+use http::Response;
+use http::StatusCode;
+use parking_lot::Mutex;
+
+use super::running::listener_task;
+use crate::body::Body;
+use crate::http::error;
+use crate::http::pages;
+use crate::http::peer;
+use crate::startup::peer_dialer;
+use kv_net::Bound;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_raft::Newcomer;
+use kv_runtime::supervisor::Group;
+use kv_runtime::supervisor::Supervisor;
+use kv_runtime::supervisor::Tasks;
+use kv_runtime::task::Tracker;
+use kv_runtime::threads::Threads;
+
+/// The peer URLs of the running members that have connected during startup.
+pub type Callers = Arc<Mutex<BTreeSet<Url>>>;
+
+/// A temporary listener. Its sockets stay bound after it is closed.
+pub struct StartupListener {
+    tasks: Tasks,
+}
+
+impl StartupListener {
+    /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
+    /// Adds the peer URLs of these members to `callers`.
+    pub fn for_peers(
+        newcomer: &Arc<Newcomer>,
+        callers: &Callers,
+        sockets: &[Bound],
+        settings: &Settings,
+    ) -> io::Result<StartupListener> {
+        let service = Peers {
+            newcomer: newcomer.clone(),
+            callers: callers.clone(),
+            peer_connections: Tracker::default(),
+        };
+        StartupListener::open(service, sockets, settings)
+    }
+
+    /// Serves health probes. Without a response, a supervisor would consider the process hung and kill it.
+    pub fn for_probes(sockets: &[Bound], settings: &Settings) -> io::Result<StartupListener> {
+        StartupListener::open(Probes, sockets, settings)
+    }
+
+    fn open<S: kv_net::Service>(
+        service: S,
+        sockets: &[Bound],
+        settings: &Settings,
+    ) -> io::Result<StartupListener> {
+        // Use a temporary task supervisor. The member's own one is created with the Raft node, which does not exist
+        // yet.
+        let tasks = Supervisor::new(Threads::current()).group(Group::Startup);
+        let listener = StartupListener { tasks };
+        let tasks = &listener.tasks;
+        let service = Arc::new(service);
+        for bound in sockets {
+            let bound = bound.try_clone()?;
+            let serve = kv_net::serve(bound, service.clone(), settings.clone(), tasks.stop.clone());
+            tasks.spawn_graceful("startup listener", listener_task(serve));
+        }
+        Ok(listener)
+    }
+
+    /// Stops accepting connections. New connections wait in the socket's backlog until the member accepts them.
+    pub async fn close(self) {
+        let tasks = self.tasks.clone();
+        drop(self);
+        tasks.finish().await;
+    }
+}
+
+impl Drop for StartupListener {
+    fn drop(&mut self) {
+        self.tasks.stop.cancel();
+        self.tasks.abort();
+    }
+}
+
+struct Peers {
+    newcomer: Arc<Newcomer>,
+    callers: Callers,
+    peer_connections: Tracker,
+}
+
+impl kv_net::Service for Peers {
+    type Body = Body;
+
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
+        if request.uri().path() != peer_dialer::PATH {
+            let text = "this member is still starting; try again later";
+            return error(StatusCode::SERVICE_UNAVAILABLE, text);
+        }
+        let newcomer = self.newcomer.clone();
+        let own = newcomer.identity();
+        let has_id = peer::read_id(&request, peer_dialer::CLUSTER_ID) == Some(own.cluster_id);
+        let urls = peer::sender(&request).map(|(_, urls)| urls);
+        let is_running = urls.is_some();
+        self.callers.lock().extend(urls.into_iter().flatten());
+        let serve = async move |from, wire| newcomer.serve(from, wire).await;
+        let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
+        if response.status() == StatusCode::PRECONDITION_FAILED {
+            if has_id || is_running {
+                self.newcomer.meet_running_cluster(has_id);
+            }
+            // This member has not joined a cluster yet, so respond with 503 and not with a cluster ID mismatch.
+            *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        }
+        response
+    }
+}
+
+struct Probes;
+
+impl kv_net::Service for Probes {
+    type Body = Body;
+
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+        remote.calls.inc();
+        remote.memory.caught_up().await;
+        let page = pages(None, &request, request.uri().path()).await;
+        page.map(|body| body.charged(&remote.memory))
+    }
+}

@@ -1,0 +1,484 @@
+//! Starts a member from its configuration, runs it, and shuts it down.
+//!
+//! Addresses are bound first, so that a port in use is reported before any file is changed. Clients are served last,
+//! after the member is published to the cluster.
+
+pub mod import;
+pub mod join;
+pub mod late_disk;
+pub mod listener;
+pub mod log_line;
+pub mod peer_dialer;
+pub mod repair;
+pub mod running;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::time::Duration;
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+use tracing::info;
+use tracing::warn;
+
+use super::config::Config;
+use super::discovery;
+use super::discovery::Refusal;
+use super::logins::Logins;
+use super::member::Member;
+use super::router::settings;
+use super::tls::Tls;
+use crate::config::load::Configured;
+use crate::startup::late_disk::Directories;
+use crate::startup::listener::Callers;
+use crate::startup::listener::StartupListener;
+use crate::startup::peer_dialer::PeerDialer;
+use crate::startup::running::Running;
+use crate::startup::running::Security;
+use crate::tasks::resource_usage;
+use crate::v2_proxy;
+use kv_base::Fault;
+use kv_base::release::VERSION;
+use kv_net::Bound;
+use kv_net::Dialer;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_net::dns::resolve;
+use kv_net::memory;
+use kv_net::memory::BUDGET;
+use kv_raft::Connect;
+use kv_raft::Fatal;
+use kv_raft::Node;
+use kv_raft::repair::Joining;
+use kv_raft::repair::Receive;
+use kv_runtime::blocking::blocking;
+use kv_runtime::clock::Clock;
+use kv_runtime::clock::RealClock;
+use kv_runtime::signals::ShutdownCause;
+use kv_runtime::signals::Signals;
+use kv_runtime::task;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::raw;
+use kv_runtime::threads::Threads;
+use kv_state::machine;
+use kv_storage::buffer;
+use kv_storage::disk;
+use kv_storage::disk::RealDisk;
+
+/// How often startup tries again to lock a data directory that another process has locked.
+const LOCK_RETRY: Duration = Duration::from_millis(100);
+/// The interval between warnings while another process has locked the data directory.
+const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
+/// The server does not start unless the process may open more than this many files. A lower limit would leave no file
+/// descriptors for connections.
+const RESERVED_FILES: u64 = 150;
+
+/// The time that a stalled member gets to shut down cleanly before the process exits.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// The time for a clean shutdown after `SHUTDOWN_GRACE` has passed, if the member is not stalled. Their sum stays below
+/// the 90 s after which systemd kills the process.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
+
+/// Runs the member until a signal arrives, the cluster removes it, or a task fails.
+pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
+    let Configured { config, is_proxy } = configured;
+    let mut signals = Signals::new().map_err(Fault::no_resource)?;
+    // The startup already accepts connections, and can take minutes.
+    let _guard = task::spawn_on("memory guard", &threads.memory, memory::guard());
+    if is_proxy {
+        return v2_proxy::run(&config, None, &mut signals).await;
+    }
+    let stopping = CancellationToken::new();
+    let watched = exit_if_shutdown_hangs(&threads, stopping.clone())?;
+    let directories = Directories::of(&config);
+    repair::prepare(&config, &directories);
+    // A signal interrupts every wait during startup.
+    let started = tokio::select! {
+        started = begin(&config, threads) => started,
+        fault = directories.restart_if_covered() => return Err(fault),
+        ending = signals.next() => {
+            info!(signal = ending.name(), "received signal; shutting down");
+            return Ok(ending);
+        }
+    };
+    let Started {
+        node,
+        security,
+        sockets,
+    } = match started {
+        Ok(started) => started,
+        Err(StartError::Full(members)) => {
+            info!("discovery cluster full, falling back to proxy");
+            let members = kv_raft::InitialCluster::parse(&members);
+            return v2_proxy::run(&config, Some(members), &mut signals).await;
+        }
+        Err(StartError::Fault(fault)) => return Err(fault),
+    };
+    watched.get_or_init(|| node.clone());
+    let (peer, metrics) = (sockets.peer, sockets.metrics);
+    let running = Running::new(config, node, security, peer, metrics);
+    let member = running.member.clone();
+    let ended = tokio::select! {
+        ending = wait_for_signal_or_removal(&mut signals, &member) => Ok(ending),
+        fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
+        fault = directories.restart_if_covered() => Err(fault),
+    };
+    stopping.cancel();
+    tokio::select! {
+        () = running.stop() => ended,
+        // A second signal skips the graceful shutdown.
+        again = signals.next() => ended.and(Ok(again)),
+    }
+}
+
+/// Makes the monitor thread end the process if the shutdown hangs, waiting for the disk or the main thread. As in a
+/// crash, no acknowledged write is lost. The caller puts the node into the returned cell once it has started.
+///
+/// The deadline starts with a signal, or when `stopping` is cancelled after a fault or a removal.
+fn exit_if_shutdown_hangs(
+    threads: &Threads,
+    stopping: CancellationToken,
+) -> Result<Arc<OnceLock<Node>>, Fault> {
+    let _on_monitor = threads.monitor.enter();
+    let mut signals = Signals::new().map_err(Fault::no_resource)?;
+    let watched = Arc::new(OnceLock::<Node>::new());
+    let node = watched.clone();
+    // Detach the task that enforces the shutdown deadline: it must outlive every component whose shutdown can hang.
+    task::detach("shutdown deadline", async move {
+        let signal = tokio::select! {
+            biased;
+            signal = signals.next() => Some(signal),
+            () = stopping.cancelled() => None,
+        };
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+        let reason = match node.get() {
+            None => "the startup is waiting for the disk".to_string(),
+            Some(node) => match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalled()).await {
+                Ok(stall) => stall.to_string(),
+                Err(_) => "the shutdown takes too long".to_string(),
+            },
+        };
+        error!(
+            signal = signal.map(ShutdownCause::name),
+            "{reason}; exiting without a clean shutdown"
+        );
+        // A signal may also have arrived since the deadline started.
+        if let Some(signal) = signal.or_else(|| signals.next().now_or_never()) {
+            telemetry::flush();
+            signal.end_process();
+        }
+        std::process::exit(1);
+    });
+    Ok(watched)
+}
+
+/// A running Raft node, with everything else that is needed to serve clients.
+struct Started {
+    node: Node,
+    security: Security,
+    sockets: Sockets,
+}
+
+enum StartError {
+    /// Discovery found the cluster full, and the fallback is to run as a proxy. Holds the cluster's member list.
+    Full(String),
+    Fault(Fault),
+}
+
+impl From<Fault> for StartError {
+    fn from(fault: Fault) -> StartError {
+        StartError::Fault(fault)
+    }
+}
+
+async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError> {
+    let logins = Logins::open(config).map_err(Fault::Misconfigured)?;
+    let has_data = announce_data_dir(config);
+    let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
+    if config.reuse_port {
+        // The previous server process may still hold the data directory and serve the same ports. Wait for it before
+        // binding the ports, so that this process does not take its connections.
+        wait_for_directory(config).await;
+    }
+    let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
+    // Answer health probes from here on, so that a process manager such as Kubernetes does not kill the process during
+    // a long startup.
+    let settings = Settings {
+        tls: tls.metrics.clone(),
+        is_essential: true,
+        ..settings(config, true, true)
+    };
+    let listener = StartupListener::for_probes(&sockets.metrics, &settings);
+    let listener = listener.map_err(Fault::no_resource)?;
+    import::run(config).await?;
+    let initial = initial(config, &tls, &sockets.peer).await?;
+    log_line::log(config, has_data);
+    wait_for_directory(config).await;
+    let node = start_member(config, &tls.dialer, initial, threads).await?;
+    listener.close().await;
+    Ok(Started {
+        node,
+        security: Security { tls, logins },
+        sockets,
+    })
+}
+
+/// Sockets that are bound but not served yet.
+struct Sockets {
+    peer: Vec<Bound>,
+    client: Vec<Bound>,
+    client_http: Vec<Bound>,
+    metrics: Vec<Bound>,
+}
+
+impl Sockets {
+    fn bind(config: &Config) -> Result<Sockets, String> {
+        let files = resource_usage::file_limit();
+        if files <= RESERVED_FILES {
+            return Err(format!(
+                "file descriptor limit[{files}] of etcd process is too low"
+            ));
+        }
+        let bind = |urls: &[Url]| {
+            Bound::bind_all(urls, config.reuse_port).map_err(|error| error.to_string())
+        };
+        let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
+        info!("listen-peer-urls" = ?urls(&config.listen_peer), "configuring peer listeners");
+        let peer = bind(&config.listen_peer)?;
+        info!("listen-client-urls" = ?urls(&config.listen_client), "configuring client listeners");
+        Ok(Sockets {
+            peer,
+            client: bind(&config.listen_client)?,
+            client_http: bind(&config.listen_client_http)?,
+            metrics: bind(&config.listen_metrics)?,
+        })
+    }
+}
+
+/// Waits without a timeout while another process has locked the data directory, as etcd does. A new process can thus be
+/// started before the old one has exited.
+async fn wait_for_directory(config: &Config) {
+    let member = config.data_dir.join("member");
+    let mut last_warning: Option<Instant> = None;
+    // Ignore all errors except a held lock: they are reported when the directory is opened.
+    while let Err(Fault::InUse(_)) = disk::lock_dir(&member) {
+        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LOCK_WARN_INTERVAL) {
+            last_warning = Some(Instant::now());
+            warn!(
+                path = %member.display(),
+                "the data directory is in use by another process; waiting until that process stops"
+            );
+        }
+        tokio::time::sleep(LOCK_RETRY).await;
+    }
+}
+
+/// Logs the data directory if it is the default or empty. Returns true if it is initialized.
+fn announce_data_dir(config: &Config) -> bool {
+    let dir = config.data_dir.display().to_string();
+    // At a terminal, the startup message already shows the data directory.
+    if config.data_dir_defaulted && !telemetry::is_plain() {
+        warn!("data-dir" = dir, "'data-dir' was empty; using default");
+    }
+    // Ignore I/O errors here: they are reported when the directory is opened.
+    let initialized = config.etcd_dirs.is_some() || config.data_dir.join("member").is_dir();
+    if !initialized {
+        info!(
+            "data-dir" = dir,
+            "dir-type" = "empty",
+            "Initialize and start etcd server"
+        );
+    }
+    initialized
+}
+
+/// Determines how this member starts: from its own data, from the flags, or by joining the other members.
+async fn initial(
+    config: &Config,
+    tls: &Tls,
+    peer: &[Bound],
+) -> Result<kv_raft::Initial, StartError> {
+    let blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
+    let found = match blank {
+        true => match discovery::complete(config, true).await {
+            Err(Refusal::Full(members)) if config.proxy.is_fallback => {
+                return Err(StartError::Full(members));
+            }
+            found => found.map_err(Refusal::into_fault)?,
+        },
+        false => None,
+    };
+    let config = found.as_ref().unwrap_or(config);
+    let mut initial = kv_raft::Initial {
+        name: config.name.clone(),
+        cluster: config.initial_cluster.clone(),
+        token: config.token.clone(),
+        state: match config.existing {
+            true => kv_raft::InitialState::Existing(None),
+            false => kv_raft::InitialState::New,
+        },
+        advertise_peer_urls: config.advertise_peer.clone(),
+        is_found: config.discovery.is_some(),
+    };
+    let others = repair::others(&join::others(config), &config.data_dir);
+    if !blank && (config.force_new_cluster || others.is_empty()) {
+        return Ok(initial);
+    }
+    let members = match blank {
+        true => {
+            let known = config.clone();
+            let members = blocking(move || known.bootstrap_members(&resolve)).await;
+            members.map_err(Fault::Misconfigured)?
+        }
+        false => BTreeMap::new(),
+    };
+    let callers = Callers::default();
+    let find = || {
+        let callers = Vec::from_iter(callers.lock().iter().cloned());
+        match blank {
+            // The flags of a cluster's first member list no others, so ask those that have connected.
+            true if others.is_empty() && !callers.is_empty() => {
+                async move { repair::find(config, &tls.dialer, &callers).await }.boxed()
+            }
+            true => join::find_by_name(config, &tls.dialer, &members).boxed(),
+            false => repair::find(config, &tls.dialer, &others).boxed(),
+        }
+    };
+    let settings = Settings {
+        tls: tls.peer.clone(),
+        is_essential: true,
+        ..settings(config, true, false)
+    };
+    let receive: &Receive<'_> = &|newcomer, decision| {
+        let listener = StartupListener::for_peers(&newcomer, &callers, peer, &settings);
+        async move {
+            let listener = listener.map_err(|error| error.to_string())?;
+            let state = decision.await;
+            listener.close().await;
+            state
+        }
+        .boxed()
+    };
+    let connect: Arc<dyn Connect> = Arc::new(PeerDialer::new(tls.dialer.clone()));
+    let (now, wait) = (RealClock::new().wall_ms(), config.wait_for_disk);
+    let repair = repair::of(config);
+    let joining = Joining {
+        connect: &connect,
+        find: &find,
+        wait,
+        receive,
+    };
+    let state = repair.identify(&initial, now, joining);
+    initial.state = state.await?;
+    Ok(initial)
+}
+
+fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options {
+    kv_raft::Options {
+        data_dir: config.data_dir.clone(),
+        wal_dir: config.wal_dir.clone(),
+        warn_apply: config.warn_apply,
+        initial,
+        force_new_cluster: config.force_new_cluster,
+        rules: kv_raft::Rules {
+            strict: config.strict_reconfig,
+            max_learners: config.max_learners,
+        },
+        version: VERSION.to_string(),
+        engine: config.storage_engine,
+        timing: kv_raft::Timing {
+            heartbeat: config.heartbeat,
+            election: config.election,
+            pre_vote: config.pre_vote,
+        },
+        snapshot_count: config.snapshot_count,
+        snapshot_catchup_entries: config.catchup_entries,
+        max_request_bytes: config.max_request_bytes,
+        machine: machine::Options {
+            cache_bytes: config.cache_bytes,
+            quota: config.quota,
+            token_ttl: config.auth_token_ttl,
+            memory_limit: Some(BUDGET.limit()),
+        },
+        tables: buffer::Options {
+            interval: config.batch_interval,
+            ..buffer::Options::default()
+        },
+        no_sync: config.unsafe_no_fsync,
+        checkpoint_records: config.checkpoint_records,
+        // At 90 % of the limit, the member would begin to close connections. A restart with `--force-new-cluster` would
+        // remove the members that have joined since.
+        install_memory_bytes: (!config.force_new_cluster).then_some(BUDGET.limit() / 10 * 9),
+        ..kv_raft::Options::default()
+    }
+}
+
+/// Starts the member from its data directory or, if it has no data yet, as the new member that `initial` describes.
+async fn start_member(
+    config: &Config,
+    dialer: &Dialer,
+    initial: kv_raft::Initial,
+    threads: Threads,
+) -> Result<Node, Fault> {
+    let mut environment = kv_raft::Environment::real(Arc::new(PeerDialer::new(dialer.clone())));
+    environment.threads = Some(threads);
+    environment.fatal = Fatal::new(|fault| {
+        error!(error = %fault, "stopping: this member cannot continue");
+        repair::restart_after(fault);
+        std::process::exit(1);
+    });
+    let options = raft_options(config, initial);
+    repair::wait_for_space(config).await;
+    let started = kv_raft::repair::start(options, environment).await;
+    started.inspect_err(repair::restart_after)
+}
+
+/// Waits for a signal, or until the cluster has removed this member.
+async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> ShutdownCause {
+    let node = &member.node;
+    let removed = async {
+        node.removed().await;
+        // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not
+        // return.
+        repair::rejoin(&member.config, &member.tls.dialer, node).await;
+    };
+    tokio::select! {
+        ending = signals.next() => {
+            info!(signal = ending.name(), "received signal; shutting down");
+            ending
+        }
+        () = removed => {
+            error!(
+                "local-member-id" = format!("{:x}", node.identity().member_id),
+                "the member has been permanently removed from the cluster"
+            );
+            warn!("data-dir used by this member must be removed");
+            ShutdownCause::Removed
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::config::tests::config;
+    use super::*;
+
+    /// The flag table repeats the defaults of `kv_raft::Options` for the help text. The two copies must agree.
+    #[test]
+    fn a_member_without_flags_runs_with_the_defaults_of_raft() {
+        let flags = raft_options(&config(""), kv_raft::Initial::default());
+        let own = kv_raft::Options::default();
+        assert_eq!(flags.snapshot_count, own.snapshot_count);
+        assert_eq!(flags.snapshot_catchup_entries, own.snapshot_catchup_entries);
+        assert_eq!(flags.max_request_bytes, own.max_request_bytes);
+        assert_eq!(flags.checkpoint_records, own.checkpoint_records);
+        assert_eq!(flags.warn_apply, own.warn_apply);
+        assert_eq!(flags.timing, own.timing);
+        assert_eq!(flags.rules.strict, own.rules.strict);
+        assert_eq!(flags.rules.max_learners, own.rules.max_learners);
+    }
+}

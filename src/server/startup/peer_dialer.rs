@@ -1,0 +1,153 @@
+//! Opens connections to other members and upgrades them from HTTP to the peer protocol.
+//!
+//! The peer port serves only HTTP/1.1, as in etcd. A member sends an upgrade request for `/raft/wire`, with its own ID
+//! and the recipient's ID in headers. After the upgrade, both sides exchange frames on the stream.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::future::select_ok;
+use http::HeaderName;
+use http::HeaderValue;
+use http::StatusCode;
+use http::header;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+
+use kv_net::Dialer;
+use kv_net::Page;
+use kv_net::Url;
+use kv_raft::Connect;
+use kv_raft::Identity;
+use kv_raft::Lane;
+use kv_raft::Wire;
+
+/// The path of the upgrade request.
+pub const PATH: &str = "/raft/wire";
+
+/// The value of the `Upgrade` header.
+pub const PROTOCOL: HeaderValue = HeaderValue::from_static("kv-peer");
+
+pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub const FROM: HeaderName = HeaderName::from_static("x-server-from");
+pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
+/// The sender's peer URLs, separated by commas. A greeting lacks them, because its sender may belong to no cluster yet.
+pub const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+/// In the response of `/members`: the IDs of the removed members, separated by commas.
+pub const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
+
+/// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+
+/// A connection for log entries fails if the other member's kernel acknowledges no bytes for this long. The timeout of a
+/// request grows with its size, up to a minute. That is too long if a firewall has silently dropped the connection.
+const ACK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A recipient ID that matches any member.
+pub const ANY_MEMBER: u64 = 0;
+
+/// The error text for a peer from another cluster.
+pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
+
+/// Returns the cluster ID in the headers of a peer's response.
+pub fn cluster_id(page: &Page) -> Option<u64> {
+    let id = page.headers.get(CLUSTER_ID)?;
+    u64::from_str_radix(id.to_str().ok()?, 16).ok()
+}
+
+/// Opens connections to members at their last known peer URLs.
+#[derive(Clone, Default)]
+pub struct PeerDialer {
+    dialer: Dialer,
+    /// Peer URLs by member ID, shared by all clones. `learn` writes them, and `open` reads them.
+    known: Arc<Mutex<HashMap<u64, Vec<String>>>>,
+}
+
+impl PeerDialer {
+    pub fn new(dialer: Dialer) -> PeerDialer {
+        PeerDialer {
+            dialer: dialer.connecting_within(CONNECT_LIMIT),
+            known: Arc::default(),
+        }
+    }
+}
+
+impl Connect for PeerDialer {
+    fn learn(&self, id: u64, peer_urls: &[String]) {
+        let mut known = self.known.lock();
+        if known.get(&id).is_none_or(|urls| urls != peer_urls) {
+            known.insert(id, peer_urls.to_vec());
+        }
+    }
+
+    fn open(
+        &self,
+        from: Identity,
+        to: u64,
+        lane: Lane,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+        let urls = self.known.lock().get(&to).cloned().unwrap_or_default();
+        let own_urls = self.known.lock().get(&from.member_id).cloned();
+        let (to, own_urls) = match lane {
+            Lane::Hello => (ANY_MEMBER, None),
+            _ => (to, own_urls.and_then(|it| it.join(",").try_into().ok())),
+        };
+        let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
+        let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);
+        Box::pin(async move {
+            if urls.is_empty() {
+                let unknown = "no peer URL is known for this member";
+                return Err(io::Error::new(io::ErrorKind::NotFound, unknown));
+            }
+            // Try all URLs concurrently, so that an unresponsive one does not delay the others.
+            let attempts = urls
+                .iter()
+                .map(|url| Box::pin(upgrade(&dialer, url, from, own_urls.clone(), to)));
+            select_ok(attempts).await.map(|(wire, _)| wire)
+        })
+    }
+}
+
+async fn upgrade(
+    dialer: &Dialer,
+    url: &str,
+    from: Identity,
+    own_urls: Option<HeaderValue>,
+    to: u64,
+) -> io::Result<Box<dyn Wire>> {
+    let url = Url::parse(url).map_err(io::Error::other)?;
+    let target = url.target();
+    let mut request = Dialer::request(&target, PATH, Bytes::new())?;
+    let headers = request.headers_mut();
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, PROTOCOL);
+    headers.extend(own_urls.map(|urls| (PEER_URLS, urls)));
+    for (name, id) in [
+        (CLUSTER_ID, from.cluster_id),
+        (FROM, from.member_id),
+        (TO, to),
+    ] {
+        let id = HeaderValue::try_from(format!("{id:x}"));
+        headers.insert(name, id.expect("hex digits make a header value"));
+    }
+    let response = dialer.send(&target, request).await?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        let page = Page::read(response).await?;
+        let (status, reason) = (page.status, page.text());
+        let kind = match reason.contains(OTHER_CLUSTER) && status == StatusCode::PRECONDITION_FAILED
+        {
+            true => io::ErrorKind::PermissionDenied,
+            false => io::ErrorKind::Other,
+        };
+        let reason = format!("{url} answered {status}: {reason}");
+        return Err(io::Error::new(kind, reason));
+    }
+    let upgraded = hyper::upgrade::on(response)
+        .await
+        .map_err(io::Error::other)?;
+    Ok(Box::new(TokioIo::new(upgraded)))
+}

@@ -1,0 +1,396 @@
+//! Starts a member's listeners and background tasks, and stops them in the right order.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::sync::watch;
+use tracing::info;
+use tracing::warn;
+
+use super::repair;
+use crate::config::Config;
+use crate::grpc::Grpc;
+use crate::grpc::Services;
+use crate::http::Http;
+use crate::http::Surface;
+use crate::hub::Hub;
+use crate::hub::HubTask;
+use crate::logins::Logins;
+use crate::member::MAX_CONCURRENT_HASHES;
+use crate::member::Member;
+use crate::router::Router;
+use crate::router::greet;
+use crate::router::settings;
+use crate::tasks::compactor;
+use crate::tasks::compactor::ReclaimLimits;
+use crate::tasks::corruption;
+use crate::tasks::leases;
+use crate::tasks::monitor;
+use crate::tasks::quorum;
+use crate::tasks::version;
+use crate::tls::Tls;
+use crate::traces::Traces;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_base::Fault;
+use kv_net::Bound;
+use kv_net::Permits;
+use kv_net::Settings;
+use kv_net::Url;
+use kv_raft::Node;
+use kv_runtime::supervisor::Group;
+use kv_runtime::supervisor::Tasks;
+use kv_runtime::systemd::notify_init;
+use kv_runtime::task::Tracker;
+use kv_runtime::telemetry::raw;
+
+/// At shutdown, how long peer connections may take to end.
+const PEER_DRAIN: Duration = Duration::from_secs(1);
+/// At shutdown, how long stream tasks, and then background tasks, may take to end.
+const TASK_DRAIN: Duration = Duration::from_secs(2);
+/// Timeout for the leadership transfer at shutdown.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a starting member waits until it may vote in Raft elections. After this time, it serves clients anyway.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The TLS configuration and the login settings, which authenticate clients and peers.
+pub struct Security {
+    pub tls: Tls,
+    pub logins: Logins,
+}
+
+/// A member with its listeners and background tasks. Dropping it aborts them.
+pub struct Running {
+    pub member: Arc<Member>,
+    clients: Tasks,
+    background: Tasks,
+    peers: Tasks,
+    peer_addresses: Vec<String>,
+}
+
+impl Running {
+    /// Starts everything that needs no quorum: most background tasks, and the peer and metrics listeners.
+    pub fn new(
+        config: Config,
+        node: Node,
+        security: Security,
+        peer: Vec<Bound>,
+        metrics: Vec<Bound>,
+    ) -> Running {
+        let (reclaimed, finished) =
+            watch::channel(node.query_local(|it| it.store.compaction_finished()));
+        let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
+        let limits = ReclaimLimits::of(&config);
+        let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]
+            .map(|group| node.supervisor().group(group));
+        let mut traces = None;
+        if let Some(settings) = config.traces.clone() {
+            let (tracer, export) = Traces::new(settings, background.stop.clone());
+            background.spawn_graceful("traces", export);
+            traces = Some(tracer);
+        }
+        let member = Arc::new(Member {
+            traces,
+            config,
+            node: node.clone(),
+            hub,
+            tls: security.tls,
+            logins: security.logins,
+            services: Services::new(&node),
+            is_open: AtomicBool::new(false),
+            stop: clients.stop.clone(),
+            streams: Tracker::default(),
+            peer_connections: Tracker::default(),
+            allocated: AtomicU64::new(0),
+            allocated_by: AtomicU64::new(0),
+            postponed: Default::default(),
+            peer_hashes: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+            size_checks: Permits::new(1),
+            reclaimed: finished,
+        });
+        let running = Running {
+            member,
+            clients,
+            background,
+            peers,
+            peer_addresses: peer.iter().map(|bound| bound.address.clone()).collect(),
+        };
+        monitor::describe(&running.member);
+        running.start_background_tasks(hub_task);
+        let stop = running.background.stop.clone();
+        let reclaim = compactor::reclaim(node, limits, reclaimed, stop);
+        running.background.spawn_graceful("reclaim", reclaim);
+        running.serve_peers(peer);
+        running.serve_metrics(metrics);
+        running
+    }
+
+    fn start_background_tasks(&self, hub: HubTask) {
+        let (member, stop) = (&self.member, &self.background.stop);
+        self.background.spawn_graceful("hub", hub.run(stop.clone()));
+        let peers = repair::save_peers(member.node.clone(), member.config.data_dir.clone());
+        self.background.spawn("save peers", peers);
+        let compactor = compactor::run(member.clone(), stop.clone());
+        let corruption = corruption::run(member.clone(), stop.clone());
+        let files = monitor::watch_files(stop.clone());
+        let certificates = member.tls.clone().watch(stop.clone());
+        let quorum = quorum::watch(member.clone(), stop.clone());
+        let versions = version::run(member.clone(), stop.clone());
+        let version = version::follow(member.clone(), stop.clone());
+        self.background.spawn_graceful("certificates", certificates);
+        self.background.spawn_graceful("versions", versions);
+        self.background.spawn_graceful("version", version);
+        self.background.spawn_graceful("compactor", compactor);
+        self.background.spawn_graceful("corruption", corruption);
+        self.background.spawn_graceful("files", files);
+        self.background.spawn_graceful("quorum", quorum);
+    }
+
+    pub fn settings(&self, http1: bool, http2: bool) -> Settings {
+        settings(&self.member.config, http1, http2)
+    }
+
+    fn serve_peers(&self, peer: Vec<Bound>) {
+        let service = Arc::new(Http::new(self.member.clone(), Surface::Peer));
+        for bound in peer {
+            info!(address = bound.address, "serving peer traffic");
+            let serve = kv_net::serve(
+                bound,
+                service.clone(),
+                Settings {
+                    tls: self.member.tls.peer.clone(),
+                    is_essential: true,
+                    ..self.settings(true, false)
+                },
+                self.peers.stop.clone(),
+            );
+            let thread = &self.member.node.threads().consensus;
+            self.peers
+                .spawn_graceful_on("peer listener", thread, listener_task(serve));
+        }
+    }
+
+    fn serve_metrics(&self, metrics: Vec<Bound>) {
+        let service = Arc::new(Http::new(self.member.clone(), Surface::Metrics));
+        for bound in metrics {
+            info!(address = bound.address, "serving metrics");
+            let serve = kv_net::serve(
+                bound,
+                service.clone(),
+                Settings {
+                    tls: self.member.tls.metrics.clone(),
+                    is_essential: true,
+                    ..self.settings(true, true)
+                },
+                self.member.stop.clone(),
+            );
+            let thread = &self.member.node.threads().monitor;
+            self.clients
+                .spawn_graceful_on("metrics listener", thread, listener_task(serve));
+        }
+    }
+
+    /// Serves clients once the member is ready. Returns only when a task fails.
+    pub async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
+        let memory = monitor::watch_memory(self.member.node.clone(), self.background.stop.clone());
+        self.background.spawn_graceful("memory", memory);
+        if let Err(fault) = self.prepare().await {
+            return fault;
+        }
+        self.serve_clients(client, client_http);
+        self.failed().await
+    }
+
+    /// Waits until this member is published and can vote, then starts lease expiry. Fails if a task fails meanwhile.
+    ///
+    /// The vote matters for a rolling replacement, which stops the next member as soon as this member serves clients.
+    pub async fn prepare(&self) -> Result<(), Fault> {
+        let member = self.member.clone();
+        let ready = async {
+            corruption::check_at_start(&member).await?;
+            monitor::defragment_at_start(&member).await;
+            monitor::publish(&member).await;
+            let settled = tokio::time::timeout(VOTE_TIMEOUT, member.node.settled());
+            if settled.await.is_err() {
+                warn!("this member cannot vote yet; accepting clients anyway");
+            }
+            // Expire leases only while clients can renew them: from now until the shutdown begins.
+            member.node.restart_leases();
+            let leases = leases::run(member.clone(), member.stop.clone());
+            self.background.spawn_graceful("leases", leases);
+            Ok(())
+        };
+        tokio::select! {
+            ready = ready => ready,
+            fault = self.failed() => Err(fault),
+        }
+    }
+
+    /// Returns when a task of the member has failed.
+    pub async fn failed(&self) -> Fault {
+        self.member.node.supervisor().failed().await
+    }
+
+    fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
+        self.member.is_open.store(true, Ordering::Relaxed);
+        let calls = Arc::new(Grpc::new(self.member.clone()));
+        let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
+        let router = |grpc: bool, http: bool| {
+            Arc::new(Router {
+                member: self.member.clone(),
+                grpc: grpc.then(|| calls.clone()),
+                http: http.then(|| pages.clone()),
+            })
+        };
+        let threads = self.member.node.threads();
+        let pool = kv_net::Pool::new(&threads.connections);
+        let split = !client_http.is_empty();
+        let listeners = [
+            (client, router(true, !split), "grpc+http", !split, true),
+            (client_http, router(false, true), "http", true, true),
+        ];
+        for (bound, router, traffic, http1, http2) in listeners {
+            for bound in bound {
+                let traffic = if split && traffic == "grpc+http" {
+                    "grpc"
+                } else {
+                    traffic
+                };
+                info!("ready to serve client requests");
+                if bound.is_plain {
+                    info!(
+                        traffic,
+                        address = bound.address,
+                        "serving client traffic insecurely; this is strongly discouraged!"
+                    );
+                }
+                if bound.is_secure {
+                    info!(
+                        traffic,
+                        address = bound.address,
+                        "serving client traffic securely"
+                    );
+                }
+                let serve = pool.clone().serve(
+                    bound,
+                    router.clone(),
+                    Settings {
+                        tls: self.member.tls.client.clone(),
+                        ..self.settings(http1, http2)
+                    },
+                    self.member.stop.clone(),
+                );
+                self.clients.spawn_graceful_on(
+                    "client listener",
+                    &threads.monitor,
+                    listener_task(serve),
+                );
+            }
+        }
+        notify_init();
+        greet(&self.member.config);
+    }
+
+    /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer
+    /// listeners.
+    pub async fn stop(self) {
+        let (config, node) = (&self.member.config, &self.member.node);
+        let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
+        let dir = config.data_dir.display().to_string();
+        let peer_urls = urls(&config.advertise_peer);
+        let client_urls = urls(&config.advertise_client);
+        info!(
+            name = config.name,
+            "data-dir" = dir,
+            "advertise-peer-urls" = ?peer_urls,
+            "advertise-client-urls" = ?client_urls,
+            "closing etcd server"
+        );
+        self.transfer_leadership().await;
+        self.clients.shut_down(config.request_timeout()).await;
+        finish(&self.member.streams, TASK_DRAIN).await;
+        self.background.shut_down(TASK_DRAIN).await;
+        node.shutdown().await;
+        for address in &self.peer_addresses {
+            info!(address, "stopping serving peer traffic");
+        }
+        self.peers.shut_down(PEER_DRAIN).await;
+        finish(&self.member.peer_connections, PEER_DRAIN).await;
+        for address in &self.peer_addresses {
+            info!(address, "stopped serving peer traffic");
+        }
+        info!(
+            name = config.name,
+            "data-dir" = dir,
+            "advertise-peer-urls" = ?peer_urls,
+            "advertise-client-urls" = ?client_urls,
+            "closed etcd server"
+        );
+    }
+
+    /// Transfers leadership to the best successor, so that clients need not wait for an election.
+    async fn transfer_leadership(&self) {
+        let node = &self.member.node;
+        let id = format!("{:x}", self.member.identity().member_id);
+        if node.cluster().voters().count() < 2 {
+            info!(
+                "local-member-id" = id,
+                "current-leader-member-id" = id,
+                "skipped leadership transfer for single voting member cluster"
+            );
+            return;
+        }
+        // Choose only a connected member as the next leader. A member that has just stopped may still count as active,
+        // and a transfer to it would time out.
+        let mut targets = node.successors();
+        targets.retain(|to| node.peers().is_connected(*to));
+        if targets.is_empty() {
+            return;
+        }
+        let transfer = async {
+            for to in targets {
+                match node.transfer_leader(to).await {
+                    // The member with the longest log can be far behind in applying it.
+                    Err(Error::Api(ApiError::BadLeaderTransferee)) => {}
+                    moved => return moved.is_ok(),
+                }
+            }
+            false
+        };
+        if tokio::time::timeout(TRANSFER_TIMEOUT, transfer).await != Ok(true) {
+            warn!("local-member-id" = id, "leadership transfer failed");
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        for group in [&self.clients, &self.background, &self.peers] {
+            group.abort();
+        }
+    }
+}
+
+/// Waits up to `limit` for the tasks that serve client streams to end.
+async fn finish(streams: &Tracker, limit: Duration) {
+    if tokio::time::timeout(limit, streams.finish()).await.is_err() {
+        let left = streams.count();
+        warn!(
+            tasks = left,
+            "shutdown timeout: closing streams that are still open"
+        );
+    }
+}
+
+/// Runs a listener, and converts its error to a fault.
+pub(crate) async fn listener_task(
+    task: impl Future<Output = std::io::Result<()>>,
+) -> Result<(), Fault> {
+    let failed = |error| Fault::NoResource(format!("listener failed: {error}"));
+    task.await.map_err(failed)
+}

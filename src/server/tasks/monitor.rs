@@ -1,0 +1,199 @@
+//! A member's housekeeping: publishing its attributes, monitoring file descriptors and memory, defragmenting at
+//! startup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+use tracing::warn;
+
+use super::version;
+use crate::config::Config;
+use crate::hub::KEPT_TIME;
+use crate::member::Member;
+use crate::tasks::resource_usage;
+use kv_api::error::Error;
+use kv_api::kvpb::Attributes;
+use kv_api::kvpb::ClusterMemberAttrSetRequest;
+use kv_base::Uptime;
+use kv_base::metrics;
+use kv_base::release::VERSION;
+use kv_base::text;
+use kv_net::memory;
+use kv_raft::Node;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory;
+use kv_state::lease::Lessor;
+use kv_state::machine::Command;
+
+/// How often open files are counted, as in etcd.
+const FILES_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause after a failed attempt to publish this member's attributes. It is short, because clients are not served
+/// until then.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// Memory for what connections allocate until the next measurement stops them. It does not depend on the limit.
+const BURST_BYTES: usize = 32 << 20;
+
+/// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
+/// succeeds, so it does not return without a quorum.
+pub async fn publish(member: &Member) {
+    if version::known(member).await.is_err() {
+        return;
+    }
+    member.node.founded().await;
+    let identity = member.identity();
+    let timeout = member.config.request_timeout();
+    let urls: Vec<String> = client_urls(&member.config);
+    let described = format!(
+        "{{Name:{} ClientURLs:[{}]}}",
+        member.config.name,
+        urls.join(" ")
+    );
+    while let Err(error) = announce(member, &urls).await {
+        warn!(
+            "local-member-id" = format!("{:x}", identity.member_id),
+            "local-member-attributes" = described,
+            "publish-timeout" = %text::format_duration(timeout),
+            error = %error,
+            "failed to publish local member to cluster through raft"
+        );
+        tokio::time::sleep(PUBLISH_INTERVAL).await;
+    }
+    info!(
+        "local-member-id" = format!("{:x}", identity.member_id),
+        "local-member-attributes" = described,
+        "cluster-id" = format!("{:x}", identity.cluster_id),
+        "publish-timeout" = %text::format_duration(timeout),
+        "published local member to cluster through raft"
+    );
+}
+
+fn client_urls(config: &Config) -> Vec<String> {
+    config
+        .advertise_client
+        .iter()
+        .map(|url| url.to_string())
+        .collect()
+}
+
+async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
+    let request = ClusterMemberAttrSetRequest {
+        member_id: member.identity().member_id,
+        member_attributes: Some(Attributes {
+            name: member.config.name.clone(),
+            client_urls: urls.to_vec(),
+        }),
+        start: member.node.start_number(),
+    };
+    member
+        .propose(Command::ClusterMemberAttrSet(request))
+        .await
+        .map(|_| ())
+}
+
+/// Sets the gauges that do not change while the member runs.
+pub fn describe(member: &Member) {
+    let id = format!("{:x}", member.identity().member_id);
+    metrics::VERSION.with_label_values(&[VERSION]).set(1);
+    let own = env!("CARGO_PKG_VERSION");
+    metrics::KV_VERSION.with_label_values(&[own]).set(1);
+    metrics::GO_VERSION.with_label_values(&["none"]).set(1);
+    metrics::SERVER_ID.with_label_values(&[&id]).set(1);
+    metrics::QUOTA.set(member.config.quota.reported());
+    let repairs =
+        crate::startup::repair::of(&member.config).replaced(member.node.clock().wall_ms());
+    let last_ms = repairs.unwrap_or_default().into_iter().max();
+    metrics::DATA_REPLACED.set(last_ms.unwrap_or_default() / 1000);
+    // Export the two metric series of the v2 store from the start. etcd always has them, because it uses its v2 store
+    // at startup.
+    metrics::STORE_READS.with_label_values(&["getRecursive"]);
+    metrics::STORE_WRITES.with_label_values(&["set"]);
+    for (name, stage, is_on) in &member.config.gates.reported {
+        metrics::FEATURE_ENABLED
+            .with_label_values(&[name, stage])
+            .set(i64::from(*is_on));
+    }
+}
+
+/// Logs a warning while 80% or more of the file descriptors are in use, until `stop`.
+pub async fn watch_files(stop: CancellationToken) {
+    loop {
+        let (open, limit) = resource_usage::files();
+        metrics::FD_USED.set(open as i64);
+        metrics::FD_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
+        if open >= limit / 5 * 4 {
+            warn!(
+                "used-file-descriptors" = open,
+                "file-descriptor-limit" = limit,
+                "80% of file descriptors are used"
+            );
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(FILES_INTERVAL) => {}
+        }
+    }
+}
+
+/// Enforces `--memory-limit`, until `stop`.
+pub async fn watch_memory(node: Node, stop: CancellationToken) {
+    let limit_cache = |percent| node.limit_cache(percent);
+    let reserve = async {
+        loop {
+            let before = node.clock().uptime().0.saturating_sub(KEPT_TIME);
+            node.evict_idle_history(Uptime(before));
+            let (expiry, promotion) =
+                node.query_local(|it| (it.expiry_bytes(), it.lessor.promotion_bytes()));
+            let limit = memory::BUDGET.limit();
+            let (expiry, index) = (
+                expiry.min(limit / 5),
+                node.tables().index_bytes().min(limit / 5 * 2),
+            );
+            // Writes continue until the next measurement, so the process passes the threshold at which they stop.
+            let expiry = expiry + expiry.min(limit / 25);
+            let at_once = expiry + promotion.min(limit / 5);
+            process_memory::LIMIT.reserve(at_once.max(BURST_BYTES.min(limit / 8)), index);
+            tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
+        }
+    };
+    let follow_auth = async {
+        let mut changes = node.auth();
+        loop {
+            memory::BUDGET.set_needs_users(node.query_local(|it| it.auth.is_enabled()));
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(async {
+        tokio::join!(memory::enforce(limit_cache), follow_auth, reserve)
+    })
+    .await;
+}
+
+/// Defragments the storage at startup if that frees at least the configured threshold.
+pub async fn defragment_at_start(member: &Arc<Member>) {
+    let threshold = member.config.defrag_threshold;
+    if threshold == 0 {
+        return;
+    }
+    let tables = member.node.tables().clone();
+    let done = blocking(move || {
+        let (disk, live) = tables.size()?;
+        let free = disk.saturating_sub(live);
+        if free < threshold {
+            info!(
+                "current-db-size-bytes" = disk,
+                "current-db-size-in-use-bytes" = live,
+                "experimental-bootstrap-defrag-threshold-bytes" = threshold,
+                "Skipping defragmentation"
+            );
+            return Ok(());
+        }
+        tables.compact()
+    });
+    if let Err(fault) = done.await {
+        warn!(error = %fault, "cannot defragment the storage at startup; run `kv ctl defrag` later");
+    }
+}

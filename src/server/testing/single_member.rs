@@ -1,0 +1,90 @@
+//! A single-member cluster for unit tests, with the memory engine and a manual clock.
+
+use std::sync::Arc;
+
+use crate::config::tests::config;
+use crate::logins::Logins;
+use crate::session::Session;
+use crate::startup::running::Running;
+use crate::startup::running::Security;
+use crate::tls::Tls;
+use kv_api::etcdserverpb::PutRequest;
+use kv_base::release::VERSION;
+use kv_net::Remote;
+use kv_raft::Environment;
+use kv_raft::Node;
+use kv_raft::Options;
+use kv_raft::testing::Alone;
+use kv_runtime::testing::manual_clock::ManualClock;
+use kv_state::auth::Caller;
+use kv_state::machine;
+use kv_state::machine::Command;
+use kv_storage::disk::Disk;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine::Kind;
+
+/// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
+pub async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {
+    with_member_on(RealDisk, 0, name, test).await;
+}
+
+/// Like [`with_member`], on `disk` and with a value cache of `cache_bytes`.
+pub async fn with_member_on(
+    disk: impl Disk,
+    cache_bytes: usize,
+    name: &str,
+    test: impl AsyncFnOnce(&Node, &ManualClock),
+) {
+    let dir = std::env::temp_dir().join(format!("kv-{name}-{}", std::process::id()));
+    std::fs::remove_dir_all(&dir).ok();
+    let clock = Arc::new(ManualClock::default());
+    let environment = Environment {
+        clock: clock.clone(),
+        disk: Arc::new(disk),
+        ..Environment::real(Arc::new(Alone))
+    };
+    let options = Options {
+        data_dir: dir.clone(),
+        engine: Kind::Memory,
+        no_sync: true,
+        version: VERSION.to_string(),
+        machine: machine::Options {
+            cache_bytes,
+            ..machine::Options::default()
+        },
+        ..Options::default()
+    };
+    let node = Node::start(options, environment).await.expect("sound");
+    node.read_index()
+        .await
+        .expect("a single member becomes the leader");
+    test(&node, &clock).await;
+    node.shutdown().await;
+    std::fs::remove_dir_all(&dir).ok();
+}
+
+/// Starts a server with the default flags and without listeners on `node`.
+pub fn server(node: &Node) -> Running {
+    let config = config("");
+    let security = Security {
+        tls: Tls::default(),
+        logins: Logins::open(&config).expect("the default flags are valid"),
+    };
+    Running::new(config, node.clone(), security, Vec::new(), Vec::new())
+}
+
+/// Returns the session of an anonymous call on a new connection.
+pub fn session(server: &Running) -> Session {
+    let remote = Remote::new("127.0.0.1:1".into());
+    Session::new(&server.member, &remote, &http::HeaderMap::new(), None)
+}
+
+/// Puts a key with a value of `bytes`.
+pub async fn put(node: &Node, key: &[u8], bytes: usize) {
+    let put = Command::Put(PutRequest {
+        key: key.to_vec(),
+        value: vec![7; bytes],
+        ..PutRequest::default()
+    });
+    node.propose(put, Caller::default()).await.expect("stored");
+}

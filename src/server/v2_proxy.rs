@@ -1,0 +1,515 @@
+//! `--proxy on`: forwards HTTP requests to the members of a cluster, without being a member.
+//!
+//! This is the proxy of etcd 2 to 3.5, for v2 clients. It periodically fetches the members' client URLs. It saves their
+//! peer URLs in `proxy/cluster` in its data directory, and on a restart that file takes precedence over the flags.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use bytes::Bytes;
+use http::HeaderMap;
+use http::HeaderName;
+use http::HeaderValue;
+use http::Method;
+use http::Request;
+use http::Response;
+use http::StatusCode;
+use http::header;
+use http::request::Parts;
+use http_body_util::BodyExt;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use serde_json::Value;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tracing::info;
+use tracing::warn;
+
+use super::body::Body;
+use super::config::Config;
+use super::config::proxy::Mode;
+use super::config::proxy::Options;
+use super::discovery;
+use super::http::EXPOSITION;
+use super::http::MAX_FORM_BYTES;
+use super::router::settings;
+use super::session::VIA_GATEWAY;
+use super::tls::Tls;
+use kv_api::error::Detailed;
+use kv_base::Fault;
+use kv_base::metrics;
+use kv_net::Bound;
+use kv_net::Dialer;
+use kv_net::Remote;
+use kv_net::RequestBody;
+use kv_net::Settings;
+use kv_net::Target;
+use kv_net::Url;
+use kv_raft::InitialCluster;
+use kv_runtime::signals::ShutdownCause;
+use kv_runtime::signals::Signals;
+use kv_runtime::systemd::notify_init;
+use kv_runtime::task;
+
+/// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum interval between two refreshes of the member list. It also applies while no client URL is known.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Hop-by-hop headers, which a proxy must not forward.
+const HOP_BY_HOP_HEADERS: &[&str] = &[
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "te",
+    "trailers",
+    "transfer-encoding",
+    "upgrade",
+];
+
+/// A member's client URL, and the time until which other members are preferred after a failure.
+struct Endpoint {
+    url: Url,
+    failed_until: Option<Instant>,
+}
+
+struct Proxy {
+    /// The members' client URLs, which each request tries in order. Replaced when a refresh finds other URLs.
+    endpoints: Mutex<Vec<Endpoint>>,
+    dialer: Dialer,
+    options: Options,
+}
+
+/// Returns true if this process should run as a proxy: the flags say so, or the data directory belongs to a proxy.
+pub fn is_wanted(config: &Config) -> Result<bool, Fault> {
+    let [proxy, member] = ["proxy", "member"].map(|name| config.data_dir.join(name).is_dir());
+    let dir = config.data_dir.display();
+    let asked = config.proxy.mode != Mode::Off;
+    match (proxy, member) {
+        (true, true) => Err(Fault::WrongFiles(format!(
+            "{dir} has data of both a member and a proxy; use a separate --data-dir for each"
+        ))),
+        (false, true) if asked => Err(Fault::WrongFiles(format!(
+            "{dir} has the data of a member; start the proxy with another --data-dir"
+        ))),
+        _ => Ok(proxy || asked),
+    }
+}
+
+/// Runs the proxy until it receives a signal. `members` is `None` unless discovery has already found them.
+pub async fn run(
+    config: &Config,
+    members: Option<InitialCluster>,
+    signals: &mut Signals,
+) -> Result<ShutdownCause, Fault> {
+    let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
+    let file = config.data_dir.join("proxy").join("cluster");
+    let mut peers = known_peers(&file).map_err(Fault::WrongFiles)?;
+    if peers.is_empty() {
+        let members = match members {
+            Some(members) => members,
+            None => tokio::select! {
+                found = discovery::complete(config, false) => {
+                    let found = found.map_err(discovery::Refusal::into_fault)?;
+                    found.as_ref().unwrap_or(config).initial_cluster.clone()
+                }
+                ending = signals.next() => return Ok(ending),
+            },
+        };
+        let members = members.members().map_err(Fault::Misconfigured)?;
+        peers = members.values().flatten().cloned().collect();
+    }
+    let client_tls = match config.client_tls.is_empty() {
+        true => config.peer_tls.clone(),
+        false => config.client_tls.clone(),
+    };
+    let proxy = Arc::new(Proxy {
+        endpoints: Mutex::default(),
+        dialer: Dialer::new(client_tls),
+        options: config.proxy.clone(),
+    });
+    let bound = Bound::bind_all(&config.listen_client, config.reuse_port);
+    let stop = CancellationToken::new();
+    let mut listeners = task::Set::default();
+    for bound in bound.map_err(Fault::no_resource)? {
+        info!(
+            address = bound.address,
+            "v2 proxy started listening on client requests"
+        );
+        let settings = Settings {
+            tls: tls.client.clone(),
+            ..settings(config, true, false)
+        };
+        let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
+        listeners.spawn("client listener", serve);
+    }
+    let _memory = task::spawn("memory", kv_net::memory::enforce(|_| 0));
+    notify_init();
+    let refresh = refresh(&proxy, &tls.dialer, peers, &file);
+    let ending = tokio::select! {
+        ending = signals.next() => ending,
+        () = refresh => unreachable!("the refresh loop never returns"),
+    };
+    info!(signal = ending.name(), "received signal; shutting down");
+    stop.cancel();
+    // Without a timeout, an open watch would block the shutdown forever.
+    tokio::time::timeout(TIMEOUT, listeners.join_all())
+        .await
+        .ok();
+    Ok(ending)
+}
+
+/// Reads the peer URLs that the previous run saved.
+fn known_peers(file: &Path) -> Result<Vec<Url>, String> {
+    let text = match fs::read(file) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(format!("{}: {error}", file.display())),
+    };
+    let damaged = |error| format!("{}: {error}", file.display());
+    let value: Value = serde_json::from_slice(&text).map_err(damaged)?;
+    Ok(urls(&value["PeerURLs"]))
+}
+
+fn save_peers(file: &Path, peers: &[Url]) -> io::Result<()> {
+    let peers: Vec<String> = peers.iter().map(Url::to_string).collect();
+    fs::create_dir_all(file.parent().unwrap_or(file))?;
+    let new = file.with_extension("bak");
+    fs::write(&new, json!({ "PeerURLs": peers }).to_string())?;
+    fs::rename(&new, file)
+}
+
+fn urls(list: &Value) -> Vec<Url> {
+    let texts = list
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    texts.filter_map(|text| Url::parse(text).ok()).collect()
+}
+
+/// Periodically updates the peer URLs and the client URLs from the cluster.
+async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Path) {
+    loop {
+        if let Some((found, endpoints)) = fetch_members(dialer, &peers).await {
+            if found != peers || !file.is_file() {
+                if let Err(error) = save_peers(file, &found) {
+                    warn!(error = %error, "cannot save the list of cluster members");
+                }
+                peers = found;
+            }
+            proxy.set_endpoints(endpoints);
+        }
+        let pause = match proxy.endpoints.lock().is_empty() {
+            true => MIN_REFRESH_INTERVAL,
+            false => proxy.options.refresh_interval.max(MIN_REFRESH_INTERVAL),
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Returns the peer URLs and client URLs of all members, from the first peer that responds.
+async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<Url>)> {
+    for peer in peers {
+        let page = dialer.get(&peer.target(), "/members", TIMEOUT).await;
+        let members = page
+            .ok()
+            .and_then(|page| serde_json::from_slice::<Value>(&page.body).ok());
+        let members = members.as_ref().and_then(Value::as_array);
+        let all = |name: &str| -> Vec<Url> {
+            let members = members.into_iter().flatten();
+            let mut all: Vec<Url> = members.flat_map(|member| urls(&member[name])).collect();
+            all.sort();
+            all
+        };
+        let found = all("peerURLs");
+        if !found.is_empty() {
+            return Some((found, all("clientURLs")));
+        }
+    }
+    None
+}
+
+impl kv_net::Service for Proxy {
+    type Body = Body;
+
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+        match request.uri().path() {
+            "/metrics" => {
+                let mut response = Response::new(Body::text(metrics::text()));
+                let headers = response.headers_mut();
+                headers.insert(header::CONTENT_TYPE, EXPOSITION);
+                response
+            }
+            "/v2/config/local/proxy" => {
+                let endpoints = self.endpoints.lock();
+                let urls: Vec<String> = endpoints.iter().map(|it| it.url.to_string()).collect();
+                answer(StatusCode::OK, &json!({ "endpoints": urls }))
+            }
+            _ if self.options.mode == Mode::ReadOnly && request.method() != Method::GET => {
+                let mut response = Response::new(Body::empty());
+                *response.status_mut() = StatusCode::NOT_IMPLEMENTED;
+                response
+            }
+            _ => self.forward(request, &remote).await,
+        }
+    }
+}
+
+fn answer(status: StatusCode, value: &Value) -> Response<Body> {
+    let mut response = Response::new(Body::text(value.to_string()));
+    *response.status_mut() = status;
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
+}
+
+fn error_response(status: StatusCode, text: &str) -> Response<Body> {
+    answer(status, &json!({ "message": format!("httpproxy: {text}") }))
+}
+
+impl Proxy {
+    fn set_endpoints(&self, urls: Vec<Url>) {
+        let mut endpoints = self.endpoints.lock();
+        let known = endpoints.iter().map(|endpoint| &endpoint.url);
+        if known.eq(&urls) {
+            return;
+        }
+        let new = urls.into_iter().map(|url| Endpoint {
+            url,
+            failed_until: None,
+        });
+        *endpoints = new.collect();
+        // Shuffle, so that the proxies do not all use the same member.
+        fastrand::shuffle(&mut endpoints);
+    }
+
+    /// Returns the endpoints in the order in which to try them. Recently failed endpoints come last. They are not
+    /// omitted, because a client can cause failures: a member closes the connection if it rejects a large body.
+    fn ordered(&self) -> Vec<Url> {
+        let now = Instant::now();
+        let endpoints = self.endpoints.lock();
+        let mut ordered: Vec<&Endpoint> = endpoints.iter().collect();
+        ordered.sort_by_key(|it| it.failed_until.filter(|end| *end > now));
+        ordered
+            .iter()
+            .map(|endpoint| endpoint.url.clone())
+            .collect()
+    }
+
+    fn mark_failed(&self, url: &Url) {
+        let mut endpoints = self.endpoints.lock();
+        for endpoint in endpoints.iter_mut().filter(|it| it.url == *url) {
+            endpoint.failed_until = Some(Instant::now() + self.options.failure_wait);
+        }
+    }
+
+    async fn forward(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
+        let ordered = self.ordered();
+        if ordered.is_empty() {
+            let text = "zero endpoints currently available";
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
+        }
+        let (mut head, body) = request.into_parts();
+        // Buffer the body, because it may have to be sent to another member.
+        let Some(body) = body.read(MAX_FORM_BYTES, remote).await else {
+            return error_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "failed to read request body",
+            );
+        };
+        remove_hop_headers(&mut head.headers);
+        add_forwarded_for(&mut head.headers, &remote.address);
+        // Mark the request as forwarded. Otherwise members would authenticate it by the proxy's certificate.
+        let mark = HeaderValue::from_static("");
+        head.headers.insert(VIA_GATEWAY, mark);
+        match self.send_to_any(&ordered, &head, &body).await {
+            Ok(response) => pass_back(response),
+            Err(asked) => {
+                let text = format!("unable to get response from {asked} endpoint(s)");
+                error_response(StatusCode::BAD_GATEWAY, &text)
+            }
+        }
+    }
+
+    /// Tries the endpoints in order. If none responds, returns how many were tried.
+    async fn send_to_any(
+        &self,
+        ordered: &[Url],
+        head: &Parts,
+        body: &Bytes,
+    ) -> Result<Response<Incoming>, usize> {
+        let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
+        for (before, url) in ordered.iter().enumerate() {
+            let request = Request::builder().method(&head.method).uri(path);
+            let request = request.body(Full::new(body.clone()));
+            let Ok(mut request) = request else { break };
+            *request.headers_mut() = head.headers.clone();
+            let mut may_have_arrived = false;
+            let target = url.target();
+            match self.send(&target, request, &mut may_have_arrived).await {
+                Ok(response) => return Ok(response),
+                Err(error) => {
+                    warn!(endpoint = %url, error = %error, "failed to direct a request to an endpoint");
+                    self.mark_failed(url);
+                }
+            }
+            // The member may have applied the write, so a retry could apply it twice.
+            if may_have_arrived && !head.method.is_safe() {
+                return Err(before + 1);
+            }
+        }
+        Err(ordered.len())
+    }
+
+    /// Sends the request. Sets `may_have_arrived` as soon as the member may have received it.
+    async fn send(
+        &self,
+        to: &Target,
+        request: Request<Full<Bytes>>,
+        may_have_arrived: &mut bool,
+    ) -> io::Result<Response<Incoming>> {
+        let connect = self.dialer.connect(to, false);
+        let stream = tokio::time::timeout(self.options.dial_timeout, connect);
+        let stream = stream.await??;
+        *may_have_arrived = true;
+        let answer = Dialer::send_on(stream, request);
+        match self.options.read_timeout.is_zero() {
+            true => answer.await,
+            false => tokio::time::timeout(self.options.read_timeout, answer).await?,
+        }
+    }
+}
+
+fn remove_hop_headers(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP_HEADERS {
+        headers.remove(*name);
+    }
+    // Remove the content length too: the outgoing connection sets it from the body.
+    headers.remove(header::CONTENT_LENGTH);
+}
+
+fn add_forwarded_for(headers: &mut HeaderMap, address: &str) {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let before = headers.get(FORWARDED).and_then(|value| value.to_str().ok());
+    let all = before.map_or_else(|| host.to_string(), |before| format!("{before}, {host}"));
+    if let Ok(all) = HeaderValue::try_from(all) {
+        headers.insert(FORWARDED, all);
+    }
+}
+
+fn pass_back(response: Response<Incoming>) -> Response<Body> {
+    let (mut head, body) = response.into_parts();
+    remove_hop_headers(&mut head.headers);
+    let body = body.map_frame(|frame| frame.map_data(Into::into));
+    let body = body.map_err(|error| {
+        let reason = error.to_string();
+        Status::from(Detailed::ForwardedBodyFailed { reason })
+    });
+    Response::from_parts(head, Body::Stream(body.boxed_unsync()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a fake member that closes each connection as soon as a request arrives.
+    async fn lost() -> Url {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                stream.readable().await.ok();
+            }
+        });
+        Url::parse(&format!("http://{address}")).expect("an address")
+    }
+
+    fn proxy() -> Proxy {
+        Proxy {
+            endpoints: Mutex::default(),
+            dialer: Dialer::default(),
+            options: Options {
+                mode: Mode::On,
+                is_fallback: false,
+                failure_wait: TIMEOUT,
+                refresh_interval: TIMEOUT,
+                dial_timeout: TIMEOUT,
+                read_timeout: TIMEOUT,
+            },
+        }
+    }
+
+    #[test]
+    fn failed_endpoints_are_tried_last() {
+        let proxy = proxy();
+        proxy.set_endpoints(urls(&json!(["http://127.0.0.1:1", "http://127.0.0.1:2"])));
+        let mut order = proxy.ordered();
+        proxy.mark_failed(&order[0]);
+        order.reverse();
+        assert_eq!(proxy.ordered(), order);
+    }
+
+    #[tokio::test]
+    async fn write_with_unknown_outcome_is_not_retried() {
+        let proxy = proxy();
+        let unreachable_url = Url::parse("http://127.0.0.1:1").expect("an address");
+        let lost = lost().await;
+        let ordered = [unreachable_url, lost.clone(), lost];
+        for (method, asked) in [(Method::GET, 3), (Method::HEAD, 3), (Method::POST, 2)] {
+            let (mut head, ()) = Request::new(()).into_parts();
+            head.method = method;
+            let answer = proxy.send_to_any(&ordered, &head, &Bytes::new()).await;
+            assert_eq!(answer.err(), Some(asked));
+        }
+    }
+
+    #[test]
+    fn forwarding_adds_the_client_address_and_removes_hop_headers() {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("te", "x"),
+            ("accept", "y"),
+            ("x-forwarded-for", "10.0.0.1"),
+        ] {
+            headers.insert(
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            );
+        }
+        remove_hop_headers(&mut headers);
+        add_forwarded_for(&mut headers, "127.0.0.1:5000");
+        assert_eq!(headers.len(), 2);
+        assert_eq!(headers[FORWARDED], "10.0.0.1, 127.0.0.1");
+    }
+
+    #[test]
+    fn peer_urls_survive_a_restart() {
+        let dir = std::env::temp_dir().join(format!("kv-old-proxy-{}", std::process::id()));
+        let file = dir.join("proxy").join("cluster");
+        assert!(known_peers(&file).expect("none yet").is_empty());
+        let peers = urls(&json!([
+            "http://127.0.0.1:1",
+            "nonsense",
+            "http://127.0.0.1:2"
+        ]));
+        save_peers(&file, &peers).expect("written");
+        let text = fs::read_to_string(&file).expect("there");
+        assert_eq!(
+            text,
+            r#"{"PeerURLs":["http://127.0.0.1:1","http://127.0.0.1:2"]}"#
+        );
+        assert_eq!(known_peers(&file), Ok(peers));
+        fs::remove_dir_all(dir).expect("removed");
+    }
+}

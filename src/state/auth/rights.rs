@@ -1,0 +1,239 @@
+//! Permission checks. They all pass while authentication is off.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::Auth;
+use super::EVERY_REVISION;
+use super::Identity;
+use super::ROOT;
+use super::User;
+use super::Who;
+use kv_api::KeyRange;
+use kv_api::KeyRanges;
+use kv_api::authpb::permission::Type;
+use kv_api::error::ApiError;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// The key ranges that a user may read and write, from all its roles.
+#[derive(Debug, Default)]
+pub struct Rights {
+    read: KeyRanges,
+    write: KeyRanges,
+}
+
+/// The memory in bytes that a range or the name of a role takes in a [`RightsCache`], besides its text.
+const ITEM_BYTES: usize = 128;
+
+/// The [`Rights`] for each list of roles. Thousands of users can share a large role, so the cache has a size limit.
+#[derive(Default)]
+pub struct RightsCache {
+    by_roles: HashMap<Vec<String>, Arc<Rights>>,
+    bytes: usize,
+}
+
+impl Auth {
+    /// Returns the user whose permissions must be checked, or `None` if the caller has all permissions.
+    fn named<'a>(&self, who: &'a Who) -> Result<Option<&'a Identity>, ApiError> {
+        let user = match who {
+            _ if !self.enabled => return Ok(None),
+            Who::Member => return Ok(None),
+            Who::Anonymous => return Err(ApiError::UserEmpty),
+            // No user existed at auth revision 0.
+            Who::User(user) if user.revision == 0 => return Err(ApiError::UserEmpty),
+            Who::User(user) => user,
+        };
+        let known = self.users.get(&user.name);
+        match known.is_some_and(|known| known.record.since > user.revision) {
+            true => Err(ApiError::AuthOldRevision),
+            false => Ok(Some(user)),
+        }
+    }
+
+    /// Requires an authenticated caller. A certificate may name a user that does not exist, so that it can be used to
+    /// read the status of a member. The user of a token must exist.
+    pub fn check_user(&self, who: &Who) -> Result<(), ApiError> {
+        match self.named(who)? {
+            Some(user) if user.name.is_empty() => Err(ApiError::UserEmpty),
+            Some(user)
+                if user.revision != EVERY_REVISION && !self.users.contains_key(&user.name) =>
+            {
+                Err(ApiError::UserNotFound)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires that the caller is a member of the cluster.
+    pub fn check_member(&self, who: &Who) -> Result<(), ApiError> {
+        match self.named(who)? {
+            Some(_) => Err(ApiError::PermissionDenied),
+            None => Ok(()),
+        }
+    }
+
+    /// Requires the role `root`.
+    pub fn check_root(&self, who: &Who) -> Result<(), ApiError> {
+        self.check_user(who)?;
+        let Some(user) = self.named(who)? else {
+            return Ok(());
+        };
+        let known = self.users.get(&user.name).ok_or(ApiError::UserNotFound)?;
+        match known.has_role(ROOT) {
+            true => Ok(()),
+            false => Err(ApiError::PermissionDenied),
+        }
+    }
+
+    /// A user can read its own entry, and `root` can read all entries. As in etcd, the empty name counts as the entry
+    /// of an anonymous client. Its lookup always fails.
+    pub fn check_user_get(&self, who: &Who, name: &str) -> Result<(), ApiError> {
+        match name {
+            "" if who.name().is_empty() => Ok(()),
+            _ if who.name() == name => self.check_user(who),
+            _ => self.check_root(who),
+        }
+    }
+
+    /// A user can read its own roles, and `root` can read all roles.
+    pub fn check_role_get(&self, who: &Who, role: &str) -> Result<(), ApiError> {
+        let known = self.users.get(who.name());
+        match known.is_some_and(|known| known.has_role(role)) {
+            true => self.check_user(who),
+            false => self.check_root(who),
+        }
+    }
+
+    /// Checks the permission for a key, or for a whole range if `range_end` is set. It does not matter which keys
+    /// exist.
+    pub fn check_keys(
+        &self,
+        who: &Who,
+        access: Access,
+        key: &[u8],
+        range_end: &[u8],
+    ) -> Result<(), ApiError> {
+        match range_end.is_empty() {
+            true => self.check_rights(who, access, |ranges| ranges.contains(key)),
+            false => self.check_range(who, access, &KeyRange::new(key, range_end)),
+        }
+    }
+
+    pub fn check_range(&self, who: &Who, access: Access, range: &KeyRange) -> Result<(), ApiError> {
+        self.check_rights(who, access, |ranges| ranges.covers(range))
+    }
+
+    /// Requires the permission to write at least one key.
+    pub fn check_writer(&self, who: &Who) -> Result<(), ApiError> {
+        self.check_rights(who, Access::Write, |ranges| ranges.count() > 0)
+    }
+
+    fn check_rights(
+        &self,
+        who: &Who,
+        access: Access,
+        allow: impl FnOnce(&KeyRanges) -> bool,
+    ) -> Result<(), ApiError> {
+        let Some(user) = self.named(who)? else {
+            return Ok(());
+        };
+        if user.signed && user.revision != self.revision {
+            return Err(ApiError::AuthOldRevision);
+        }
+        let known = self.users.get(&user.name);
+        let known = known.ok_or(ApiError::PermissionDenied)?;
+        match known.has_role(ROOT) || allow(self.rights(known).to(access)) {
+            true => Ok(()),
+            false => Err(ApiError::PermissionDenied),
+        }
+    }
+
+    /// Checks the permission for the keys of a lease. `first_from` returns the lease's first key at or after a given
+    /// key.
+    ///
+    /// A lease may have very many keys, so only one key in each permitted range is visited. For `root`, neither the
+    /// keys nor the revision of the token are checked.
+    pub fn check_held<'a>(
+        &self,
+        who: &Who,
+        access: Access,
+        first_from: impl Fn(&[u8]) -> Option<&'a [u8]>,
+    ) -> Result<(), ApiError> {
+        let mut next = first_from(&[]);
+        if next.is_none() || self.check_root(who).is_ok() {
+            return Ok(());
+        }
+        self.check_rights(who, access, |ranges| {
+            while let Some(key) = next {
+                let Some(end) = ranges.end_around(key) else {
+                    return false;
+                };
+                next = end.as_deref().and_then(&first_from);
+            }
+            true
+        })
+    }
+
+    /// Returns the most keys that [`Auth::check_held`] visits in one lease to check the permission to write.
+    pub fn most_visits(&self, who: &Who) -> usize {
+        let user = self.users.get(who.name()).filter(|_| self.enabled);
+        let user = user.filter(|user| !user.has_role(ROOT));
+        user.map_or(0, |user| self.rights(user).write.count() + 1)
+    }
+
+    fn rights(&self, user: &User) -> Arc<Rights> {
+        if let Some(rights) = user.rights.lock().upgrade() {
+            return rights;
+        }
+        let mut cache = self.rights.lock();
+        let cached = cache.by_roles.get(user.roles()).cloned();
+        let rights = cached.unwrap_or_else(|| {
+            if cache.bytes > self.max_bytes {
+                *cache = RightsCache::default();
+            }
+            let (rights, bytes) = self.merge_roles(user.roles());
+            cache.bytes += bytes;
+            cache.by_roles.insert(user.roles().to_vec(), rights.clone());
+            rights
+        });
+        *user.rights.lock() = Arc::downgrade(&rights);
+        rights
+    }
+
+    /// Returns the permissions of the roles, and an estimate of their memory in bytes.
+    fn merge_roles(&self, names: &[String]) -> (Arc<Rights>, usize) {
+        let mut rights = Rights::default();
+        let mut bytes = names.iter().map(|it| it.len() + ITEM_BYTES).sum();
+        let roles = names.iter().filter_map(|name| self.roles.get(name));
+        for permission in roles.flat_map(|role| &role.key_permission) {
+            let (key, end) = (&permission.key, &permission.range_end);
+            // The range of a single key ends with a second copy of it.
+            bytes += 2 * (key.len() + key.len().max(end.len()) + ITEM_BYTES);
+            let range = KeyRange::new(key, end);
+            match Type::try_from(permission.perm_type) {
+                Ok(Type::Read) => rights.read.add(range),
+                Ok(Type::Write) => rights.write.add(range),
+                Ok(Type::Readwrite) => {
+                    rights.read.add(range.clone());
+                    rights.write.add(range);
+                }
+                Err(_) => {}
+            }
+        }
+        (Arc::new(rights), bytes)
+    }
+}
+
+impl Rights {
+    fn to(&self, access: Access) -> &KeyRanges {
+        match access {
+            Access::Read => &self.read,
+            Access::Write => &self.write,
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Starts a new cluster from the snapshot of another.
+//!
+//! Keys, leases, users, roles and alarms stay, as in etcd. The old members, their log position and the incarnation of
+//! their cluster are removed. The new cluster begins as if its first entry had named its members. All members that
+//! start from the same snapshot with the same member list have the same tables and the same state hash.
+
+use crate::cluster::Cluster;
+use crate::mvcc::Loader;
+use crate::mvcc::Store;
+use crate::mvcc::compact;
+use crate::mvcc::index::REVISION_LIMIT;
+use kv_api::kvpb::Membership;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_base::tables::Batch;
+use kv_base::tables::Table;
+
+use super::APPLIED;
+use super::Context;
+use super::MEMBERSHIP;
+use super::drift::StateHash;
+use super::snapshot::Status;
+
+/// The highest revision at which a cluster may start. It is half of the revision limit, which leaves the other half for
+/// writes.
+const HIGHEST_FIRST_REVISION: i64 = REVISION_LIMIT / 2;
+
+/// Removes the records about the former members from the records of a snapshot.
+pub fn forget_cluster(records: &mut Batch) {
+    records.writes.retain(|record| match record.table() {
+        Table::Members => false,
+        Table::Meta => *record.key() != APPLIED && *record.key() != MEMBERSHIP,
+        _ => true,
+    });
+}
+
+/// Returns the final writes of a restore from `snapshot`: the new members, and the applied index from `context`.
+///
+/// If `skipped` is not 0, the revision is raised by that much, and all earlier revisions are compacted. Clients that
+/// have seen a later revision of the old cluster then get a "compacted" error instead of wrong data.
+///
+/// Fails if keys are missing: a cluster that starts without them would lose them permanently.
+pub fn found(
+    loader: Loader<'_>,
+    snapshot: &Status,
+    context: Context,
+    membership: &Membership,
+    skipped: u64,
+) -> tables::Result<Batch> {
+    let view = loader.view;
+    snapshot.check_keys(&Store::restore_from(None, loader, 0, &mut |_| {})?)?;
+    let mut batch = Batch::default();
+    if skipped > 0 {
+        let revision = snapshot.revision;
+        let sum = revision.checked_add_unsigned(skipped);
+        let sum = sum
+            .filter(|sum| *sum <= HIGHEST_FIRST_REVISION)
+            .ok_or_else(|| {
+                Fault::Misconfigured(format!("cannot increase revision {revision} by {skipped}: the result is too large; use a smaller --bump-revision"))
+            })?;
+        compact::begin_at(&mut batch, sum);
+    }
+    let mut cluster = Cluster::restore(view)?;
+    super::set_membership(&mut cluster, &mut batch, context, membership);
+    cluster.forget_incarnation(&mut batch);
+    // Members that are restored from different snapshots get different state hashes.
+    let mut hash = StateHash(snapshot.state_hash);
+    Ok(super::seal(&mut hash, batch, context))
+}
+
+/// Adds the final writes of an import from etcd's data directory: the members, and the applied mark for `context`.
+pub fn continue_etcd(
+    cluster: &mut Cluster,
+    batch: &mut Batch,
+    status: &Status,
+    context: Context,
+    membership: &Membership,
+) {
+    super::set_membership(cluster, batch, context, membership);
+    let hash = StateHash::of_keys(status.revision, status.total_keys as u64);
+    super::write_mark(batch, super::log_id(context), hash);
+}

@@ -1,0 +1,428 @@
+//! Writes a snapshot while the member continues to apply entries.
+//!
+//! The small tables, the leases and the tree of the v2 API are cloned in memory at one applied index, in constant time.
+//! The revisions up to that index never change, so they are read from the tables later. A pin protects them from
+//! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A
+//! complete snapshot therefore has all keys that its header counts.
+
+use std::sync::Arc;
+use std::sync::LazyLock;
+
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
+use prost::Message;
+use prost::encoding::encode_varint;
+use prost::encoding::encoded_len_varint;
+
+use super::FORMAT;
+use super::FRAME_BYTES;
+use super::FRAME_HEADER_BYTES;
+use super::HEADER;
+use super::MAGIC;
+use super::RECORDS;
+use super::STEP_BYTES;
+use super::TRAILER;
+use super::TRAILER_BYTES;
+use super::frame_checksum;
+use crate::lease;
+use crate::machine::Machine;
+use crate::mvcc::Pin;
+use crate::mvcc::Revision;
+use crate::mvcc::record;
+use crate::v2;
+use kv_api::error::Error;
+use kv_api::error::Unlisted;
+use kv_api::kvpb::LeaseRecord;
+use kv_api::kvpb::SnapshotHeader;
+use kv_api::snapshot::BLOCK_BYTES;
+use kv_base::Fault;
+use kv_base::tables::Budget;
+use kv_base::tables::Pair;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+
+/// The maximum number of key-value pairs and bytes that one step of a snapshot export reads.
+const STEP: Budget = Budget {
+    pairs: 4096,
+    bytes: STEP_BYTES,
+};
+
+/// Tracks where the frames of a snapshot end. It is used both to compute the snapshot's length in advance and to write
+/// the snapshot, so the two lengths agree.
+#[derive(Clone, Copy, Debug)]
+struct Layout {
+    closed: u64,
+    open: usize,
+}
+
+impl Layout {
+    fn new(header: usize) -> Layout {
+        let closed = MAGIC.len() + FRAME_HEADER_BYTES + header;
+        Layout {
+            closed: closed as u64,
+            open: 0,
+        }
+    }
+
+    /// Counts one record into the current snapshot frame, and returns true if that frame is now full.
+    fn record(&mut self, bytes: usize) -> bool {
+        if self.open == 0 {
+            self.open = FRAME_HEADER_BYTES + 1;
+        }
+        self.open += bytes;
+        self.open >= FRAME_BYTES
+    }
+
+    fn add(&mut self, (key, value): &Pair) {
+        let length = |bytes: &Bytes| encoded_len_varint(bytes.len() as u64) + bytes.len();
+        if self.record(1 + length(key) + length(value)) {
+            self.close();
+        }
+    }
+
+    fn close(&mut self) {
+        self.closed += self.open as u64;
+        self.open = 0;
+    }
+
+    /// The length of the whole stream if no more records are added.
+    fn total(&self) -> u64 {
+        let end = self.closed + (self.open + FRAME_HEADER_BYTES + TRAILER_BYTES) as u64;
+        end.next_multiple_of(BLOCK_BYTES)
+    }
+}
+
+/// The small tables and the leases, in the order of a snapshot.
+struct Sorted {
+    small: Vec<(Table, Pair)>,
+    leases: Vec<LeaseRecord>,
+}
+
+/// The small tables and the leases of a snapshot. They are sorted only in the first step, because the store is still
+/// locked when an export begins.
+type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
+
+/// Iterates in steps over all records of a snapshot: the small tables, the leases, the v2 tree, then the revisions.
+#[derive(Clone)]
+pub struct Walk {
+    sorted: LazySorted,
+    /// How many pairs of the small tables were read, and how many leases.
+    read_small: usize,
+    read_leases: usize,
+    tree: v2::Records,
+    from: Vec<u8>,
+    to: Vec<u8>,
+    /// True once the last records were read.
+    pub done: bool,
+}
+
+/// Takes the next key-value pairs, up to the limits for one step of the export.
+fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
+    let (mut pairs, mut budget) = (Vec::new(), STEP);
+    while !budget.is_spent()
+        && let Some((key, value)) = from.next()
+    {
+        budget.spend(&key, &value);
+        pairs.push((key, value));
+    }
+    pairs
+}
+
+impl Walk {
+    pub fn new(machine: &Machine) -> Walk {
+        let (mut small, progress) = (machine.small.clone(), machine.progress());
+        let leases = machine.lessor.leases();
+        let sort = move || {
+            small.apply(&progress);
+            Sorted {
+                small: small.into_pairs(),
+                leases: leases.records(),
+            }
+        };
+        let end = Revision {
+            main: machine.store.revision() + 1,
+            sub: 0,
+        };
+        Walk {
+            sorted: Arc::new(LazyLock::new(Box::new(sort))),
+            read_small: 0,
+            read_leases: 0,
+            tree: machine.v2.records(),
+            from: Vec::new(),
+            to: record::key(end).to_vec(),
+            done: false,
+        }
+    }
+
+    /// Reads the next records, which belong to one table.
+    pub fn step(&mut self, view: &dyn View, pin: &Pin) -> Result<(Table, Vec<Pair>), Error> {
+        let small = &self.sorted.small[self.read_small..];
+        if let Some(&(table, _)) = small.first() {
+            let same = small.iter().take_while(|(it, _)| *it == table);
+            let pairs = take_step(same.map(|(_, pair)| pair.clone()));
+            self.read_small += pairs.len();
+            return Ok((table, pairs));
+        }
+        let leases = self.sorted.leases[self.read_leases..].iter();
+        let leases = leases.map(lease::to_pair);
+        let leases = take_step(leases.map(|(key, value)| (key.into(), value.into())));
+        self.read_leases += leases.len();
+        if !leases.is_empty() {
+            return Ok((Table::Leases, leases));
+        }
+        let tree = take_step(&mut self.tree);
+        if !tree.is_empty() {
+            return Ok((Table::V2, tree));
+        }
+        let pairs = view.scan_page(Table::Revisions, &self.from, Some(&self.to), STEP);
+        pin.check()?;
+        let pairs = pairs?;
+        match STEP.next_after(&pairs) {
+            Some(next) => self.from = next,
+            None => self.done = true,
+        }
+        Ok((Table::Revisions, pairs))
+    }
+}
+
+/// Encodes a snapshot in another format than kv's. It gets all records twice: to measure them, and to send them.
+pub trait Format: Send {
+    /// Returns the bytes for the next step of a [`Walk`]. `is_last` ends a pass.
+    fn encode(&mut self, table: Table, pairs: Vec<Pair>, is_last: bool) -> Result<Vec<u8>, Fault>;
+}
+
+/// A snapshot that is being written.
+///
+/// Only `begin` needs the store's lock. If the length is needed in advance, call `measure` until it returns true. Then
+/// call `next` until it returns `None`.
+pub struct Export {
+    header: SnapshotHeader,
+    /// `None` is kv's own format.
+    format: Option<Box<dyn Format>>,
+    walk: Walk,
+    /// The approximate memory of the export in bytes. See [`Export::held`].
+    held: usize,
+    /// Protects the records from compaction. `None` once all records are read, or the export is aborted.
+    pin: Option<Pin>,
+    measure: Option<(Walk, Layout)>,
+    total: Option<u64>,
+    layout: Layout,
+    open: BytesMut,
+    frames: u64,
+    records: u64,
+    checksum: u32,
+    sent: u64,
+}
+
+impl Export {
+    /// Begins a snapshot of the current state. This takes microseconds and reads nothing from disk.
+    pub fn begin(machine: &Machine) -> Export {
+        let header = SnapshotHeader {
+            applied: machine.applied(),
+            state_hash: machine.state_hash(),
+            revision: machine.store.revision(),
+            compacted: machine.store.compacted(),
+            total_keys: machine.store.live_keys() as i64,
+            version: machine.storage_version(),
+        };
+        let copied = machine.small.len() * size_of::<Pair>()
+            + machine.lessor.len() * size_of::<LeaseRecord>();
+        let walk = Walk::new(machine);
+        let layout = Layout::new(1 + 4 + header.encoded_len());
+        Export {
+            // Pin all revisions: no record may be deleted between measuring and sending.
+            pin: Some(machine.store.pin(0)),
+            measure: Some((walk.clone(), layout)),
+            total: None,
+            held: copied + 4 * STEP_BYTES,
+            header,
+            format: None,
+            walk,
+            layout,
+            open: BytesMut::new(),
+            frames: 0,
+            records: 0,
+            checksum: 0,
+            sent: 0,
+        }
+    }
+
+    /// Changes the format of a new export, which must then be measured.
+    pub fn with_format(mut self, format: impl Format + 'static) -> Export {
+        self.format = Some(Box::new(format));
+        if let Some((_, layout)) = &mut self.measure {
+            layout.closed = 0;
+        }
+        self
+    }
+
+    pub fn header(&self) -> &SnapshotHeader {
+        &self.header
+    }
+
+    /// Approximate memory of the export in bytes: the small tables, the leases, and the records of a few steps.
+    pub fn held(&self) -> usize {
+        self.held
+    }
+
+    /// Counts the bytes of the next records. Returns true when the length of the stream is known.
+    pub fn measure(&mut self, view: &dyn View) -> Result<bool, Error> {
+        let Some((walk, layout)) = &mut self.measure else {
+            return Ok(true);
+        };
+        let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
+        let (table, pairs) = walk.step(view, pin)?;
+        match &mut self.format {
+            Some(format) => layout.closed += format.encode(table, pairs, walk.done)?.len() as u64,
+            None => pairs.iter().for_each(|pair| layout.add(pair)),
+        }
+        if walk.done {
+            self.total = Some(match self.format {
+                Some(_) => layout.closed,
+                None => layout.total(),
+            });
+            self.measure = None;
+        }
+        Ok(self.total.is_some())
+    }
+
+    /// The length of the whole snapshot in bytes; `None` until [`Export::measure`] has finished.
+    pub fn total(&self) -> Option<u64> {
+        self.total
+    }
+
+    /// How many bytes of the snapshot [`Export::next`] has not returned yet; `None` until [`Export::measure`] has
+    /// finished.
+    pub fn remaining(&self) -> Option<u64> {
+        self.total.map(|total| total - self.sent)
+    }
+
+    /// Returns true while records remain to be read. No compaction frees any space until then.
+    pub fn is_reading(&self) -> bool {
+        self.pin.is_some()
+    }
+
+    /// Stops protecting the snapshot's records from compaction. The export then fails if it still has records to read.
+    pub fn give_up(&mut self) {
+        self.pin = None;
+    }
+
+    /// Returns the next bytes of the snapshot; `None` at its end.
+    pub fn next(&mut self, view: &dyn View) -> Result<Option<Bytes>, Error> {
+        let mut out = BytesMut::new();
+        if self.walk.done {
+            return Ok(None);
+        }
+        if self.frames == 0 && self.format.is_none() {
+            self.write_header(&mut out);
+        }
+        while out.is_empty() {
+            let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
+            let (table, pairs) = self.walk.step(view, pin)?;
+            if let Some(format) = &mut self.format {
+                let encoded = format.encode(table, pairs, self.walk.done);
+                // A format may read the index, which must be that of the pinned store.
+                pin.check()?;
+                out = Bytes::from(encoded?).into();
+            } else {
+                self.write_records(&mut out, table, &pairs);
+            }
+            if self.walk.done {
+                // The receiver may take long to install the snapshot. Compaction need not wait for that.
+                self.pin = None;
+            }
+        }
+        self.sent += out.len() as u64;
+        if self.total.is_some_and(|total| self.sent > total) {
+            return Err(
+                Fault::damaged("snapshot", "it is longer than its calculated length").into(),
+            );
+        }
+        Ok(Some(out.freeze()))
+    }
+
+    fn write_header(&mut self, out: &mut BytesMut) {
+        out.put_slice(MAGIC);
+        let mut payload = BytesMut::with_capacity(1 + 4 + self.header.encoded_len());
+        payload.put_u8(HEADER);
+        payload.put_u32_le(FORMAT);
+        payload.put_slice(&self.header.encode_to_vec());
+        self.write_frame(out, &payload);
+    }
+
+    fn write_records(&mut self, out: &mut BytesMut, table: Table, pairs: &[Pair]) {
+        // Reserve the space now, because a growing buffer would copy the frames again.
+        let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
+        out.reserve(self.open.len() + bytes.sum::<usize>());
+        for pair in pairs {
+            self.write_record(out, table, pair);
+        }
+        if self.walk.done {
+            self.write_end(out);
+        }
+    }
+
+    fn write_record(&mut self, out: &mut BytesMut, table: Table, pair: &Pair) {
+        let (key, value) = pair;
+        if self.open.is_empty() {
+            self.open.put_u8(RECORDS);
+        }
+        let start = self.open.len();
+        self.open.put_u8(table as u8);
+        encode_varint(key.len() as u64, &mut self.open);
+        self.open.put_slice(key);
+        encode_varint(value.len() as u64, &mut self.open);
+        self.open.put_slice(value);
+        self.records += 1;
+        if self.layout.record(self.open.len() - start) {
+            self.close_frame(out);
+        }
+    }
+
+    fn close_frame(&mut self, out: &mut BytesMut) {
+        if self.open.is_empty() {
+            return;
+        }
+        let mut payload = std::mem::take(&mut self.open);
+        debug_assert_eq!(
+            self.layout.open,
+            FRAME_HEADER_BYTES + payload.len(),
+            "a frame is as long as the layout calculates"
+        );
+        self.checksum = crc32c::crc32c_append(self.checksum, &payload[1..]);
+        self.write_frame(out, &payload);
+        self.layout.close();
+        payload.clear();
+        self.open = payload;
+    }
+
+    fn write_end(&mut self, out: &mut BytesMut) {
+        self.close_frame(out);
+        let mut payload = BytesMut::with_capacity(TRAILER_BYTES);
+        payload.put_u8(TRAILER);
+        payload.put_u64_le(self.records);
+        payload.put_u32_le(self.checksum);
+        self.write_frame(out, &payload);
+        // Pad with zeros to the announced length. The stream can be shorter than measured: a record that compaction
+        // reclaimed just before the export began may be deleted after it was measured.
+        let end = self.sent + out.len() as u64;
+        debug_assert_eq!(
+            end,
+            self.layout.closed + (FRAME_HEADER_BYTES + TRAILER_BYTES) as u64,
+            "the stream is as long as the layout calculates"
+        );
+        let padded = self
+            .total
+            .unwrap_or(0)
+            .max(end.next_multiple_of(BLOCK_BYTES));
+        out.put_bytes(0, (padded - end) as usize);
+    }
+
+    fn write_frame(&mut self, out: &mut BytesMut, payload: &[u8]) {
+        out.put_u32_le(payload.len() as u32);
+        out.put_u32_le(frame_checksum(self.frames, payload));
+        out.put_slice(payload);
+        self.frames += 1;
+    }
+}

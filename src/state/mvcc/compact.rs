@@ -1,0 +1,659 @@
+//! Compaction: takes effect at once for reads, and frees disk space in small steps.
+//!
+//! A compaction first raises the revision below which reads are rejected. Later, the versions that are no longer
+//! visible are *reclaimed* in slices: they are removed from the index and the tables. A reader that began earlier holds
+//! a [`Pin`], and reclaiming stops at the pinned revision. The start and the end of a compaction are stored, so it
+//! continues after a restart.
+//!
+//! A restart from a checkpoint of the index reads only the records after it. Tombstones after the last checkpoint are
+//! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
+//! so a tombstone is never deleted before the versions that it deletes.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::Revision;
+use super::Store;
+use super::hash::HashKv;
+use super::hash::HashScan;
+use super::index::Freed;
+use super::pending_deletes::PendingDeletes;
+use super::pin::Pin;
+use super::pin::Pins;
+use super::record;
+use super::record::Record;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_base::tables::Batch;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+
+/// The key in the meta table that stores the compaction revision. Reads below that revision are rejected.
+const COMPACTED: &[u8] = b"mvcc/compacted";
+/// The key in the meta table that stores the revision of the last compaction whose records are all deleted.
+const FINISHED: &[u8] = b"mvcc/compaction finished";
+
+/// The number of index leaves that one compaction slice visits. That takes about 30 µs.
+const SLICE_LEAVES: usize = 16;
+
+/// The number of records that one compaction slice deletes if there is no write load.
+const SLICE_RECORDS: usize = 1024;
+
+/// Under write load, one step of a compaction does up to this many times its normal work, to keep up with the writes.
+/// At this factor, a step deletes twice as many records as large transactions can write in one hold of the store's
+/// lock.
+const MAX_SLICE_FACTOR: usize = 128;
+
+/// To delete a record, the storage engine loads its page, and may move another page into the free space. It holds them
+/// in memory. After about this many bytes, a slice ends, and the engine has to flush.
+const FLUSH_BYTES: u64 = 16 << 20;
+
+/// How many hashes of finished compactions are kept, as in etcd.
+const REMEMBERED_HASHES: usize = 10;
+
+/// The result of one compaction slice, which is a short step that removes compacted records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// More compacted records can be deleted immediately.
+    More,
+    /// A running read still needs the remaining compacted records; try again later.
+    Held,
+    /// All compacted records are deleted.
+    Done,
+}
+
+/// A compaction that is not finished.
+#[derive(Clone, Copy, Debug)]
+struct Job {
+    revision: i64,
+    /// The revision of the previous compaction.
+    previous: i64,
+    hash: Option<HashKv>,
+    /// True if the hash of this compaction is not computed, for example because a restart has interrupted the
+    /// compaction and some records may be gone.
+    begun: bool,
+}
+
+#[derive(Default)]
+struct Unflushed {
+    records: u64,
+    bytes: u64,
+}
+
+/// The progress of compactions.
+pub(super) struct Compactor {
+    pub(super) compacted: i64,
+    finished: i64,
+    /// The index has been compacted up to this revision.
+    reclaimed: i64,
+    /// Records that were removed from the index, but not yet from the tables. They take less memory here than in the
+    /// index.
+    pending_deletes: PendingDeletes,
+    /// The number of records that were written since the last compaction slice.
+    pub(super) written: usize,
+    /// The record that was deleted last.
+    dropped: Revision,
+    /// The most bytes that further deletions can load in the block of revisions of `dropped`.
+    unloaded: u64,
+    /// The number of deleted records and the bytes of their pages, since the last [`Store::take_flush`].
+    unflushed: Unflushed,
+    jobs: VecDeque<Job>,
+    /// The hashes of the last finished compactions; `None` where no hash was computed.
+    hashes: VecDeque<Option<HashKv>>,
+    /// The most recent results of HashKV calls. A later compaction at one of their revisions reports the same hash.
+    answers: VecDeque<HashKv>,
+    pins: Arc<Pins>,
+    /// The revision of the index checkpoint that a restart would load.
+    pub(super) checkpoint: Option<i64>,
+    /// Tombstones that were removed from the index, but must stay in the tables. A restart from the last index
+    /// checkpoint needs them to see that their keys were deleted.
+    pub(super) held: BTreeSet<Revision>,
+}
+
+impl Compactor {
+    /// Returns true while a running read still needs the records that the compaction would remove next. A read at
+    /// `reclaimed` needs none of them. During a NOSPACE alarm, all reads can have that revision.
+    fn is_pinned(&self) -> bool {
+        let lowest = self.pins.lowest();
+        lowest.is_some_and(|lowest| lowest < self.reclaimed.max(1))
+    }
+
+    pub(super) fn restore(view: &dyn View) -> tables::Result<Compactor> {
+        let compacted = read(view, COMPACTED)?.unwrap_or(-1);
+        let finished = read(view, FINISHED)?.unwrap_or(-1);
+        let unfinished = (finished < compacted).then_some(Job {
+            revision: compacted,
+            previous: finished,
+            hash: None,
+            begun: true,
+        });
+        Ok(Compactor {
+            compacted,
+            finished,
+            reclaimed: finished,
+            pending_deletes: PendingDeletes::default(),
+            written: 0,
+            dropped: Revision::default(),
+            unloaded: u64::MAX,
+            unflushed: Unflushed::default(),
+            jobs: unfinished.into_iter().collect(),
+            hashes: VecDeque::new(),
+            answers: VecDeque::new(),
+            pins: Arc::default(),
+            checkpoint: None,
+            held: BTreeSet::new(),
+        })
+    }
+
+    /// The hash that was taken when the compaction at `revision` finished.
+    pub(super) fn remembered(&self, revision: i64) -> Option<HashKv> {
+        let mut hashes = self.hashes.iter().flatten();
+        hashes.find(|hash| hash.hash_revision == revision).copied()
+    }
+
+    /// Marks the newest compaction so that its hash is not computed. A migration that copies a history with gaps
+    /// compacts after each step, and each hash would read the records of all earlier steps.
+    pub(super) fn skip_last_hash(&mut self) {
+        if let Some(job) = self.jobs.back_mut() {
+            job.begun = true;
+        }
+    }
+
+    /// The revision of the last compaction whose records are all deleted.
+    pub(super) fn finished(&self) -> i64 {
+        self.finished
+    }
+
+    /// Stops compactions from removing records until the returned pin is dropped.
+    pub(super) fn pause(&self) -> Pin {
+        self.pins.pin(0)
+    }
+
+    /// The records that are in the tables but not in the index, in no particular order.
+    pub(super) fn unindexed(&self) -> Vec<Revision> {
+        self.held
+            .iter()
+            .copied()
+            .chain(self.pending_deletes.iter())
+            .collect()
+    }
+
+    /// Returns true while reclaiming is unfinished, so that the tables may have records that the index no longer has.
+    pub(super) fn is_behind(&self) -> bool {
+        let released = self.held.first().is_some_and(|at| self.is_released(*at));
+        released || !self.jobs.is_empty()
+    }
+
+    fn is_released(&self, at: Revision) -> bool {
+        self.checkpoint
+            .is_none_or(|checkpoint| at.main <= checkpoint)
+    }
+
+    fn finish(&mut self, job: Job) {
+        self.jobs.pop_front();
+        self.finished = job.revision;
+        let mut answers = self.answers.iter();
+        let answer = answers.find(|answer| {
+            (answer.hash_revision, answer.compact_revision) == (job.revision, job.previous)
+        });
+        remember(&mut self.hashes, job.hash.or(answer.copied()));
+    }
+}
+
+fn remember<T>(hashes: &mut VecDeque<T>, hash: T) {
+    hashes.push_back(hash);
+    if hashes.len() > REMEMBERED_HASHES {
+        hashes.pop_front();
+    }
+}
+
+impl Store {
+    /// The revision below which nothing can be read; -1 if there never was a compaction.
+    pub fn compacted(&self) -> i64 {
+        self.compactor.compacted
+    }
+
+    /// Returns true if etcd would still store `record` after a compaction at `compacted`. Any other record is compacted,
+    /// and only not deleted yet. No later compaction may have been reclaimed.
+    pub fn survives_compaction(&self, record: &Record, compacted: i64) -> bool {
+        let at = record.at;
+        if at.main > compacted {
+            return true;
+        }
+        match self.index.get_at(&record.kv.key, compacted) {
+            Some((live, _)) => live.modified == at,
+            None => at.main == compacted && record.is_tombstone(),
+        }
+    }
+
+    /// The revision of the last compaction whose records are all deleted.
+    pub fn compaction_finished(&self) -> i64 {
+        self.compactor.finished
+    }
+
+    /// Stores the revision of the last finished compaction, if there is one. See [`Store::compaction_finished`].
+    pub fn write_finished(&self, batch: &mut Batch) {
+        let finished = self.compactor.finished;
+        if finished >= 0 {
+            batch.put(Table::Meta, FINISHED, finished.to_be_bytes().to_vec());
+        }
+    }
+
+    /// Returns true while some records that the last compaction made obsolete are not deleted yet.
+    pub fn is_reclaiming(&self) -> bool {
+        self.compaction_finished() < self.compacted()
+    }
+
+    /// Keeps the records that a read at `revision` needs, until the pin is dropped.
+    pub fn pin(&self, revision: i64) -> Pin {
+        self.compactor.pins.pin(revision)
+    }
+
+    /// Invalidates all pins, so that running reads notice that a snapshot replaces the store. Call before the
+    /// replacement.
+    pub fn void_pins(&self) {
+        self.compactor.pins.give_up();
+    }
+
+    /// Compacts at `revision`. Older revisions are rejected from now on, and reclaimed later.
+    pub fn compact(&mut self, batch: &mut Batch, revision: i64) -> Result<(), Error> {
+        if revision <= self.compactor.compacted {
+            return Err(ApiError::Compacted.into());
+        }
+        if revision > self.revision {
+            return Err(ApiError::FutureRev.into());
+        }
+        let newest = self.compactor.jobs.back();
+        debug_assert!(
+            newest.is_none_or(|job| job.revision == self.compacted()),
+            "each compaction continues where the previous one ends"
+        );
+        if newest.is_none() {
+            // Only writes during a compaction enlarge its slices.
+            self.compactor.written = 0;
+        }
+        begin_at(batch, revision);
+        self.compactor.jobs.push_back(Job {
+            revision,
+            previous: self.compactor.compacted,
+            hash: None,
+            begun: false,
+        });
+        self.compactor.compacted = revision;
+        Ok(())
+    }
+
+    /// Returns a scan that computes the hash of the next compaction. etcd stores this hash too.
+    ///
+    /// The scan must run before the compaction is reclaimed, so it delays reclaiming. A caller that needs no hash can
+    /// call [`Store::compact_slice`] at once.
+    pub fn compaction_hash(&self) -> Option<HashScan> {
+        let job = self.compactor.jobs.front()?;
+        // Skip the hash of this compaction if many later compactions are queued: their hashes would evict it before any
+        // client asks for it.
+        let timely = self.compactor.jobs.len() <= REMEMBERED_HASHES;
+        let wanted = job.hash.is_none() && !job.begun && timely;
+        wanted.then(|| HashScan::of_compaction(self, job.revision, job.previous))
+    }
+
+    /// Stores the result of [`Store::compaction_hash`].
+    pub fn compaction_hashed(&mut self, hash: HashKv) {
+        let mut jobs = self.compactor.jobs.iter_mut();
+        if let Some(job) = jobs.find(|job| job.revision == hash.hash_revision) {
+            job.hash = Some(hash);
+        }
+    }
+
+    /// The stored hashes of finished compactions, the newest last.
+    pub fn compaction_hashes(&self) -> impl DoubleEndedIterator<Item = HashKv> {
+        self.compactor.hashes.iter().flatten().copied()
+    }
+
+    /// Stores a result of HashKV, so that a later compaction at that revision reports the same hash, even if its own
+    /// hash is not computed.
+    pub fn hash_answered(&mut self, hash: HashKv) {
+        if !self.compactor.answers.contains(&hash) {
+            remember(&mut self.compactor.answers, hash);
+        }
+    }
+
+    /// Removes some compacted versions, in one short step (a slice). The batch may be written later, but in order with
+    /// the batches of other slices.
+    pub fn compact_slice(&mut self) -> (Batch, Progress) {
+        self.compact_at_most(usize::MAX)
+    }
+
+    /// Reclaims one slice like [`Store::compact_slice`], but deletes at most `records` records.
+    pub fn compact_at_most(&mut self, records: usize) -> (Batch, Progress) {
+        let mut batch = Batch::default();
+        let Some(&job) = self.compactor.jobs.front() else {
+            return (batch, Progress::Done);
+        };
+        let lowest = self.compactor.pins.lowest().unwrap_or(i64::MAX);
+        if self.compactor.is_pinned() {
+            return (batch, Progress::Held);
+        }
+        let target = job.revision.min(lowest);
+        self.compactor.jobs[0].begun = true;
+        // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
+        // load. `FLUSH_BYTES` can end the slice earlier.
+        let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
+        let share = share.clamp(1, MAX_SLICE_FACTOR);
+        // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
+        // otherwise never be deleted.
+        let held = self.release_held(records.min(share * SLICE_RECORDS));
+        if !held.is_empty() {
+            return (held, Progress::More);
+        }
+        if !self.compactor.pending_deletes.is_sealed() {
+            self.free(target, share * SLICE_LEAVES);
+        }
+        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
+        for _ in 0..records.min(share * SLICE_RECORDS) {
+            let Some(at) = self.compactor.pending_deletes.pop() else {
+                break;
+            };
+            self.drop_record(&mut batch, at);
+            if self.compactor.unflushed.bytes >= until {
+                break;
+            }
+        }
+        debug_assert!(
+            batch.writes.len() <= records,
+            "a slice deletes no more records than its caller allows"
+        );
+        let settled = self.compactor.pending_deletes.is_empty();
+        if settled && self.compactor.reclaimed >= job.revision {
+            self.compactor.finish(job);
+            self.write_finished(&mut batch);
+            self.checksums.compact(job.revision);
+        }
+        let progress = match self.compactor.jobs.front() {
+            None => Progress::Done,
+            Some(_) if settled && target == lowest && target <= self.compactor.reclaimed => {
+                Progress::Held
+            }
+            Some(_) => Progress::More,
+        };
+        (batch, progress)
+    }
+
+    /// Removes the versions that are invisible at `target` from up to `leaves` leaves of the index. Their records are
+    /// deleted after the last leaf is done.
+    fn free(&mut self, target: i64, leaves: usize) {
+        let mut freed = Vec::new();
+        let done =
+            target <= self.compactor.reclaimed || self.index.compact(target, leaves, &mut freed);
+        let compactor = &mut self.compactor;
+        for Freed { at, tombstone } in freed {
+            debug_assert!(
+                at.main <= target,
+                "a compaction frees no version after its revision"
+            );
+            match tombstone && !compactor.is_released(at) {
+                true => drop(compactor.held.insert(at)),
+                false => compactor.pending_deletes.add(at),
+            }
+        }
+        if done {
+            compactor.reclaimed = compactor.reclaimed.max(target);
+            compactor.pending_deletes.seal();
+        }
+    }
+}
+
+/// Stores that all revisions before `revision` are compacted. A store that is restored from the tables then has at
+/// least this revision.
+pub fn begin_at(batch: &mut Batch, revision: i64) {
+    batch.put(Table::Meta, COMPACTED, revision.to_be_bytes().to_vec());
+}
+
+fn read(view: &dyn View, key: &'static [u8]) -> tables::Result<Option<i64>> {
+    let Some(value) = view.get(Table::Meta, key)? else {
+        return Ok(None);
+    };
+    match value[..].try_into() {
+        Ok(number) => Ok(Some(i64::from_be_bytes(number))),
+        Err(_) => {
+            let name = String::from_utf8_lossy(key).into_owned();
+            Err(Fault::damaged(name, "the record has a wrong length"))
+        }
+    }
+}
+
+impl Store {
+    /// Returns true if compacted tombstones stay in the tables until the index checkpoint is replaced.
+    pub fn holds_tombstones(&self) -> bool {
+        let last = self.compactor.held.last();
+        last.is_some_and(|at| !self.compactor.is_released(*at))
+    }
+
+    /// Returns true if no compaction runs, but [`Store::release_held`] has tombstones left to delete.
+    pub fn is_releasing(&self) -> bool {
+        !self.is_reclaiming() && self.compactor.is_behind()
+    }
+
+    /// Deletes up to `most` tombstones that no checkpoint needs, but only after the versions that they delete are gone.
+    pub fn release_held(&mut self, most: usize) -> Batch {
+        let mut batch = Batch::default();
+        // Wait for pinned readers: a reader of all records must not see a version and then miss its tombstone.
+        if self.compactor.is_pinned() {
+            return batch;
+        }
+        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
+        while self.compactor.pending_deletes.is_empty()
+            && self.compactor.unflushed.bytes < until
+            && batch.writes.len() < most
+            && let Some(&at) = self.compactor.held.first()
+            && self.compactor.is_released(at)
+        {
+            self.compactor.held.remove(&at);
+            self.drop_record(&mut batch, at);
+        }
+        batch
+    }
+
+    /// Returns true if the engine has to flush before more records are deleted. The bytes of the deletions are only an
+    /// estimate, so their number is limited to `records` too.
+    pub fn take_flush(&mut self, records: usize) -> bool {
+        let unflushed = &mut self.compactor.unflushed;
+        let is_due = unflushed.bytes >= FLUSH_BYTES || unflushed.records >= records as u64;
+        if is_due {
+            *unflushed = Unflushed::default();
+        }
+        is_due
+    }
+
+    fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
+        let previous = std::mem::replace(&mut self.compactor.dropped, at);
+        let loaded = self
+            .sizes
+            .loaded(previous, at, &mut self.compactor.unloaded);
+        self.compactor.unflushed.bytes += loaded;
+        self.compactor.unflushed.records += 1;
+        self.sizes.free(at);
+        batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
+    }
+}
+
+/// Tracks the total size of the stored records, without storing the size of each record.
+///
+/// Sizes are summed over blocks of revisions. Freeing a record subtracts the mean size of its block. The sum is exact
+/// again once the block is empty.
+#[derive(Default)]
+pub(super) struct Sizes {
+    blocks: BTreeMap<i64, Block>,
+    /// The exact sizes of the records over [`LARGE_RECORD_BYTES`]. A mean would hide them among small ones.
+    pub(super) large: BTreeMap<Revision, u64>,
+    records: u64,
+    total: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Block {
+    pub records: u64,
+    pub bytes: u64,
+    /// The size of the largest record that was ever added, but at most [`LARGE_RECORD_BYTES`].
+    pub largest: u64,
+}
+
+const BLOCK_BITS: u32 = 10;
+const LARGE_RECORD_BYTES: usize = 32 << 10;
+
+impl Sizes {
+    pub(super) fn add(&mut self, at: super::Revision, bytes: usize) {
+        let block = self.blocks.entry(at.main >> BLOCK_BITS).or_default();
+        block.records += 1;
+        block.bytes += bytes as u64;
+        block.largest = block.largest.max(bytes.min(LARGE_RECORD_BYTES) as u64);
+        self.records += 1;
+        self.total += bytes as u64;
+        if bytes > LARGE_RECORD_BYTES {
+            self.large.insert(at, bytes as u64);
+        }
+    }
+
+    /// Estimates the bytes that the engine loads to delete the record `at` after the record `previous`: the record
+    /// itself, and at most one page of those between the two. These are assumed to be the largest of their block, because
+    /// large records come in bursts. `unloaded` keeps the most bytes of the block that can still be loaded.
+    fn loaded(&self, previous: Revision, at: Revision, unloaded: &mut u64) -> u64 {
+        let Some(block) = self.blocks.get(&Sizes::number(at.main)) else {
+            return 0;
+        };
+        let page = tables::page_bytes(block.largest);
+        if at < previous || Sizes::number(previous.main) != Sizes::number(at.main) {
+            *unloaded = block.records.saturating_mul(block.largest);
+        }
+        let distance = match at.main.abs_diff(previous.main) {
+            0 => u64::from(at.sub.abs_diff(previous.sub)),
+            revisions => revisions.saturating_mul(block.records.div_ceil(1 << BLOCK_BITS)),
+        };
+        let between = distance.saturating_sub(1).saturating_mul(block.largest);
+        let between = between.min(page).min(*unloaded);
+        *unloaded -= between;
+        let mean = block.bytes / block.records;
+        self.large.get(&at).unwrap_or(&mean) + between
+    }
+
+    pub(super) fn free(&mut self, at: super::Revision) {
+        self.large.remove(&at);
+        let number = at.main >> BLOCK_BITS;
+        if let Some(block) = self.blocks.get_mut(&number) {
+            let mean = block.bytes / block.records;
+            block.bytes -= mean;
+            block.records -= 1;
+            self.records -= 1;
+            self.total -= mean;
+            if block.records == 0 {
+                self.total -= block.bytes;
+                self.blocks.remove(&number);
+            }
+        }
+    }
+
+    /// Returns the number of the block that contains revision `main`. Record sizes are summed per block of revisions.
+    pub(super) fn number(main: i64) -> i64 {
+        main >> BLOCK_BITS
+    }
+
+    /// Returns the first and the last revision of the block of revisions with this `number`.
+    pub(super) fn revisions(number: i64) -> (i64, i64) {
+        (number << BLOCK_BITS, ((number + 1) << BLOCK_BITS) - 1)
+    }
+
+    /// Returns the record counts and sizes of up to `limit` blocks of revisions, starting at block number `from`.
+    pub(super) fn blocks(&self, from: i64, limit: usize) -> impl Iterator<Item = (i64, Block)> {
+        let blocks = self.blocks.range(from..).take(limit);
+        blocks.map(|(number, block)| (*number, *block))
+    }
+
+    pub(super) fn restore(&mut self, number: i64, block: Block) {
+        self.total += block.bytes;
+        self.records += block.records;
+        self.blocks.insert(number, block);
+    }
+
+    pub(super) fn records(&self) -> u64 {
+        self.records
+    }
+
+    pub(super) fn total(&self) -> u64 {
+        self.total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::range::tests::Bench;
+
+    #[test]
+    fn scattered_deletions_end_a_slice_and_ask_for_a_flush() {
+        let mut bench = Bench::new(0);
+        bench.put_all(4000, &[0; 8 << 10]);
+        bench.put((0..4000).step_by(4), b"new");
+        let store = &mut bench.store;
+        let revision = store.revision();
+        store.compact(&mut Batch::default(), revision).unwrap();
+        while store.compact_slice().0.is_empty() {}
+        assert!(store.take_flush(usize::MAX));
+        assert!(!store.take_flush(1));
+        assert!(store.is_reclaiming(), "one slice has deleted all records");
+    }
+
+    #[test]
+    fn partly_reclaimed_compaction_is_not_hashed() {
+        let mut bench = Bench::new(0);
+        bench.put_all(10, b"old");
+        bench.put_all(10, b"new");
+        let store = &mut bench.store;
+        store
+            .compact(&mut Batch::default(), store.revision())
+            .unwrap();
+        assert!(store.compaction_hash().is_some());
+        assert_eq!(store.compact_at_most(1).1, Progress::More);
+        assert!(store.compaction_hash().is_none());
+    }
+
+    #[test]
+    fn many_small_deletions_ask_for_a_flush_by_their_number() {
+        let mut bench = Bench::new(0);
+        bench.put_all(4000, b"old");
+        bench.put_all(4000, b"new");
+        assert_eq!(bench.compact(), Progress::Done);
+        assert!(!bench.store.take_flush(4001));
+        assert!(bench.store.take_flush(4000));
+    }
+
+    #[test]
+    fn a_large_record_counts_in_full_among_small_ones() {
+        let (mut sizes, at) = (Sizes::default(), |sub| Revision { main: 2, sub });
+        (0..127).for_each(|sub| sizes.add(at(sub), 10));
+        sizes.add(at(127), 1 << 20);
+        (0..127).for_each(|sub| sizes.free(at(sub)));
+        assert_eq!(sizes.loaded(at(126), at(127), &mut 0), 1 << 20);
+        sizes.free(at(127));
+        assert!(sizes.large.is_empty());
+    }
+
+    #[test]
+    fn a_burst_of_large_records_counts_in_full_among_small_ones() {
+        let (mut sizes, at) = (Sizes::default(), |main| Revision { main, sub: 0 });
+        (1024..2000).for_each(|main| sizes.add(at(main), 100));
+        (2000..2040).for_each(|main| sizes.add(at(main), 30_000));
+        (1024..2000).for_each(|main| sizes.free(at(main)));
+        let (mut previous, mut unloaded, mut loaded) = (at(1), 0, 0);
+        for main in (2000..2040).step_by(4) {
+            loaded += sizes.loaded(previous, at(main), &mut unloaded);
+            sizes.free(at(main));
+            previous = at(main);
+        }
+        assert!((30 * 30_000..=41 * 30_000).contains(&loaded), "{loaded}");
+    }
+}

@@ -1,0 +1,500 @@
+//! One revision of one key, as it is stored.
+//!
+//! The key of a record is its revision, so the table has all changes in order. The value is the origin of the change,
+//! followed by the encoded `KeyValue`. A deletion stores only the key. The origin is outside the `KeyValue`, because
+//! hashes and clients must see the bytes that etcd would have written.
+
+use bytes::Buf;
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
+use prost::Message;
+use prost::encoding::encode_varint;
+use prost::encoding::encoded_len_varint;
+
+use super::Event;
+use super::Revision;
+use super::index::Version;
+use super::origin;
+use super::origin::Source;
+use kv_api::kvpb::Origin;
+use kv_api::mvccpb::KeyValue;
+use kv_base::Fault;
+use kv_base::tables;
+use kv_base::tables::Budget;
+use kv_base::tables::Table;
+use kv_base::tables::View;
+use kv_base::tables::loader;
+
+const KEY_BYTES: usize = 12;
+
+/// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
+pub const ETCD_KEY_BYTES: usize = 17;
+
+/// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
+pub fn key(at: Revision) -> [u8; KEY_BYTES] {
+    let mut key = [0; KEY_BYTES];
+    key[..8].copy_from_slice(&at.main.to_be_bytes());
+    key[8..].copy_from_slice(&at.sub.to_be_bytes());
+    key
+}
+
+/// The lowest key any record of revision `main` can have.
+pub fn first_key(main: i64) -> [u8; KEY_BYTES] {
+    key(Revision { main, sub: 0 })
+}
+
+/// A stored revision.
+#[derive(Clone, Debug)]
+pub struct Record {
+    pub at: Revision,
+    /// The encoded [`Origin`].
+    pub origin: Bytes,
+    /// The encoded `KeyValue`, byte for byte what etcd stores and hashes.
+    pub encoded: Bytes,
+    pub kv: KeyValue,
+}
+
+impl Record {
+    pub fn parse(key: &[u8], value: Bytes) -> tables::Result<Record> {
+        let at = parse_key(key)?;
+        parse_value(at, value).ok_or_else(|| damaged(at, "the record does not decode"))
+    }
+
+    /// Returns true if this revision deleted the key. A put always has a version.
+    pub fn is_tombstone(&self) -> bool {
+        self.kv.version == 0
+    }
+
+    pub fn version(&self) -> Version {
+        Version {
+            modified: self.at,
+            created: self.kv.create_revision,
+            version: self.kv.version,
+        }
+    }
+
+    /// The stored size in bytes, including the key.
+    pub fn size(&self) -> usize {
+        KEY_BYTES + 2 + self.origin.len() + self.encoded.len()
+    }
+
+    /// The watch event of this change.
+    pub fn into_event(self) -> Event {
+        match self.is_tombstone() {
+            false => Event::put(self.kv),
+            true => Event::delete(KeyValue {
+                key: self.kv.key,
+                mod_revision: self.at.main,
+                ..KeyValue::default()
+            }),
+        }
+    }
+}
+
+/// Continues a hash with a revision in etcd's format: etcd's key for the revision, then the encoded `KeyValue`.
+pub fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 {
+    let mut key = [0; ETCD_KEY_BYTES + 1];
+    key[..8].copy_from_slice(&at.main.to_be_bytes());
+    key[8] = b'_';
+    key[9..ETCD_KEY_BYTES].copy_from_slice(&u64::from(at.sub).to_be_bytes());
+    key[ETCD_KEY_BYTES] = b't';
+    let length = ETCD_KEY_BYTES + usize::from(is_tombstone);
+    crc32c::crc32c_append(crc32c::crc32c_append(hash, &key[..length]), encoded)
+}
+
+/// Reads the encoded `KeyValue` of a version that is known to exist.
+pub fn load(view: &dyn View, at: Revision) -> tables::Result<Bytes> {
+    load_parts(view, at).map(|(_, encoded)| encoded)
+}
+
+/// Reads the origin of a version that is known to exist.
+pub(super) fn load_origin(view: &dyn View, at: Revision) -> tables::Result<Origin> {
+    decode_origin(at, &load_parts(view, at)?.0)
+}
+
+/// Reads the origin of the first record in the revisions `from..=last`.
+pub(super) fn first_origin(
+    view: &dyn View,
+    from: i64,
+    last: i64,
+) -> tables::Result<Option<Origin>> {
+    let mut pages = Pages::new(from, last);
+    pages.limit = 1;
+    let first = pages.read(view)?.unwrap_or_default().into_iter().next();
+    let origin = first.map(|record| decode_origin(record.at, &record.origin));
+    origin.transpose()
+}
+
+fn decode_origin(at: Revision, stored: &[u8]) -> tables::Result<Origin> {
+    origin::decode(stored).ok_or_else(|| damaged(at, "the origin does not decode"))
+}
+
+fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
+    let record = view.get(Table::Revisions, &key(at));
+    let record = record.map_err(|fault| match fault {
+        Fault::Damaged { reason, .. } => damaged(at, &reason),
+        fault => fault,
+    });
+    let Some(record) = record? else {
+        return Err(damaged(at, "the record is missing"));
+    };
+    let parts = split(record).filter(|(_, encoded)| !encoded.is_empty());
+    parts.ok_or_else(|| damaged(at, "the record does not decode"))
+}
+
+/// Decodes a `KeyValue` that [`load`] has read. Invalid bytes are reported as damage of the record at revision `at`.
+pub fn decode(at: Revision, encoded: Bytes) -> tables::Result<KeyValue> {
+    KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
+}
+
+fn parse_key(key: &[u8]) -> tables::Result<Revision> {
+    let (main, sub) = key.split_at_checked(8).unwrap_or_default();
+    match (main.try_into(), sub.try_into()) {
+        (Ok(main), Ok(sub)) => Ok(Revision {
+            main: i64::from_be_bytes(main),
+            sub: u32::from_be_bytes(sub),
+        }),
+        _ => Err(Fault::damaged(
+            "revisions",
+            format!("a record has a key of {} bytes", key.len()),
+        )),
+    }
+}
+
+/// The encoded `KeyValue` of a record, which follows the origin.
+pub fn encoded(record: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = record.split_first_chunk::<2>()?;
+    rest.get(usize::from(u16::from_le_bytes(*length))..)
+}
+
+/// Splits a record into its origin and its encoded `KeyValue`.
+fn split(mut record: Bytes) -> Option<(Bytes, Bytes)> {
+    let encoded = record.split_off(record.len() - encoded(&record)?.len());
+    record.advance(2);
+    Some((record, encoded))
+}
+
+fn parse_value(at: Revision, value: Bytes) -> Option<Record> {
+    let (origin, encoded) = split(value)?;
+    let kv = KeyValue::decode(encoded.clone()).ok()?;
+    let whole = kv.version == 0 || kv.mod_revision == at.main;
+    (whole && !kv.key.is_empty()).then_some(Record {
+        at,
+        origin,
+        encoded,
+        kv,
+    })
+}
+
+fn damaged(at: Revision, reason: &str) -> Fault {
+    Fault::damaged(format!("revision {}.{}", at.main, at.sub), reason)
+}
+
+/// Encodes the records of one transaction, which all have one origin.
+pub struct Encoder {
+    origin: Vec<u8>,
+    /// The buffer for the next tombstones. Tombstones share buffers, because one transaction may delete millions of
+    /// keys.
+    tombstones: BytesMut,
+}
+
+/// The buffers for tombstones double in size, up to this many bytes.
+const TOMBSTONE_BUFFER_BYTES: usize = 64 << 10;
+
+impl Encoder {
+    pub fn new<'a>(source: impl Into<Source<'a>>) -> Encoder {
+        Encoder {
+            origin: origin::encode(source.into()),
+            tombstones: BytesMut::new(),
+        }
+    }
+
+    /// Encodes a put; the returned `KeyValue` shares the record's bytes.
+    pub fn put(&self, key: &[u8], version: Version, value: &[u8], lease: i64) -> (Bytes, KeyValue) {
+        let room = self.origin.len() + key.len() + value.len() + 64;
+        let mut record = Vec::with_capacity(room);
+        record.extend_from_slice(&self.origin);
+        let (key_at, value_at) = put_kv(&mut record, key, version, value, lease);
+        let record = Bytes::from(record);
+        let kv = KeyValue {
+            key: record.slice(key_at..key_at + key.len()),
+            create_revision: version.created,
+            mod_revision: version.modified.main,
+            version: version.version,
+            value: record.slice(value_at..value_at + value.len()),
+            lease,
+        };
+        (record, kv)
+    }
+
+    /// Encodes the record of a put or a deletion that is copied from another cluster.
+    pub fn stored(&self, kv: &KeyValue) -> Bytes {
+        let mut record = Vec::with_capacity(self.origin.len() + kv.encoded_len());
+        record.extend_from_slice(&self.origin);
+        kv.encode_raw(&mut record);
+        record.into()
+    }
+
+    /// Encodes a deletion; the returned `KeyValue` is what its event shows.
+    pub fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
+        let bytes = self.origin.len() + key.len() + 8;
+        if self.tombstones.capacity() < bytes {
+            let ahead = bytes.saturating_mul(at.sub as usize);
+            self.tombstones = BytesMut::with_capacity(bytes + ahead.min(TOMBSTONE_BUFFER_BYTES));
+        }
+        self.tombstones.extend_from_slice(&self.origin);
+        put_bytes(&mut self.tombstones, 1, key);
+        let record = self.tombstones.split().freeze();
+        let kv = KeyValue {
+            key: record.slice(record.len() - key.len()..),
+            mod_revision: at.main,
+            ..KeyValue::default()
+        };
+        (record, kv)
+    }
+}
+
+/// Appends the fields of a `KeyValue` and returns where the key and the value start.
+pub(super) fn put_kv(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    version: Version,
+    value: &[u8],
+    lease: i64,
+) -> (usize, usize) {
+    put_bytes(out, 1, key);
+    let key_at = out.len() - key.len();
+    put_int(out, 2, version.created);
+    put_int(out, 3, version.modified.main);
+    put_int(out, 4, version.version);
+    put_bytes(out, 5, value);
+    let value_at = out.len() - value.len();
+    put_int(out, 6, lease);
+    (key_at, value_at)
+}
+
+/// Returns the encoded size of a `KeyValue`, as [`put_kv`] writes it.
+pub(super) fn kv_len(key: &[u8], version: Version, value: &[u8], lease: i64) -> usize {
+    let bytes = |content: &[u8]| match content.len() {
+        0 => 0,
+        length => 1 + encoded_len_varint(length as u64) + length,
+    };
+    let int = |value: i64| match value {
+        0 => 0,
+        value => 1 + encoded_len_varint(value as u64),
+    };
+    let ints = int(version.created) + int(version.modified.main) + int(version.version);
+    bytes(key) + ints + bytes(value) + int(lease)
+}
+
+/// Appends a `bytes` field. Empty fields are left out, as in proto3.
+fn put_bytes(out: &mut impl BufMut, field: u32, content: &[u8]) {
+    if !content.is_empty() {
+        encode_varint(u64::from(field << 3 | 2), out);
+        encode_varint(content.len() as u64, out);
+        out.put_slice(content);
+    }
+}
+
+pub(super) fn put_int(out: &mut Vec<u8>, field: u32, value: i64) {
+    if value != 0 {
+        encode_varint(u64::from(field << 3), out);
+        encode_varint(value as u64, out);
+    }
+}
+
+/// The tables, and the function that reads their pages of records during a restore.
+pub type Loader<'a> = loader::Loader<'a, Vec<Record>>;
+
+/// Reads the stored revisions of `[from, to)` in order, a page at a time.
+pub struct Pages {
+    next: Option<Vec<u8>>,
+    to: [u8; KEY_BYTES],
+    limit: usize,
+}
+
+/// The maximum number of records and bytes that [`Pages`] reads at a time.
+const PAGE_RECORDS: usize = 1024;
+const PAGE_BYTES: usize = 1 << 20;
+
+impl Pages {
+    /// Reads revisions `from..=last`.
+    pub fn new(from: i64, last: i64) -> Pages {
+        Pages {
+            next: Some(first_key(from.max(0)).to_vec()),
+            // A read to the end includes a key that damage has made negative, so that its checksum fails.
+            to: last
+                .checked_add(1)
+                .map_or([u8::MAX; KEY_BYTES], |end| first_key(end.max(0))),
+            limit: 32,
+        }
+    }
+
+    /// Reads the next page of records; `None` at the end.
+    pub fn read(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Record>>> {
+        let Some(from) = self.next.take() else {
+            return Ok(None);
+        };
+        let budget = Budget {
+            pairs: self.limit,
+            bytes: PAGE_BYTES,
+        };
+        let pairs = view.scan_page(Table::Revisions, &from, Some(&self.to), budget)?;
+        self.next = budget.next_after(&pairs);
+        self.limit = (self.limit * 2).min(PAGE_RECORDS);
+        let records = pairs
+            .into_iter()
+            .map(|(key, value)| Record::parse(&key, value));
+        records.collect::<tables::Result<Vec<_>>>().map(Some)
+    }
+
+    /// Passes each page to `take`, in order. `loader` decides which thread reads the pages.
+    pub fn each(
+        mut self,
+        loader: Loader<'_>,
+        mut take: impl FnMut(Vec<Record>),
+    ) -> tables::Result<()> {
+        let view = loader.view;
+        (loader.for_each)(&mut || self.read(view), &mut take)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv_base::tables::Batch;
+    use kv_base::tables::Engine;
+    use kv_storage::engine::memory::Memory;
+    use kv_storage::prefetch;
+
+    #[test]
+    fn a_record_holds_the_bytes_prost_would_write() {
+        let origin = Origin {
+            user: "root".into(),
+            wall_time_ms: 7,
+            ..Origin::default()
+        };
+        let at = Revision { main: 300, sub: 2 };
+        let cases: [(&[u8], &[u8], i64); 4] = [
+            (b"key", b"value", 0),
+            (b"k", b"", 5),
+            (&[0xff; 200], &[1; 300], -1),
+            (b"a", b"b", i64::MAX),
+        ];
+        for (key_bytes, value, lease) in cases {
+            let version = Version {
+                modified: at,
+                created: 2,
+                version: 17,
+            };
+            let (bytes, kv) = Encoder::new(&origin).put(key_bytes, version, value, lease);
+            let record = Record::parse(&key(at), bytes).expect("readable");
+            assert_eq!(record.kv, kv);
+            assert_eq!(record.encoded, kv.encode_to_vec());
+            assert_eq!(origin::decode(&record.origin).as_ref(), Some(&origin));
+            assert_eq!(
+                (kv.key.as_ref(), kv.value.as_ref(), kv.lease),
+                (key_bytes, value, lease)
+            );
+            assert!(!record.is_tombstone());
+        }
+    }
+
+    /// Reads all records of `tables`, and returns their revisions.
+    fn each_of(tables: &Memory) -> tables::Result<Vec<i64>> {
+        let mut seen = Vec::new();
+        let take = |page: Vec<Record>| seen.extend(page.iter().map(|record| record.at.main));
+        Pages::new(0, i64::MAX)
+            .each(prefetch::loader(tables), take)
+            .map(|()| seen)
+    }
+
+    #[test]
+    fn pages_read_ahead_come_in_order_and_damage_ends_them() {
+        // Write enough records that reading them starts the prefetch thread.
+        const LAST: i64 = 20_000;
+        let (tables, mut batch) = (Memory::new(), Batch::default());
+        let mut encoder = Encoder::new(&Origin::default());
+        for main in 1..=LAST {
+            let at = Revision { main, sub: 0 };
+            let (bytes, _) = encoder.tombstone(b"k", at);
+            batch.put(Table::Revisions, key(at).to_vec(), bytes);
+        }
+        tables.commit(&batch).expect("memory takes it");
+        let all: Vec<i64> = (1..=LAST).collect();
+        assert_eq!(each_of(&tables).expect("readable"), all);
+
+        let mut damage = Batch::default();
+        let at = Revision {
+            main: LAST - 3000,
+            sub: 0,
+        };
+        damage.put(Table::Revisions, key(at).to_vec(), Bytes::new());
+        tables.commit(&damage).expect("memory takes it");
+        assert!(each_of(&tables).is_err());
+    }
+
+    #[test]
+    fn pages_are_bounded_in_bytes_after_short_records() {
+        const SHORT: i64 = 2000;
+        const LONG: i64 = 50;
+        let (tables, mut batch) = (Memory::new(), Batch::default());
+        let encoder = Encoder::new(&Origin::default());
+        for main in 1..=SHORT + LONG {
+            let at = Revision { main, sub: 0 };
+            let version = Version {
+                modified: at,
+                created: main,
+                version: 1,
+            };
+            let value = vec![b'v'; if main > SHORT { PAGE_BYTES } else { 10 }];
+            let (bytes, _) = encoder.put(b"k", version, &value, 0);
+            batch.put(Table::Revisions, key(at).to_vec(), bytes);
+        }
+        tables.commit(&batch).expect("memory takes it");
+        let (mut pages, mut records) = (Pages::new(0, i64::MAX), 0);
+        while let Some(page) = pages.read(&tables).expect("readable") {
+            let bytes: usize = page.iter().map(Record::size).sum();
+            assert!(bytes < 3 * PAGE_BYTES, "{bytes} bytes");
+            records += page.len() as i64;
+        }
+        assert_eq!(records, SHORT + LONG);
+    }
+
+    #[test]
+    fn a_tombstone_is_the_key_alone() {
+        let at = Revision { main: 9, sub: 1 };
+        let (bytes, kv) = Encoder::new(&Origin::default()).tombstone(b"gone", at);
+        assert_eq!((kv.key.as_ref(), kv.mod_revision), (b"gone".as_ref(), 9));
+        let record = Record::parse(&key(at), bytes).expect("readable");
+        assert!(record.is_tombstone());
+        assert_eq!(record.encoded.as_ref(), b"\x0a\x04gone");
+        let etcd = b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\x01t\x0a\x04gone";
+        assert_eq!(hash(0, at, true, &record.encoded), crc32c::crc32c(etcd));
+    }
+
+    #[test]
+    fn tombstones_of_a_transaction_share_buffers() {
+        let mut encoder = Encoder::new(&Origin::default());
+        let tombstones = (0..10_000).map(|sub| {
+            let key = format!("key {sub}");
+            let (record, kv) = encoder.tombstone(key.as_bytes(), Revision { main: 2, sub });
+            assert_eq!(kv.key, key);
+            record
+        });
+        let records: Vec<Bytes> = tombstones.collect();
+        let buffers = records.chunk_by(|a, b| a.as_ptr_range().end == b.as_ptr());
+        assert!(buffers.count() < 30);
+    }
+
+    #[test]
+    fn a_damage_error_names_the_revision() {
+        let at = Revision { main: 2, sub: 0 };
+        for value in [&b""[..], b"\x05\0abc", b"\0\0\xff\xff", b"\0\0"] {
+            let error = Record::parse(&key(at), Bytes::copy_from_slice(value)).unwrap_err();
+            assert!(error.to_string().contains("revision 2.0"), "{error}");
+        }
+        assert!(Record::parse(b"short", Bytes::new()).is_err());
+    }
+}

@@ -1,0 +1,674 @@
+//! Transactions: comparisons that select one of two branches. They can be nested, and create one revision at most.
+//!
+//! The branches are chosen, and all their operations checked, on the state before the transaction. Only then does the
+//! first change happen, and nothing fails after it.
+//!
+//! A short request can take much time and memory. These measures limit that:
+//!
+//! | measure | counts | limits |
+//! |---|---|---|
+//! | [`cost`] | bytes that are written | the database: the quota |
+//! | [`kept`] | stored values that are written again | proposals that are not applied yet |
+//! | [`weight`] | values that have to be in memory, and ranges | a log entry |
+//! | [`Store::is_heavy`] | the same, and keys that are compared | transactions that run at the same time |
+//! | `Decision::left` | keys that are compared | the transaction, in the same way on all members |
+//!
+//! [`Values`] limits the stored values of a transaction, also in the same way on all members.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::mem;
+use std::ops::ControlFlow;
+
+use super::Revision;
+use super::Store;
+use super::index::Version;
+use super::put_cost;
+use super::range;
+use super::range::RangeScan;
+use super::range::header;
+use super::store::Change;
+use super::store::Leases;
+use super::store::check_delete;
+use super::store::check_put;
+use super::values::Values;
+use kv_api::KeyRange;
+use kv_api::KeyRanges;
+use kv_api::error::ApiError;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::DeleteRangeResponse;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::PutResponse;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::ResponseOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::response_op::Response;
+use kv_api::kvpb::Origin;
+use kv_api::mvccpb::KeyValue;
+use kv_api::ranges::first_within;
+use kv_api::txn::MAX_DEPTH;
+use kv_base::metrics;
+use kv_base::tables::Batch;
+
+/// How many keys one transaction may compare. That many lock the state machine for 3 ms. All members must reject the
+/// same transactions, so never change this number.
+const MAX_COMPARED_KEYS: usize = 100_000;
+
+/// The highest sum of [`weight`]s in a log entry. Starting that many ranges locks the state machine for 2 ms.
+pub const ENTRY_WEIGHT: usize = 1024;
+
+/// The cost of one stored value that a transaction needs in memory, in the units of [`weight`], where one range read
+/// costs 1. A value costs more because it can be as long as a request.
+const VALUE_WEIGHT: usize = 8;
+
+/// The cost of comparing the revisions or versions of a range. Even an empty range costs this much, because queued
+/// writes can fill it with `MAX_COMPARED_KEYS` keys before the transaction is applied.
+const RANGE_WEIGHT: usize = 32;
+
+/// A transaction counts as heavy if its [`weight`] is at least this, or if it compares more than `LIGHT_KEYS` keys,
+/// which takes 30 µs. The number of heavy transactions that run at the same time is limited.
+const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
+const LIGHT_KEYS: u64 = 1000;
+
+/// The limit for [`reading_parts`], unless `--max-txn-ops` allows more. They need no permission to write, and every
+/// member runs them in one step under the store's lock.
+const MAX_READING_PARTS: usize = 8192;
+
+/// Counts the comparisons, ranges and nested transactions on all levels.
+fn reading_parts(request: &TxnRequest) -> usize {
+    let ops = branches(request).map(|op| match &op.request {
+        Some(Request::RequestRange(_)) => 1,
+        Some(Request::RequestTxn(txn)) => 1 + reading_parts(txn),
+        _ => 0,
+    });
+    request.compare.len() + ops.sum::<usize>()
+}
+
+/// Validates a transaction without reading the store: its sizes, its keys, and that no key is written twice.
+pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
+    check_ops(request, max_ops, 0)?;
+    if reading_parts(request) > MAX_READING_PARTS.max(max_ops.saturating_mul(3)) {
+        return Err(ApiError::TooManyOps);
+    }
+    check_writes(&request.success)?;
+    check_writes(&request.failure)?;
+    Ok(())
+}
+
+/// Checks the number and depth of operations. The limit on their number applies to the sum over the levels of nesting.
+/// The depth is limited because a deeper transaction could not be decoded from the log.
+fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApiError> {
+    if depth > MAX_DEPTH {
+        return Err(ApiError::TooManyOps);
+    }
+    let lists = [
+        request.compare.len(),
+        request.success.len(),
+        request.failure.len(),
+    ];
+    let most = lists.into_iter().max().unwrap_or(0);
+    let left = max_ops.checked_sub(most).ok_or(ApiError::TooManyOps)?;
+    if request.compare.iter().any(|compare| compare.key.is_empty()) {
+        return Err(ApiError::EmptyKey);
+    }
+    for op in request.success.iter().chain(&request.failure) {
+        match &op.request {
+            Some(Request::RequestRange(request)) => range::check(request)?,
+            Some(Request::RequestPut(request)) => check_put(request)?,
+            Some(Request::RequestDeleteRange(request)) => check_delete(request)?,
+            Some(Request::RequestTxn(request)) => check_ops(request, left, depth + 1)?,
+            // etcd returns this error for an empty operation.
+            None => return Err(ApiError::KeyNotFound),
+        }
+    }
+    Ok(())
+}
+
+/// The keys that one list of operations puts and deletes, including its nested transactions.
+#[derive(Default)]
+struct Written<'a> {
+    puts: BTreeSet<&'a [u8]>,
+    deletes: KeyRanges,
+}
+
+impl<'a> Written<'a> {
+    fn put(&mut self, key: &'a [u8]) -> Result<(), ApiError> {
+        match self.deletes.contains(key) || !self.puts.insert(key) {
+            true => Err(ApiError::DuplicateKey),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns true if any key of `puts` is already put or deleted.
+    fn meets(&self, puts: &BTreeSet<&'a [u8]>) -> bool {
+        let (mut few, mut many) = (&self.puts, puts);
+        if few.len() > many.len() {
+            mem::swap(&mut few, &mut many);
+        }
+        few.iter().any(|key| many.contains(key)) || self.deletes.meet(puts)
+    }
+
+    /// Merges `other` into this set. Adds the smaller set to the larger, so that a deeply nested key moves only a few
+    /// times.
+    fn join(&mut self, mut other: Written<'a>) {
+        if self.puts.len() < other.puts.len() {
+            mem::swap(&mut self.puts, &mut other.puts);
+        }
+        self.puts.extend(other.puts);
+        self.deletes.join(other.deletes);
+    }
+}
+
+/// Rejects a list in which one key is put twice, or put and deleted.
+///
+/// The two branches of a nested transaction exclude each other, so they may put the same key. A nested put is checked
+/// against earlier nested writes and this list's own operations. It is not checked against deletions in later nested
+/// transactions, which simply run after it.
+fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
+    let mut written = Written::default();
+    for op in ops {
+        // As in etcd, a deletion with `range_end` `"\0"` conflicts with no put: etcd compares it like any other
+        // interval, and that interval is empty. etcd's clients depend on this.
+        if let Some(Request::RequestDeleteRange(delete)) = &op.request
+            && delete.range_end != [0]
+        {
+            let range = KeyRange::new(&delete.key, &delete.range_end);
+            written.deletes.add(range);
+        }
+    }
+    for op in ops {
+        if let Some(Request::RequestTxn(txn)) = &op.request {
+            let mut nested = check_writes(&txn.success)?;
+            nested.join(check_writes(&txn.failure)?);
+            if written.meets(&nested.puts) {
+                return Err(ApiError::DuplicateKey);
+            }
+            written.join(nested);
+        }
+    }
+    for op in ops {
+        if let Some(Request::RequestPut(put)) = &op.request {
+            written.put(&put.key)?;
+        }
+    }
+    Ok(written)
+}
+
+fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+    request.success.iter().chain(&request.failure)
+}
+
+/// Returns true if the transaction can be answered without the log. Always false if it contains a nested transaction.
+pub fn is_read_only(request: &TxnRequest) -> bool {
+    branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
+}
+
+/// Returns true if the transaction or a nested one contains a deletion that `matches`.
+pub fn has_deletion(request: &TxnRequest, matches: fn(&DeleteRangeRequest) -> bool) -> bool {
+    branches(request).any(|op| match &op.request {
+        Some(Request::RequestDeleteRange(deletion)) => matches(deletion),
+        Some(Request::RequestTxn(txn)) => has_deletion(txn, matches),
+        _ => false,
+    })
+}
+
+/// Returns true if a read-only transaction may be served from local state: all its ranges must be serializable. A
+/// transaction without ranges is linearizable.
+pub fn is_serializable(request: &TxnRequest) -> bool {
+    let serializable = |op: &RequestOp| match &op.request {
+        Some(Request::RequestRange(range)) => range.serializable,
+        _ => false,
+    };
+    branches(request).next().is_some() && branches(request).all(serializable)
+}
+
+/// The bytes that a transaction may add: those of its more expensive branch.
+pub fn cost(request: &TxnRequest) -> u64 {
+    sum_puts(request, put_cost)
+}
+
+/// Returns how many puts with `ignore_value` a transaction may run. Each of them writes a stored value again.
+pub fn kept(request: &TxnRequest) -> u64 {
+    sum_puts(request, |put| u64::from(put.ignore_value))
+}
+
+/// Sums `each` over the puts of each branch, and returns the higher sum.
+pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
+    let sum = |ops: &[RequestOp]| -> u64 {
+        ops.iter()
+            .map(|op| match &op.request {
+                Some(Request::RequestPut(put)) => each(put),
+                Some(Request::RequestTxn(txn)) => sum_puts(txn, each),
+                _ => 0,
+            })
+            .sum()
+    };
+    sum(&request.success).max(sum(&request.failure))
+}
+
+/// Estimates the work of a transaction from its range reads and the stored values that it needs. The transactions in
+/// one log entry may total [`ENTRY_WEIGHT`]. A comparison of the values of a key range costs that whole amount.
+pub fn weight(request: &TxnRequest) -> usize {
+    let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
+        (true, false) => ENTRY_WEIGHT,
+        (true, true) => VALUE_WEIGHT,
+        (false, false) => RANGE_WEIGHT,
+        (false, true) => 0,
+    };
+    let ops = branches(request).map(|op| match &op.request {
+        Some(Request::RequestPut(put)) => put_weight(put),
+        Some(Request::RequestTxn(txn)) => weight(txn),
+        _ => 1,
+    });
+    request.compare.iter().map(compare).chain(ops).sum()
+}
+
+/// Estimates the work of a put that reads its key's previous value, in the units of [`weight`]. Any other put costs 0.
+pub fn put_weight(request: &PutRequest) -> usize {
+    let values = stored_by_put(request).into_iter().count();
+    usize::from(request.prev_kv) + values * VALUE_WEIGHT
+}
+
+/// Returns the key ranges whose stored values may affect the outcome of a transaction, as `(key, range_end)`. Includes
+/// all branches, because an earlier command of the same log entry may change which branches are taken.
+pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
+    let compared = request.compare.iter().filter(|it| compares_stored(it));
+    let mut ranges: Vec<_> = compared
+        .map(|it| (&it.key[..], &it.range_end[..]))
+        .collect();
+    for op in branches(request) {
+        match &op.request {
+            Some(Request::RequestPut(put)) => ranges.extend(stored_by_put(put)),
+            Some(Request::RequestTxn(txn)) => ranges.extend(stored(txn)),
+            _ => {}
+        }
+    }
+    ranges
+}
+
+/// Returns the key of a put if the put needs its stored value or lease: see [`stored`].
+pub fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
+    let reuses = request.ignore_value || request.ignore_lease;
+    reuses.then_some((&request.key, &[]))
+}
+
+/// Returns true if a comparison needs the key's value or lease, which the index does not hold.
+fn compares_stored(compare: &Compare) -> bool {
+    matches!(
+        compare.target(),
+        CompareTarget::Value | CompareTarget::Lease
+    )
+}
+
+/// A response that still has placeholders for the results of its range reads: see [`Store::take_ranges`]. The
+/// placeholder for previous values is a default `KeyValue`.
+pub trait Fill {
+    /// Replaces the placeholders in this response with the results of its range reads, in order.
+    fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>);
+}
+
+impl Fill for PutResponse {
+    fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>) {
+        if self.prev_kv.is_some() {
+            self.prev_kv = found.next().and_then(|mut found| found.kvs.pop());
+        }
+    }
+}
+
+impl Fill for DeleteRangeResponse {
+    fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>) {
+        if !self.prev_kvs.is_empty() {
+            self.prev_kvs = found.next().unwrap_or_default().kvs;
+        }
+    }
+}
+
+impl Fill for TxnResponse {
+    fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>) {
+        for op in self.responses.iter_mut().flat_map(|op| &mut op.response) {
+            match op {
+                Response::ResponseRange(range) => *range = found.next().unwrap_or_default(),
+                Response::ResponsePut(put) => put.fill(found),
+                Response::ResponseDeleteRange(delete) => delete.fill(found),
+                Response::ResponseTxn(txn) => txn.fill(found),
+            }
+        }
+    }
+}
+
+/// The branch that a transaction takes, and the branches of the transactions nested in it.
+struct Path {
+    succeeded: bool,
+    nested: Vec<Path>,
+}
+
+/// Finds the branches that a transaction takes, and checks whether the operations there can run.
+struct Decision<'a> {
+    store: &'a Store,
+    /// The revision that all comparisons see.
+    revision: i64,
+    leases: &'a Leases<'a>,
+    values: Option<&'a Values>,
+    /// How many more keys the transaction may compare before it is rejected.
+    left: usize,
+    /// The key ranges that the transaction's earlier operations will delete, and the keys in those ranges that they
+    /// will put again.
+    deleted: KeyRanges,
+    restored: BTreeSet<&'a [u8]>,
+}
+
+impl<'a> Decision<'a> {
+    fn path(&mut self, request: &'a TxnRequest) -> Result<Path, ApiError> {
+        let mut succeeded = true;
+        for compare in &request.compare {
+            succeeded = succeeded && self.holds(compare)?;
+        }
+        let mut nested = Vec::new();
+        for op in branch(request, succeeded) {
+            match &op.request {
+                Some(Request::RequestRange(range)) => self.store.may_read(range)?,
+                Some(Request::RequestPut(put)) => self.check_put(put)?,
+                Some(Request::RequestDeleteRange(delete)) => {
+                    self.delete(KeyRange::new(&delete.key, &delete.range_end));
+                }
+                Some(Request::RequestTxn(request)) => nested.push(self.path(request)?),
+                None => return Err(ApiError::KeyNotFound),
+            }
+        }
+        Ok(Path { succeeded, nested })
+    }
+
+    /// Returns true if every key in the range of `compare` satisfies it.
+    fn holds(&mut self, compare: &Compare) -> Result<bool, ApiError> {
+        let range = KeyRange::new(&compare.key, &compare.range_end);
+        let is_stored = compares_stored(compare);
+        let (mut any, mut holds) = (false, true);
+        let mut visit = |key: &[u8], version: Version, _| {
+            any = true;
+            self.left = self.left.saturating_sub(1);
+            holds = match is_stored {
+                true => satisfies(
+                    self.store.value(self.values, key, version.modified),
+                    compare,
+                ),
+                false => {
+                    let kv = KeyValue {
+                        create_revision: version.created,
+                        mod_revision: version.modified.main,
+                        version: version.version,
+                        ..KeyValue::default()
+                    };
+                    satisfies(&kv, compare)
+                }
+            };
+            match holds && self.left > 0 {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        };
+        let index = &self.store.index;
+        index.walk(&range, self.revision, &mut visit);
+        match any {
+            _ if self.left == 0 => Err(ApiError::TooManyOps),
+            true => Ok(holds),
+            // A missing key has no value, so it does not even satisfy "not equal".
+            false if compare.target == CompareTarget::Value as i32 => Ok(false),
+            false => Ok(satisfies(&KeyValue::default(), compare)),
+        }
+    }
+
+    fn check_put(&mut self, request: &'a PutRequest) -> Result<(), ApiError> {
+        self.store.may_put(request, self.leases)?;
+        if self.deleted.contains(&request.key) {
+            let is_missing = self.restored.insert(&request.key);
+            // An earlier operation of this transaction has deleted the key. etcd does not check this, and crashes.
+            if is_missing && (request.ignore_value || request.ignore_lease) {
+                return Err(ApiError::KeyNotFound);
+            }
+        }
+        Ok(())
+    }
+
+    fn delete(&mut self, range: KeyRange) {
+        if range.is_empty() {
+            return;
+        }
+        while let Some(key) = first_within(&self.restored, &range.start, &range.end) {
+            self.restored.remove(key);
+        }
+        self.deleted.add(range);
+    }
+}
+
+fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
+    match succeeded {
+        true => &request.success,
+        false => &request.failure,
+    }
+}
+
+impl Store {
+    /// Runs a transaction that has passed [`check`].
+    pub fn txn(
+        &mut self,
+        batch: &mut Batch,
+        request: &TxnRequest,
+        leases: &Leases<'_>,
+        origin: &Origin,
+        values: Option<&Values>,
+    ) -> Result<TxnResponse, ApiError> {
+        let path = self.decide(request, self.revision, leases, values)?;
+        let (revision, writes) = (self.revision, batch.writes.len());
+        let mut change = self.begin(origin);
+        let mut response = self.change(batch, &mut change, request, &path, values);
+        metrics::TXNS.inc_by(u64::from(response.responses.len() > 1));
+        self.commit(change);
+        debug_assert_eq!(
+            self.revision - revision,
+            i64::from(batch.writes.len() > writes),
+            "a transaction takes one revision if it writes, and otherwise none"
+        );
+        response.header = header(self.revision());
+        Ok(response)
+    }
+
+    /// Returns true if a transaction may take as long as thousands of puts.
+    pub fn is_heavy(&self, request: &TxnRequest) -> bool {
+        weight(request) >= HEAVY_WEIGHT || self.take_compared(request, LIGHT_KEYS).is_none()
+    }
+
+    /// Subtracts the number of keys that a transaction compares from `left`. Returns `None` if they exceed `left`.
+    fn take_compared(&self, request: &TxnRequest, mut left: u64) -> Option<u64> {
+        for Compare { key, range_end, .. } in &request.compare {
+            let keys = match &range_end[..] {
+                [] => 1,
+                _ => self
+                    .index
+                    .count(&KeyRange::new(key, range_end), self.revision),
+            };
+            left = left.checked_sub(keys)?;
+        }
+        for op in branches(request) {
+            if let Some(Request::RequestTxn(txn)) = &op.request {
+                left = self.take_compared(txn, left)?;
+            }
+        }
+        Some(left)
+    }
+
+    /// An upper bound for the number of keys that a deletion would delete now.
+    pub fn deleted_by(&self, request: &DeleteRangeRequest) -> u64 {
+        if request.range_end.is_empty() {
+            return 1;
+        }
+        let range = KeyRange::new(&request.key, &request.range_end);
+        self.index.count(&range, self.revision)
+    }
+
+    /// An upper bound for the number of existing keys that a transaction would delete now.
+    pub fn deleted_by_txn(&self, request: &TxnRequest) -> u64 {
+        let keys = |op: &RequestOp| match &op.request {
+            Some(Request::RequestDeleteRange(delete)) => self.deleted_by(delete),
+            Some(Request::RequestTxn(txn)) => self.deleted_by_txn(txn),
+            _ => 0,
+        };
+        let sum = |ops: &[RequestOp]| ops.iter().map(keys).sum::<u64>();
+        let most = sum(&request.success).max(sum(&request.failure));
+        most.min(self.live_keys())
+    }
+
+    /// Begins a read-only transaction at the revision of `values`. The response still lacks the results of its ranges.
+    /// Returns `None` if a snapshot has replaced the store since `values` were collected.
+    pub fn read_txn(
+        &self,
+        request: &TxnRequest,
+        mut values: Values,
+    ) -> Result<Option<(TxnResponse, Vec<RangeScan>)>, Error> {
+        if values.pin.is_void() {
+            return Ok(None);
+        }
+        if let Some((_, refusal)) = values.take_refused().pop_first() {
+            return Err(refusal);
+        }
+        let revision = values.revision;
+        let path = self.decide(request, revision, &|_| false, Some(&values))?;
+        let (mut ranges, mut responses, mut copied) = (Vec::new(), Vec::new(), 0);
+        for op in branch(request, path.succeeded) {
+            let Some(Request::RequestRange(range)) = &op.request else {
+                return Err(ApiError::KeyNotFound.into());
+            };
+            let scan =
+                RangeScan::start_before(self, range, Revision::after(revision), copied, true)?;
+            copied += scan.bytes();
+            ranges.push(scan);
+            responses.push(ResponseOp {
+                response: Some(Response::ResponseRange(RangeResponse::default())),
+            });
+        }
+        metrics::TXNS.inc_by(u64::from(ranges.len() > 1));
+        let response = TxnResponse {
+            header: header(revision),
+            succeeded: path.succeeded,
+            responses,
+        };
+        Ok(Some((response, ranges)))
+    }
+
+    fn decide(
+        &self,
+        request: &TxnRequest,
+        revision: i64,
+        leases: &Leases<'_>,
+        values: Option<&Values>,
+    ) -> Result<Path, ApiError> {
+        let mut decision = Decision {
+            store: self,
+            revision,
+            leases,
+            values,
+            left: match values.is_none_or(|values| values.has_limits) {
+                true => MAX_COMPARED_KEYS,
+                false => usize::MAX,
+            },
+            deleted: KeyRanges::default(),
+            restored: BTreeSet::new(),
+        };
+        decision.path(request)
+    }
+
+    /// Runs the operations on `path`. They are already checked, so nothing fails, and nothing is read from disk.
+    fn change(
+        &mut self,
+        batch: &mut Batch,
+        change: &mut Change,
+        request: &TxnRequest,
+        path: &Path,
+        values: Option<&Values>,
+    ) -> TxnResponse {
+        let mut nested = path.nested.iter();
+        let mut run = |op: &RequestOp| match &op.request {
+            Some(Request::RequestRange(request)) => {
+                self.read_later(change, request);
+                Response::ResponseRange(RangeResponse::default())
+            }
+            Some(Request::RequestPut(request)) => {
+                Response::ResponsePut(self.apply_put(batch, change, request, values))
+            }
+            Some(Request::RequestDeleteRange(request)) => {
+                Response::ResponseDeleteRange(self.apply_delete(batch, change, request))
+            }
+            Some(Request::RequestTxn(request)) => {
+                let path = nested.next().expect("a path for each nested transaction");
+                Response::ResponseTxn(self.change(batch, change, request, path, values))
+            }
+            None => unreachable!("it was refused before the first change"),
+        };
+        let responses = branch(request, path.succeeded).iter().map(|op| ResponseOp {
+            response: Some(run(op)),
+        });
+        let responses = responses.collect();
+        debug_assert!(
+            nested.next().is_none(),
+            "every nested transaction that was checked has run"
+        );
+        TxnResponse {
+            responses,
+            // Nested transactions have empty headers. The outermost header is filled in at the end.
+            header: Some(ResponseHeader::default()),
+            succeeded: path.succeeded,
+        }
+    }
+
+    /// Checks the revision of a range. Unlike a separate Range, one in a transaction fails for a negative revision.
+    fn may_read(&self, request: &RangeRequest) -> Result<(), ApiError> {
+        match request.revision {
+            0 => Ok(()),
+            revision if revision > self.revision() => Err(ApiError::FutureRev),
+            revision if revision < self.compacted() => Err(ApiError::Compacted),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns true if `kv` satisfies the comparison. An operand of another kind than the target counts as zero. An unknown
+/// target compares equal, and an unknown operator is always satisfied.
+fn satisfies(kv: &KeyValue, compare: &Compare) -> bool {
+    use TargetUnion as Operand;
+    let target = CompareTarget::try_from(compare.target).ok();
+    let operand = compare.target_union.as_ref();
+    let order = match (target, operand) {
+        (None, _) => Ordering::Equal,
+        (Some(CompareTarget::Value), Some(Operand::Value(value))) => kv.value[..].cmp(value),
+        (Some(CompareTarget::Value), _) => kv.value[..].cmp(&[]),
+        (Some(CompareTarget::Version), Some(Operand::Version(n))) => kv.version.cmp(n),
+        (Some(CompareTarget::Version), _) => kv.version.cmp(&0),
+        (Some(CompareTarget::Create), Some(Operand::CreateRevision(n))) => {
+            kv.create_revision.cmp(n)
+        }
+        (Some(CompareTarget::Create), _) => kv.create_revision.cmp(&0),
+        (Some(CompareTarget::Mod), Some(Operand::ModRevision(n))) => kv.mod_revision.cmp(n),
+        (Some(CompareTarget::Mod), _) => kv.mod_revision.cmp(&0),
+        (Some(CompareTarget::Lease), Some(Operand::Lease(n))) => kv.lease.cmp(n),
+        (Some(CompareTarget::Lease), _) => kv.lease.cmp(&0),
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => order.is_eq(),
+        Ok(CompareResult::NotEqual) => order.is_ne(),
+        Ok(CompareResult::Greater) => order.is_gt(),
+        Ok(CompareResult::Less) => order.is_lt(),
+        Err(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests;

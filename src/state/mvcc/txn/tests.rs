@@ -1,0 +1,470 @@
+//! Tests of the checks, limits and costs of transactions.
+
+use super::*;
+use crate::mvcc::Found;
+use crate::mvcc::range::tests::Bench;
+use crate::mvcc::range::tests::everything;
+use kv_api::error::Error;
+use kv_base::tables::Engine;
+use kv_storage::engine::memory::Memory;
+
+fn operation(request: Request) -> RequestOp {
+    RequestOp {
+        request: Some(request),
+    }
+}
+
+fn put(key: impl Into<Vec<u8>>) -> RequestOp {
+    operation(Request::RequestPut(PutRequest {
+        key: key.into(),
+        ..Default::default()
+    }))
+}
+
+fn txn(success: Vec<RequestOp>) -> TxnRequest {
+    TxnRequest {
+        success,
+        ..Default::default()
+    }
+}
+
+fn nested(innermost: Vec<RequestOp>, depth: usize) -> TxnRequest {
+    (0..depth).fold(txn(innermost), |inner, _| {
+        txn(vec![operation(Request::RequestTxn(inner))])
+    })
+}
+
+#[test]
+fn transactions_nest_no_deeper_than_they_can_be_read() {
+    assert_eq!(check(&nested(vec![put("k")], MAX_DEPTH), 1000), Ok(()));
+    let deeper = check(&nested(vec![], MAX_DEPTH + 1), 1000);
+    assert_eq!(deeper, Err(ApiError::TooManyOps));
+}
+
+fn apply(bench: &mut Bench, request: &TxnRequest) -> TxnResponse {
+    let (mut batch, origin) = (Batch::default(), Origin::default());
+    let done = bench
+        .store
+        .txn(&mut batch, request, &|_| false, &origin, None);
+    let response = done.expect("nothing refuses it");
+    bench.tables.commit(&batch).expect("written");
+    response
+}
+
+/// All members must refuse the same transactions, whatever they have cached.
+#[test]
+fn values_are_limited_also_if_they_are_cached() {
+    let everything = Compare {
+        key: vec![0],
+        range_end: vec![0],
+        target: CompareTarget::Value as i32,
+        ..Default::default()
+    };
+    let request = TxnRequest {
+        compare: vec![everything],
+        ..Default::default()
+    };
+    for cache_bytes in [0, 1 << 30] {
+        let is_refused = |bench: &Bench| {
+            let values = bench.store.values(&stored(&request));
+            let refused = values.load(&bench.tables).take_refused();
+            let refusal = refused.into_values().next();
+            refusal.is_some_and(|it| matches!(it, Error::Api(ApiError::TooManyOps)))
+        };
+        let mut bench = Bench::caching(cache_bytes, 10_000);
+        assert!(!is_refused(&bench));
+        bench.put(10_000..10_001, b"one more");
+        assert!(is_refused(&bench));
+
+        let mut bench = Bench::caching(cache_bytes, 0);
+        bench.put(0..64, &[7; 1 << 20]);
+        assert!(!is_refused(&bench));
+        bench.put(64..65, b"a little more");
+        assert!(is_refused(&bench));
+    }
+}
+
+/// Copying must be limited, because a log entry can have hundreds of transactions, each with hundreds of ranges.
+#[test]
+fn ranges_of_a_log_entry_copy_few_values_before_they_are_read() {
+    let mut bench = Bench::caching(32 << 20, 0);
+    bench.put(0..1, &[7; 1 << 19]);
+    let range = operation(Request::RequestRange(RangeRequest {
+        key: b"000000".to_vec(),
+        ..Default::default()
+    }));
+    let mut ops = vec![range; 40];
+    ops.push(put("done"));
+    for _entry in 0..2 {
+        for _ in 0..40 {
+            apply(&mut bench, &txn(ops.clone()));
+        }
+        bench.store.end_entry();
+        let ranges = bench.store.take_ranges();
+        let copied = ranges.iter().map(RangeScan::bytes).sum::<usize>();
+        assert!((1 << 19..1 << 21).contains(&copied), "{copied} bytes");
+        assert_eq!(ranges.len(), 1600);
+        for range in ranges.into_iter().step_by(400) {
+            let found = range.finish(&bench.tables).expect("readable");
+            assert_eq!(found.into_response().kvs[0].value.len(), 1 << 19);
+        }
+    }
+}
+
+/// The tables are empty, so every load from them fails.
+#[test]
+fn cached_values_are_returned_by_the_transaction_that_replaces_them() {
+    let mut bench = Bench::caching(1 << 20, 2);
+    bench.tables = Memory::new();
+    let key = |number: usize| format!("{number:06}").into_bytes();
+    let request = txn(vec![
+        operation(Request::RequestRange(RangeRequest {
+            key: key(0),
+            ..Default::default()
+        })),
+        operation(Request::RequestPut(PutRequest {
+            key: key(0),
+            prev_kv: true,
+            ..Default::default()
+        })),
+        operation(Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key(1),
+            prev_kv: true,
+            ..Default::default()
+        })),
+    ]);
+    apply(&mut bench, &request);
+    let ranges = bench.store.take_ranges();
+    assert_eq!(ranges.len(), 3);
+    for range in ranges {
+        let found = range.finish(&bench.tables).expect("all are cached");
+        assert_eq!(found.into_response().kvs[0].value, "old");
+    }
+}
+
+#[test]
+fn ranges_after_a_change_skip_trailing_deleted_keys() {
+    let mut bench = Bench::new(5000);
+    let range = |end: &str| {
+        operation(Request::RequestRange(RangeRequest {
+            key: b"0".to_vec(),
+            range_end: end.into(),
+            ..Default::default()
+        }))
+    };
+    let delete = DeleteRangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        ..Default::default()
+    };
+    apply(
+        &mut bench,
+        &txn(vec![operation(Request::RequestDeleteRange(delete))]),
+    );
+    // The new key sorts before the deleted keys.
+    let request = txn(vec![put("00"), range("00"), range("1"), put("x")]);
+    apply(&mut bench, &request);
+    for (mut range, count) in bench.store.take_ranges().into_iter().zip([0, 1]) {
+        assert_eq!(range.step(&bench.store), Ok(false), "one step is enough");
+        let found = range.finish(&bench.tables).expect("readable");
+        assert_eq!(found.count(), count);
+    }
+}
+
+/// The ranges are read after their keys were changed again, and their revision was compacted.
+#[test]
+fn ranges_show_what_their_transaction_has_seen() {
+    const KEYS: usize = 2000;
+    let mut bench = Bench::caching(64 << 10, 0);
+    bench.put(0..KEYS, b"old");
+    let key = |number: usize| format!("{number:06}").into_bytes();
+    let put = |number, value: &str| {
+        operation(Request::RequestPut(PutRequest {
+            key: key(number),
+            value: value.into(),
+            ..Default::default()
+        }))
+    };
+    let delete = operation(Request::RequestDeleteRange(DeleteRangeRequest {
+        key: key(0),
+        range_end: key(KEYS - 1),
+        prev_kv: true,
+    }));
+    let range = || operation(Request::RequestRange(everything()));
+    let request = txn(vec![
+        range(),
+        put(KEYS, "new"),
+        range(),
+        delete,
+        range(),
+        put(KEYS + 1, "newer"),
+    ]);
+    let mut response = apply(&mut bench, &request);
+    let ranges = bench.store.take_ranges();
+    bench.put(0..2 * KEYS, b"later");
+    bench.compact();
+
+    let found = ranges.into_iter().map(|mut range| {
+        while range.step(&bench.store).expect("not compacted") {}
+        range.finish(&bench.tables).expect("readable")
+    });
+    response.fill(&mut found.map(Found::into_response));
+    let shown = response.responses.iter().map(|op| match &op.response {
+        Some(Response::ResponseRange(range)) => {
+            assert_eq!(range.count as usize, range.kvs.len());
+            &range.kvs[..]
+        }
+        Some(Response::ResponseDeleteRange(delete)) => &delete.prev_kvs,
+        _ => &[],
+    });
+    let values = shown.map(|kvs| {
+        let old = kvs.iter().filter(|kv| kv.value == "old").count();
+        let new = kvs.iter().filter(|kv| kv.value == "new").count();
+        assert_eq!(old + new, kvs.len());
+        (old, new)
+    });
+    let expected = [(KEYS, 0), (0, 0), (KEYS, 1), (KEYS - 1, 0), (1, 1), (0, 0)];
+    assert_eq!(values.collect::<Vec<_>>(), expected);
+}
+
+/// The tables are empty, so every load from them fails.
+#[test]
+fn damage_that_only_the_reply_needs_fails_only_the_reply() {
+    let delete = DeleteRangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        prev_kv: true,
+    };
+    let put = PutRequest {
+        key: b"000000".to_vec(),
+        prev_kv: true,
+        ..Default::default()
+    };
+    let cases = [
+        (Request::RequestDeleteRange(delete), 0),
+        (Request::RequestPut(put), 3),
+        (Request::RequestRange(everything()), 3),
+    ];
+    for (request, left) in cases {
+        let mut bench = Bench::new(3);
+        bench.tables = Memory::new();
+        apply(&mut bench, &txn(vec![operation(request)]));
+        assert_eq!(bench.store.live_keys(), left);
+        let mut range = bench.store.take_ranges().pop().expect("a range");
+        assert_eq!(range.step(&bench.store), Ok(false));
+        let lost = range.finish(&bench.tables).err();
+        assert!(matches!(lost, Some(Error::Fault(fault)) if fault.is_damage()));
+    }
+}
+
+/// The tables are empty, so every load from them fails.
+#[test]
+fn damage_is_found_in_both_branches() {
+    let Bench { store, .. } = Bench::new(2);
+    let compare = |key: &str, range_end: &str, target: CompareTarget| Compare {
+        key: key.into(),
+        range_end: range_end.into(),
+        target: target as i32,
+        ..Default::default()
+    };
+    let keep = || {
+        operation(Request::RequestPut(PutRequest {
+            key: b"000000".to_vec(),
+            ignore_value: true,
+            ..Default::default()
+        }))
+    };
+    // A missing key has no value, so this comparison fails.
+    let fails = compare("none", "", CompareTarget::Value);
+    let value = compare("000000", "", CompareTarget::Value);
+    let lease = compare("0", "1", CompareTarget::Lease);
+    let with = |compare: Vec<Compare>, success, failure| TxnRequest {
+        compare,
+        success,
+        failure,
+    };
+    let depends = [
+        with(vec![fails.clone(), value.clone()], vec![], vec![]),
+        with(vec![fails.clone()], vec![keep()], vec![]),
+        with(vec![], vec![], vec![keep()]),
+        with(vec![], vec![], nested(vec![keep()], 2).success),
+        with(vec![lease], vec![], vec![]),
+    ];
+    for request in depends {
+        let mut values = store.values(&stored(&request)).load(&Memory::new());
+        let damage = values.take_refused().remove(&0);
+        assert!(
+            matches!(damage, Some(Error::Fault(fault)) if fault.is_damage()),
+            "{request:?}"
+        );
+    }
+    let version = compare("000000", "", CompareTarget::Version);
+    let independent = with(vec![fails, version], vec![put("k")], vec![put("000000")]);
+    assert_eq!(stored(&independent), [(&b"none"[..], &b""[..])]);
+}
+
+#[test]
+fn a_read_only_transaction_begins_again_after_a_snapshot() {
+    let mut bench = Bench::new(2);
+    let compare = Compare {
+        key: b"000000".to_vec(),
+        target: CompareTarget::Value as i32,
+        ..Default::default()
+    };
+    let request = TxnRequest {
+        compare: vec![compare],
+        ..Default::default()
+    };
+    let values = bench.store.values(&stored(&request));
+    bench.exchange();
+    let values = values.load(&Memory::new());
+    let begun = bench.store.read_txn(&request, values);
+    assert!(begun.expect("this is no error").is_none());
+}
+
+#[test]
+fn transactions_are_heavy_if_they_compare_or_return_much() {
+    const VALUES: usize = HEAVY_WEIGHT / VALUE_WEIGHT;
+    let bench = Bench::new(LIGHT_KEYS as usize + 1);
+    let compare = |range_end: &str, target: CompareTarget| Compare {
+        key: b"000000".to_vec(),
+        range_end: range_end.into(),
+        target: target as i32,
+        ..Default::default()
+    };
+    let keys = |range_end| compare(range_end, CompareTarget::Mod);
+    let value = compare("", CompareTarget::Value);
+    let cases = [
+        (vec![keys("001000")], false),
+        (vec![keys("001001")], true),
+        (vec![keys("000600"), keys("000600")], true),
+        (vec![value.clone(); VALUES - 1], false),
+        (vec![value; VALUES], true),
+        (vec![compare("000001", CompareTarget::Lease)], true),
+    ];
+    for (compare, is_heavy) in cases {
+        let request = TxnRequest {
+            compare,
+            ..Default::default()
+        };
+        let nested = txn(vec![operation(Request::RequestTxn(request.clone()))]);
+        for request in [request, nested] {
+            assert_eq!(bench.store.is_heavy(&request), is_heavy, "{request:?}");
+        }
+    }
+    let range = operation(Request::RequestRange(everything()));
+    for (ranges, is_heavy) in [(HEAVY_WEIGHT - 1, false), (HEAVY_WEIGHT, true)] {
+        let request = txn(vec![range.clone(); ranges]);
+        assert_eq!(bench.store.is_heavy(&request), is_heavy, "{ranges} ranges");
+    }
+}
+
+#[test]
+fn the_number_of_compared_keys_is_limited() {
+    let bench = Bench::new(9);
+    let compare = Compare {
+        key: vec![0],
+        range_end: vec![0],
+        target: CompareTarget::Mod as i32,
+        result: CompareResult::Greater as i32,
+        ..Default::default()
+    };
+    let request = TxnRequest {
+        compare: vec![compare],
+        ..Default::default()
+    };
+    let succeeds = |left| {
+        let mut decision = Decision {
+            store: &bench.store,
+            revision: bench.store.revision(),
+            leases: &|_| false,
+            values: None,
+            left,
+            deleted: KeyRanges::default(),
+            restored: BTreeSet::new(),
+        };
+        decision.path(&request).map(|path| path.succeeded)
+    };
+    assert_eq!(succeeds(10), Ok(true));
+    assert_eq!(succeeds(5), Err(ApiError::TooManyOps));
+}
+
+/// The transaction has so many writes that comparing every pair of them would take a minute.
+#[test]
+fn the_check_for_duplicate_keys_is_not_quadratic() {
+    const WIDE: u32 = 250;
+    let delete = |key: Vec<u8>| {
+        operation(Request::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            ..Default::default()
+        }))
+    };
+    let keys = |kind: u8, group: u32| {
+        (0..WIDE).map(move |n| [&[kind][..], &(group * WIDE + n).to_be_bytes()].concat())
+    };
+    let groups = (0..2 * WIDE).map(|group| {
+        operation(Request::RequestTxn(txn(match group < WIDE {
+            true => keys(0, group).map(delete).collect(),
+            false => keys(1, group).map(put).collect(),
+        })))
+    });
+    let request = nested(groups.collect(), 50);
+    assert_eq!(check(&request, 1000), Ok(()));
+}
+
+#[test]
+fn a_read_only_transaction_copies_few_values_under_the_lock() {
+    let mut bench = Bench::caching(32 << 20, 0);
+    bench.put(0..1, &[7; 1 << 19]);
+    let range = operation(Request::RequestRange(RangeRequest {
+        key: b"000000".to_vec(),
+        ..Default::default()
+    }));
+    let values = bench.store.values(&[]);
+    let begun = bench.store.read_txn(&txn(vec![range; 8]), values);
+    let (_, ranges) = begun.expect("allowed").expect("the same store");
+    let copied = ranges.iter().map(RangeScan::bytes).sum::<usize>();
+    assert!((1 << 19..1 << 21).contains(&copied), "{copied} bytes");
+    for mut range in ranges {
+        while range.step(&bench.store).expect("readable") {}
+        let found = range.finish(&bench.tables).expect("readable");
+        assert_eq!(found.into_response().kvs[0].value.len(), 1 << 19);
+    }
+}
+
+#[test]
+fn deleted_keys_are_counted_in_the_larger_branch() {
+    let delete = |key: &str, range_end: &str| {
+        operation(Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            ..Default::default()
+        }))
+    };
+    let request = TxnRequest {
+        failure: vec![delete("000000", "000003")],
+        ..nested(vec![delete("000005", "1"), delete("000000", "")], 2)
+    };
+    assert_eq!(Bench::new(10).store.deleted_by_txn(&request), 6);
+    assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
+    assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
+}
+
+#[test]
+fn nested_reads_are_limited_in_total() {
+    let repeat = |request, count| TxnRequest {
+        success: vec![
+            RequestOp {
+                request: Some(request)
+            };
+            count
+        ],
+        ..TxnRequest::default()
+    };
+    let ranges = repeat(Request::RequestRange(range::tests::everything()), 64);
+    let middle = repeat(Request::RequestTxn(ranges), 31);
+    let outer = |count| repeat(Request::RequestTxn(middle.clone()), count);
+    assert_eq!(check(&outer(4), 128), Ok(()));
+    assert_eq!(check(&outer(5), 128), Err(ApiError::TooManyOps));
+    assert_eq!(check(&outer(5), 4000), Ok(()));
+}

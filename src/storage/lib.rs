@@ -1,0 +1,17 @@
+//! Persistent storage: the write-ahead log and the tables.
+//!
+//! This module handles bytes and tables, not revisions. The write-ahead log ([`wal`]) is the source of truth. An
+//! [`Engine`] stores the result of applying the log, with one guarantee: after a crash it reopens exactly at some
+//! earlier flushed batch. [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable
+//! immediately, adds checksums, and commits and flushes on a background thread.
+
+pub mod buffer;
+pub mod checkpoint;
+pub mod disk;
+pub mod engine;
+pub mod free_space;
+pub mod prefetch;
+pub mod successor;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod wal;

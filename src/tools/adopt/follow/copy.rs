@@ -1,0 +1,199 @@
+//! Reads a snapshot of the source. Only a snapshot has the password hashes, and the history in the order of revisions.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use tokio::sync::mpsc;
+
+use super::side::Result;
+use super::side::Side;
+use super::side::Stop;
+use crate::etcdutl::database::Database;
+use kv_api::kvpb::FollowRecord;
+use kv_api::kvpb::FollowUsers;
+use kv_api::mvccpb::KeyValue;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_base::tables::Engine;
+use kv_base::tables::Table;
+use kv_base::tables::Write;
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_runtime::blocking::blocking;
+use kv_runtime::task;
+use kv_state::auth::Auth;
+use kv_state::mvcc::Store;
+use kv_state::mvcc::record::Record;
+use kv_storage::engine::memory::Memory;
+use kv_storage::prefetch;
+
+/// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
+const QUEUED_BATCHES: usize = 2;
+
+/// A snapshot that is being read. The file is deleted when this is dropped.
+pub struct Snapshot {
+    path: PathBuf,
+    /// Batches of records from the thread that reads the snapshot. `None` marks the end.
+    batches: mpsc::Receiver<std::result::Result<Option<Batch>, String>>,
+    /// Key records that arrived in the same batch as the end of the other tables, and were not returned yet.
+    held: Vec<FollowRecord>,
+    is_complete: bool,
+}
+
+/// The data that precedes the key records in a snapshot: the users and the compaction revision.
+pub struct Head {
+    pub users: FollowUsers,
+    /// The revision of the last compaction, or 0.
+    pub compacted: i64,
+}
+
+/// Why the reading thread ended before the end of the file.
+#[derive(Debug, thiserror::Error)]
+enum Interrupted {
+    /// The [`Snapshot`] was dropped, so the remaining records are not needed.
+    #[error("the snapshot was closed")]
+    Dropped,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
+impl Snapshot {
+    /// Saves a snapshot in the directory for temporary files, and starts to read it.
+    pub async fn download(source: &Side) -> Result<(Snapshot, Head)> {
+        // The file name depends only on the source cluster, so that the next run removes the file that a killed run has
+        // left.
+        let path = std::env::temp_dir().join(format!("kv-adopt-follow-{:x}.db", source.id));
+        let (sender, batches) = mpsc::channel(QUEUED_BATCHES);
+        let mut snapshot = Snapshot {
+            path: path.clone(),
+            batches,
+            held: Vec::new(),
+            is_complete: false,
+        };
+        snapshot.save(source).await?;
+        let reader = blocking(move || {
+            let read = || {
+                let text = |failure: kv_cli::failure::Failure| failure.message.unwrap_or_default();
+                let database = Database::open(&path, Duration::ZERO).map_err(text)?;
+                database.check_digest().map_err(text)?;
+                let read = database.read::<Interrupted>(&ProgressBar::hidden(), &mut |batch| {
+                    let sent = sender.blocking_send(Ok(Some(batch)));
+                    sent.map_err(|_| Interrupted::Dropped)
+                });
+                read.map(|_| None).map_err(|error| error.to_string())
+            };
+            sender.blocking_send(read()).ok();
+        });
+        // The reader thread ends at the end of the file, or when `snapshot` is dropped.
+        task::detach("snapshot reader", reader);
+        let head = snapshot.head().await?;
+        Ok((snapshot, head))
+    }
+
+    async fn save(&self, source: &Side) -> Result<()> {
+        let unwritable = |error| {
+            let (path, reason) = (self.path.display(), kv_cli::reason(&error));
+            Stop::Fatal(format!(
+                "cannot save the snapshot as {path}: {reason}; set TMPDIR to a directory with space for the database"
+            ))
+        };
+        fs::remove_file(&self.path).ok();
+        let mut options = fs::File::options();
+        let file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&self.path);
+        let mut file = file.map_err(unwritable)?;
+        let maintenance = source.client.with_timeout(None).maintenance();
+        let mut stream = source.check(maintenance.snapshot(Some("kv")).await)?;
+        let bar = progress::bytes(Voice::Own, "downloading", 0);
+        while let Some(part) = source.check(stream.next().await)? {
+            file.write_all(&part.blob).map_err(unwritable)?;
+            bar.inc(part.blob.len() as u64);
+            bar.set_length(bar.position() + part.remaining_bytes);
+        }
+        bar.finish_and_clear();
+        Ok(())
+    }
+
+    async fn head(&mut self) -> Result<Head> {
+        let (tables, mut has_v2) = (Memory::new(), false);
+        while self.held.is_empty()
+            && let Some(mut batch) = self.batch().await?
+        {
+            self.held = records(&batch)?;
+            has_v2 |= batch.writes.iter().any(|it| it.table() == Table::V2);
+            let is_needed =
+                |it: &Write| matches!(it.table(), Table::Meta | Table::Users | Table::Roles);
+            batch.writes.retain(is_needed);
+            tables.commit(&batch).map_err(unreadable)?;
+        }
+        if has_v2 {
+            kv_cli::remark("Warning: the source has data of the v2 API, which is not copied.");
+        }
+        Ok(Head {
+            users: Auth::restore(&tables, Duration::ZERO)
+                .map_err(unreadable)?
+                .export(),
+            compacted: Store::restore_from(None, prefetch::loader(&tables), 0, &mut |_| {})
+                .map_err(unreadable)?
+                .compacted()
+                .max(0),
+        })
+    }
+
+    /// Returns the next records, in the order of their revisions. A revision may continue in the next call.
+    pub async fn next(&mut self) -> Result<Option<Vec<FollowRecord>>> {
+        if !self.held.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.held)));
+        }
+        self.batch().await?.as_ref().map(records).transpose()
+    }
+
+    async fn batch(&mut self) -> Result<Option<Batch>> {
+        if self.is_complete {
+            return Ok(None);
+        }
+        let batch = self.batches.recv().await;
+        let batch = batch.unwrap_or_else(|| Err("the reading thread has stopped".into()));
+        self.is_complete = matches!(batch, Ok(None));
+        batch.map_err(unreadable)
+    }
+}
+
+impl Drop for Snapshot {
+    fn drop(&mut self) {
+        fs::remove_file(&self.path).ok();
+    }
+}
+
+fn records(batch: &Batch) -> Result<Vec<FollowRecord>> {
+    let mut records = Vec::new();
+    for write in &batch.writes {
+        if let Write::Put {
+            table: Table::Revisions,
+            key,
+            value,
+        } = write
+        {
+            let Record { at, kv, .. } = Record::parse(key, value.clone()).map_err(unreadable)?;
+            let kv = Some(KeyValue {
+                mod_revision: at.main,
+                ..kv
+            });
+            records.push(FollowRecord { sub: at.sub, kv });
+        }
+    }
+    Ok(records)
+}
+
+fn unreadable(reason: impl std::fmt::Display) -> Stop {
+    Stop::Fatal(format!("cannot read the snapshot of the source: {reason}"))
+}

@@ -1,0 +1,410 @@
+//! `kv adopt follow`: copies a running source cluster to a destination cluster (the copy), and cuts over to the
+//! destination.
+//!
+//! The command stores nothing. Each attempt reads the state of the migration from the two clusters, so a retry after an
+//! error is the same as a start after a crash. `docs/architecture.md` has the design.
+
+mod compare;
+mod copy;
+mod follower;
+mod replay;
+mod side;
+
+use std::cell::Cell;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr;
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::OptionFuture;
+use tokio::signal::unix::Signal;
+use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::signal;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use self::follower::Follower;
+use self::replay::Renewer;
+use self::side::Result;
+use self::side::Side;
+use self::side::Stop;
+use kv_api::fence::Fence;
+use kv_api::fence::Stage;
+use kv_api::kvpb::follow_request::Step;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_client::Config;
+use kv_ctl::context::Context;
+use kv_net::Dialer;
+use kv_net::tls;
+
+/// The pause before the migration is tried again after an error.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Copy a running cluster, follow its changes, and cut over to the copy
+#[derive(Debug, Args)]
+#[command(override_usage = "follow --from=<endpoints> --to=<endpoints>")]
+pub struct Follow {
+    /// Endpoints of the cluster that clients use now
+    #[arg(long, value_name = "strings")]
+    from: Vec<String>,
+
+    /// Endpoints of the copy: an empty kv cluster, or the cluster that clients used before (default: --endpoints)
+    #[arg(long, value_name = "strings")]
+    to: Vec<String>,
+
+    /// Cut over as soon as the copy is up to date. The signal USR1 does the same later
+    #[arg(long)]
+    cut_over: bool,
+
+    /// CA bundle for the copy (default: --cacert)
+    #[arg(long, value_name = "string")]
+    to_cacert: Option<String>,
+
+    /// TLS certificate file for the copy (default: --cert)
+    #[arg(long, value_name = "string")]
+    to_cert: Option<String>,
+
+    /// TLS key file for the copy (default: --key)
+    #[arg(long, value_name = "string")]
+    to_key: Option<String>,
+
+    /// Use only etcd's API on the copy, even if it is kv. For tests of the return to etcd
+    #[arg(long, hide = true)]
+    to_etcd: bool,
+}
+
+impl Follow {
+    pub async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
+        let listen = |kind| signal(kind).map_err(Failure::error);
+        let mut user = listen(SignalKind::user_defined1())?;
+        let (from, to) = self.configs(context)?;
+        let mut interrupt = listen(SignalKind::interrupt())?;
+        let mut terminate = listen(SignalKind::terminate())?;
+        let mut hangup = (!is_under_nohup())
+            .then(|| listen(SignalKind::hangup()))
+            .transpose()?;
+        let cut_over = Trigger::default();
+        cut_over.is_set.set(self.cut_over);
+        let mut migration = Migration {
+            from,
+            to,
+            to_etcd: self.to_etcd,
+            timeout: context.command_timeout()?,
+            has_started: false,
+            lock: None,
+            renewer: None,
+            unfenced: None,
+            blocked: None,
+            has_retired: false,
+        };
+        let on_signal = async {
+            user.recv().await;
+            cut_over.is_set.set(true);
+            cut_over.changed.notify_one();
+            std::future::pending().await
+        };
+        let stopped = "stopped before the end of a cut-over; run the command again to continue";
+        let outcome = tokio::select! {
+            outcome = migration.run(&cut_over) => outcome.map_err(Failure::error),
+            outcome = on_signal => outcome,
+            _ = interrupt.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
+            Some(_) = OptionFuture::from(hangup.as_mut().map(Signal::recv)) => {
+                Err(Failure::new(Exit::Interrupted, stopped))
+            }
+            _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
+        };
+        if outcome.is_err() {
+            migration.clean_up().await;
+        }
+        outcome
+    }
+
+    /// Returns the client configurations of the source and the destination cluster. Both have the same user, because
+    /// users are copied.
+    fn configs(&self, context: &mut Context) -> std::result::Result<(Config, Config), Failure> {
+        if self.from.is_empty() {
+            return Err(Failure::args(
+                "--from is missing: give the address of the cluster to copy, such as --from=https://old:2379",
+            ));
+        }
+        let settings = context.settings()?;
+        let (globals, mut from) = (&settings.globals, settings.config.clone());
+        from.max_send_bytes = Some(usize::MAX);
+        let mut to = from.clone();
+        from.endpoints = self.from.clone();
+        if !self.to.is_empty() {
+            to.endpoints = self.to.clone();
+        }
+        let either = |own: &Option<String>, global| own.as_ref().unwrap_or(global).clone();
+        let options = tls::Options {
+            cert: either(&self.to_cert, &globals.cert),
+            key: either(&self.to_key, &globals.key),
+            trusted_ca: either(&self.to_cacert, &globals.cacert),
+            skip_verify: globals.insecure_skip_tls_verify,
+            ..tls::Options::default()
+        };
+        let (dialer, needs_tls) = Dialer::of_user(options).map_err(Failure::args)?;
+        (to.dialer, to.tls) = (dialer, needs_tls || !globals.insecure_transport);
+        Ok((from, to))
+    }
+}
+
+/// Whether the operator has requested the cut-over.
+#[derive(Default)]
+struct Trigger {
+    is_set: Cell<bool>,
+    changed: Notify,
+}
+
+/// The state of `kv adopt follow` that is kept when it retries after an error.
+struct Migration {
+    from: Config,
+    to: Config,
+    to_etcd: bool,
+    /// How long a cut-over may block writes before it is cancelled.
+    timeout: Duration,
+    /// True once both clusters have responded. Until then, errors are not retried, because the flags may be wrong.
+    has_started: bool,
+    lock: Option<UnixListener>,
+    renewer: Option<Renewer>,
+    /// The CORRUPT alarm that was cleared on a destination etcd cluster, so that changes can be written to it. If the
+    /// command fails, it raises this alarm again to block writes.
+    unfenced: Option<Fence>,
+    /// The fence (CORRUPT alarm) that blocks writes to the source, while the cut-over can still be cancelled.
+    blocked: Option<Fence>,
+    /// True once this process has begun to mark the source as replaced, or to complete a cut-over that did so.
+    has_retired: bool,
+}
+
+impl Migration {
+    /// Runs the migration, and retries after temporary errors. Returns when the destination cluster has replaced the
+    /// source.
+    async fn run(&mut self, cut_over: &Trigger) -> Result<()> {
+        let mut reported = String::new();
+        loop {
+            match self.attempt(cut_over).await {
+                Err(Stop::Retry(reason)) if self.has_started => {
+                    if reason != reported {
+                        kv_cli::remark(format_args!("{reason}; retrying"));
+                    }
+                    reported = reason;
+                }
+                outcome => return outcome,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn attempt(&mut self, cut_over: &Trigger) -> Result<()> {
+        let source = Side::connect(&self.from).await?;
+        if self.lock.is_none() {
+            self.lock = Some(lock(&source)?);
+        }
+        let retired = check_source(&source).await?;
+        let mut target = Side::connect(&self.to).await?;
+        if !self.to_etcd {
+            target.identify_copy().await?;
+        }
+        // Retry at once if a connection is lost. Otherwise a call with a long timeout would wait for the failed member,
+        // although other members run.
+        tokio::select! {
+            outcome = self.migrate(&source, &target, &retired, cut_over) => outcome,
+            lost = source.lost() => Err(lost),
+            lost = target.lost() => Err(lost),
+        }
+    }
+
+    async fn migrate(
+        &mut self,
+        source: &Side,
+        target: &Side,
+        retired: &[Fence],
+        cut_over: &Trigger,
+    ) -> Result<()> {
+        if source.is_same_cluster(target).await? {
+            return Err(Stop::Fatal(format!(
+                "{source} and {target} are the same cluster; check --from and --to"
+            )));
+        }
+        let is_kv = !self.to_etcd && target.is_kv().await?;
+        let fences = target.fences().await?;
+        self.has_started = true;
+        let following = Fence::new(Stage::Following, source.id);
+        let mut follower = Follower::new(source.clone(), target.clone(), is_kv).await?;
+        if !retired.is_empty() {
+            let is_ours = retired == [Fence::new(Stage::Retired, target.copy_id)];
+            if is_ours && fences == [following] {
+                self.has_retired = true;
+                self.begin(&follower, &fences).await?;
+                self.finish(&mut follower).await?;
+            } else if !is_ours || !fences.is_empty() || follower.is_behind().await? {
+                return Err(Stop::Fatal(format!(
+                    "{source} was replaced in an earlier cut-over, and its data may be outdated. If no other cluster \
+                     accepts its clients, put it back into service:  kv ctl alarm disarm --endpoints={source}"
+                )));
+            }
+            say(format_args!(
+                "The cut-over is complete. Move the clients to {target}."
+            ));
+            return Ok(());
+        }
+        // Only a kv cluster that is new or already follows this source may receive a snapshot. kv itself checks that a
+        // new cluster is empty.
+        let may_copy = is_kv && (fences.is_empty() || fences == [following]);
+        if !may_copy {
+            follower.check_common_history().await?;
+        }
+        self.begin(&follower, &fences).await?;
+        if may_copy {
+            follower.copy_if_needed().await?;
+        }
+        follower.follow_until(cut_over).await?;
+        self.cut_over(&mut follower).await
+    }
+
+    /// Prepares the destination cluster to receive the changes of the source cluster.
+    async fn begin(&mut self, follower: &Follower, fences: &[Fence]) -> Result<()> {
+        if follower.is_kv {
+            return follower.step(Step::Begin(true)).await;
+        }
+        let (source, target) = (&follower.source, &follower.target);
+        let renewer = match &mut self.renewer {
+            Some(renewer) => renewer,
+            none => none.insert(Renewer::start(&self.to)),
+        };
+        renewer.wait(target).await;
+        self.unfenced = Some(Fence::new(Stage::Following, source.id));
+        for fence in fences {
+            target.clear(*fence).await?;
+        }
+        Ok(())
+    }
+
+    async fn cut_over(&mut self, follower: &mut Follower) -> Result<()> {
+        let (source, target) = (follower.source.clone(), follower.target.clone());
+        say(format_args!("Blocking writes to {source}."));
+        let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.copy_id));
+        self.blocked = Some(blocked);
+        let drained = tokio::time::timeout(self.timeout, async {
+            source.raise(blocked).await?;
+            follower.drain().await
+        });
+        let late = |_| Stop::Fatal("it took longer than --command-timeout".into());
+        if let Err(reason) = drained.await.map_err(late).flatten() {
+            return Err(Stop::Fatal(format!("the cut-over is cancelled: {reason}")));
+        }
+        // The request that marks the source as replaced may be applied even if it fails. So from here on, an error does
+        // not unblock the source.
+        (self.blocked, self.has_retired) = (None, true);
+        source
+            .raise(Fence::new(Stage::Retired, target.copy_id))
+            .await?;
+        self.finish(follower).await?;
+        say(format_args!(
+            "Cut over at revision {} in {} ms. Move the clients to {target}.",
+            follower.revision(),
+            start.elapsed().as_millis()
+        ));
+        Ok(())
+    }
+
+    /// Lets the destination cluster accept writes, after the source was marked as replaced. The destination's leases
+    /// restart with their full TTL.
+    async fn finish(&mut self, follower: &mut Follower) -> Result<()> {
+        follower.drain_retired().await?;
+        match self.renewer.as_mut().filter(|_| !follower.is_kv) {
+            Some(renewer) => renewer.wait(&follower.target).await,
+            None => follower.step(Step::Open(true)).await?,
+        }
+        Ok(())
+    }
+
+    /// After a failure, allows writes to the source cluster and blocks writes to the destination, as far as that is
+    /// safe. Opens new connections, because a member may have failed.
+    async fn clean_up(&self) {
+        if let Some(fence) = self.blocked {
+            let cleared = async {
+                let source = Side::connect(&self.from).await?;
+                source.clear(fence).await?;
+                source.fences().await
+            };
+            kv_cli::remark(match cleared.await {
+                Ok(left) if left.is_empty() => "The source accepts writes again.".into(),
+                Ok(_) => "Another cut-over has blocked the source.".into(),
+                Err(reason) => format!(
+                    "Writes may still be blocked: {reason}. Run the command again to unblock them."
+                ),
+            });
+        }
+        if let Some(fence) = self.unfenced {
+            let fences = async { Side::connect(&self.from).await?.fences().await };
+            let fences = fences.await.unwrap_or_default();
+            let raised = async {
+                let target = Side::connect(&self.to).await?;
+                if !self.has_retired && fences.contains(&Fence::new(Stage::Retired, target.copy_id))
+                {
+                    return Ok("Another process has cut over to the copy, so it stays open.");
+                }
+                target.raise(fence).await?;
+                Ok::<_, Stop>("The copy rejects writes again.")
+            };
+            kv_cli::remark(match raised.await {
+                Ok(text) => text.into(),
+                Err(reason) => format!(
+                    "The copy may still accept writes: {reason}. Keep clients away from it."
+                ),
+            });
+        }
+    }
+}
+
+/// Returns the fences (CORRUPT alarms) that mark the source as replaced. If there are none, unblocks a source that an
+/// interrupted cut-over has left blocked.
+async fn check_source(source: &Side) -> Result<Vec<Fence>> {
+    let fences = source.fences().await?;
+    let of = |stage| fences.iter().copied().filter(move |it| it.stage == stage);
+    if of(Stage::Following).next().is_some() {
+        return Err(Stop::Fatal(format!(
+            "{source} is itself a copy that follows another cluster; check the order of --from and --to"
+        )));
+    }
+    let retired: Vec<Fence> = of(Stage::Retired).collect();
+    for fence in of(Stage::Blocked).filter(|_| retired.is_empty()) {
+        source.clear(fence).await?;
+        say(format_args!(
+            "A cut-over was interrupted. {source} accepts writes again."
+        ));
+    }
+    Ok(retired)
+}
+
+/// Prints a line of progress. Unlike [`kv_cli::say`], it does not exit on a write error, because the command may still
+/// have to block or unblock a cluster.
+fn say(text: impl std::fmt::Display) {
+    kv_cli::write(format!("{text}\n").as_bytes()).ok();
+}
+
+/// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
+fn is_under_nohup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 == 1)
+}
+
+/// Binds an abstract Unix socket as a lock, so that only one command on this machine follows this source. The kernel
+/// releases it when the process ends.
+fn lock(source: &Side) -> Result<UnixListener> {
+    let name = SocketAddr::from_abstract_name(format!("kv-adopt-follow-{:x}", source.id));
+    let bound = name.and_then(|name| UnixListener::bind_addr(&name));
+    bound.map_err(|error| {
+        Stop::Fatal(match error.kind() {
+            std::io::ErrorKind::AddrInUse => format!(
+                "another process on this machine follows {source}; to cut over, send it the signal USR1, or stop it first"
+            ),
+            _ => format!("cannot create a socket as a lock: {}", kv_cli::reason(&error)),
+        })
+    })
+}

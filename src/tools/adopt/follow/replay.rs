@@ -1,0 +1,293 @@
+//! Writes the changes of the source to an etcd cluster, using only etcd's public API.
+//!
+//! etcd gives each transaction the next revision. So one transaction for each revision of the source produces the same
+//! revisions and versions, as long as nothing else writes. An expired lease would write, so [`Renewer`] renews them
+//! all.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use super::side::Result;
+use super::side::Side;
+use super::side::Stop;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::Compare;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::compare::CompareResult;
+use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::mvccpb::KeyValue;
+use kv_client::Config;
+use kv_runtime::task;
+
+/// Maximum number of operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum
+/// over the levels.
+const OPS_PER_LEVEL: usize = 32;
+
+/// The pause between two rounds of renewals, and the timeout of one renewal. Together they are below 2 s, the lowest TTL
+/// that etcd grants by default.
+const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If no round of renewals succeeds for this long, leases have probably expired.
+const EXPIRED_AFTER: Duration = Duration::from_secs(3);
+
+/// Writes the first of `revisions` to etcd, and as many of the next ones as possible. Returns how many were written.
+/// The leases of their keys must exist.
+///
+/// The transactions are sent concurrently, so that etcd can sync them to disk together. etcd may reorder them. So each
+/// one checks for a put of the previous one, and has no effect if it comes too early.
+pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
+    let mut requests = vec![txn(&revisions[0])];
+    if let Some(range) = deleted_range(target, &revisions[0]).await? {
+        requests[0].success = vec![op(Request::RequestDeleteRange(range))];
+    }
+    for [before, changes] in revisions.array_windows() {
+        let put = before.iter().find(|kv| kv.version > 0);
+        let Some(put) = put.filter(|_| changes.len() <= OPS_PER_LEVEL) else {
+            break;
+        };
+        let mut request = txn(changes);
+        request.compare.push(Compare {
+            target: CompareTarget::Mod as i32,
+            key: put.key.to_vec(),
+            target_union: Some(TargetUnion::ModRevision(put.mod_revision)),
+            ..Compare::default()
+        });
+        requests.push(request);
+    }
+    let kv = target.slow().kv();
+    let responses = join_all(requests.into_iter().map(|request| kv.txn(request))).await;
+    let responses = target.check(responses.into_iter().collect::<kv_client::Result<Vec<_>>>())?;
+    let applied = responses.iter().filter(|it| it.succeeded);
+    let applied: Vec<i64> = applied
+        .map(|it| it.header.unwrap_or_default().revision)
+        .collect();
+    let first = revisions[0][0].mod_revision;
+    if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
+        return Ok(applied.len());
+    }
+    // Another client may have written to the destination cluster. Retrying is safe, because each attempt begins by
+    // comparing the clusters.
+    Err(Stop::Retry(format!(
+        "{target} has changed unexpectedly after revision {}",
+        first - 1
+    )))
+}
+
+/// Builds the transaction for the changes of one revision. It compares the first key's version, so that it is not
+/// applied twice if it is retried after a timeout.
+fn txn(changes: &[&KeyValue]) -> TxnRequest {
+    let (result, version) = match changes[0].version {
+        0 => (CompareResult::Greater, 0),
+        version => (CompareResult::Equal, version - 1),
+    };
+    let compare = Compare {
+        result: result as i32,
+        key: changes[0].key.to_vec(),
+        target_union: Some(TargetUnion::Version(version)),
+        ..Compare::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success: nest(changes.iter().copied().map(change).collect()),
+        failure: Vec::new(),
+    }
+}
+
+/// Returns one range deletion that equals `changes`, if these are many deletions and such a range exists. As single
+/// deletions, they may not fit into a request.
+async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<DeleteRangeRequest>> {
+    let only_deletes = changes.iter().all(|kv| kv.version == 0);
+    if changes.len() <= OPS_PER_LEVEL || !only_deletes || !changes.is_sorted_by_key(|kv| &kv.key) {
+        return Ok(None);
+    }
+    let key = changes[0].key.to_vec();
+    let range_end = [&changes[changes.len() - 1].key[..], &[0]].concat();
+    let count = RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let is_whole = target.range(count).await?.count == changes.len() as i64;
+    Ok(is_whole.then_some(DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: false,
+    }))
+}
+
+fn change(kv: &KeyValue) -> RequestOp {
+    let key = kv.key.to_vec();
+    op(match kv.version {
+        0 => Request::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            ..DeleteRangeRequest::default()
+        }),
+        _ => Request::RequestPut(PutRequest {
+            key,
+            value: kv.value.to_vec(),
+            lease: kv.lease,
+            ..PutRequest::default()
+        }),
+    })
+}
+
+fn nest(mut ops: Vec<RequestOp>) -> Vec<RequestOp> {
+    while ops.len() > OPS_PER_LEVEL {
+        let txn = |part: &[RequestOp]| {
+            op(Request::RequestTxn(TxnRequest {
+                success: part.to_vec(),
+                ..TxnRequest::default()
+            }))
+        };
+        ops = ops.chunks(OPS_PER_LEVEL).map(txn).collect();
+    }
+    ops
+}
+
+fn op(request: Request) -> RequestOp {
+    let request = Some(request);
+    RequestOp { request }
+}
+
+/// Grants a lease, unless it exists.
+pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
+    match target
+        .client
+        .lease()
+        .grant(LeaseGrantRequest { id, ttl })
+        .await
+    {
+        Err(error) if error.is(ApiError::LeaseExist) => Ok(()),
+        granted => target.check(granted).map(drop),
+    }
+}
+
+/// Revokes a lease on the destination cluster, unless keys are still attached to it. The deletion of those keys arrives
+/// later, as a revision of the source.
+pub async fn revoke(target: &Side, id: i64) -> Result<()> {
+    let leases = target.client.lease();
+    let lease = leases.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
+    if !target.check(lease.await)?.keys.is_empty() {
+        return Ok(());
+    }
+    match leases.revoke(LeaseRevokeRequest { id }).await {
+        Err(error) if error.is(ApiError::LeaseNotFound) => Ok(()),
+        revoked => target.check(revoked).map(drop),
+    }
+}
+
+pub async fn compact(target: &Side, revision: i64) -> Result<()> {
+    let request = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    match target.client.kv().compact(request).await {
+        Err(error) if error.is(ApiError::Compacted) => Ok(()),
+        compacted => target.check(compacted).map(drop),
+    }
+}
+
+/// Renews all leases of a cluster until it is dropped, also while the source is down. It uses all endpoints at
+/// the same time, because waiting for a member that hangs takes longer than a short TTL.
+pub struct Renewer {
+    /// Counts the requests for an immediate renewal of all leases. [`Renewer::wait`] increments it, which starts the
+    /// next round of renewals.
+    requested: watch::Sender<u64>,
+    /// The value that `requested` had when the last complete round of renewals began. [`Renewer::wait`] waits until it
+    /// covers the caller's request.
+    renewed: watch::Receiver<u64>,
+    _tasks: task::Set,
+}
+
+impl Renewer {
+    pub fn start(config: &Config) -> Renewer {
+        let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
+        let mut tasks = task::Set::default();
+        for endpoint in &config.endpoints {
+            let (config, mut requested, done) =
+                (config.only(endpoint), requested.subscribe(), done.clone());
+            tasks.spawn("renew leases", async move {
+                loop {
+                    renew(&config, &mut requested, &done).await;
+                    tokio::time::sleep(RENEWAL_PAUSE).await;
+                }
+            });
+        }
+        Renewer {
+            requested,
+            renewed,
+            _tasks: tasks,
+        }
+    }
+
+    /// Waits until each lease has been renewed after this call. A lease that expired while a CORRUPT alarm blocked
+    /// writes cannot be renewed, and is revoked as soon as the alarm is cleared. Only a new leader resets its TTL.
+    pub async fn wait(&mut self, target: &Side) {
+        self.requested.send_modify(|number| *number += 1);
+        let number = *self.requested.borrow();
+        let mut renewed = pin!(self.renewed.wait_for(|it| *it >= number));
+        if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
+            kv_cli::remark(format_args!(
+                "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
+                 or run `kv ctl move-leader` there: a new leader resets all leases. Waiting."
+            ));
+            renewed.await.ok();
+        }
+    }
+}
+
+/// Renews all leases through one endpoint, round after round. Returns at the first error or timeout: etcd does not
+/// answer the renewal of an expired lease.
+async fn renew(
+    config: &Config,
+    requested: &mut watch::Receiver<u64>,
+    done: &watch::Sender<u64>,
+) -> Option<()> {
+    let target = Side::connect(config).await.ok()?;
+    // The queue holds at most one request for each lease: a round starts only when the previous one is answered.
+    let (requests, queued) = mpsc::unbounded_channel();
+    let mut responses = target
+        .client
+        .lease()
+        .renewals(UnboundedReceiverStream::new(queued));
+    loop {
+        let number = *requested.borrow_and_update();
+        // Make the member catch up with a linearizable read, because it lists leases from its local state.
+        target.revision().await.ok()?;
+        let ids = target.leases().await.ok()?;
+        for id in ids.iter().copied() {
+            requests.send(LeaseKeepAliveRequest { id }).ok()?;
+        }
+        for _ in &ids {
+            timeout(RENEWAL_TIMEOUT, responses.next())
+                .await
+                .ok()??
+                .ok()?;
+        }
+        done.send_modify(|highest| *highest = number.max(*highest));
+        timeout(RENEWAL_PAUSE, requested.changed())
+            .await
+            .unwrap_or(Ok(()))
+            .ok()?;
+    }
+}

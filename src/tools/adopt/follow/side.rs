@@ -1,0 +1,260 @@
+//! The connection to one of the two clusters of a migration, and the errors of a migration.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use tonic::Code;
+
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::fence::Fence;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::Endpoint;
+use kv_client::Metrics;
+
+/// The timeout of calls that take longer the more data the cluster has.
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The timeout for fetching a member's metrics. It is shorter than the default `--command-timeout`, which limits a
+/// cut-over.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
+
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+pub type Result<T> = std::result::Result<T, Stop>;
+
+/// Why an attempt of the migration has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Stop {
+    /// The error is temporary, so the migration is tried again.
+    #[error("{0}")]
+    Retry(String),
+    #[error("{0}")]
+    Fatal(String),
+}
+
+/// A connection to one member of a cluster. It does not fail over: leases, users and snapshots are read from the
+/// member's local state, and another member may lag behind.
+#[derive(Clone)]
+pub struct Side {
+    endpoint: String,
+    /// The cluster ID.
+    pub id: u64,
+    /// The ID that the source's CORRUPT alarms use to name this cluster as the destination of the migration. See
+    /// [`Side::identify_copy`].
+    pub copy_id: u64,
+    pub client: Client,
+    http: Endpoint,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.endpoint)
+    }
+}
+
+impl Side {
+    /// Connects to the first endpoint that serves a linearizable read.
+    pub async fn connect(config: &Config) -> Result<Side> {
+        let mut failure = Stop::Fatal("the list of endpoints is empty".into());
+        for endpoint in &config.endpoints {
+            let connect = async {
+                let client = Client::connect(config.only(endpoint)).await?;
+                let header = client.kv().range(probe(0)).await?.header;
+                let id = header.unwrap_or_default().cluster_id;
+                Ok(Side {
+                    endpoint: endpoint.clone(),
+                    id,
+                    copy_id: id,
+                    client: client.with_required_leader(),
+                    http: config.endpoint(endpoint),
+                })
+            };
+            match connect.await {
+                Ok(side) => return Ok(side),
+                Err(error) => failure = stop(endpoint, &error),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns when the connection has failed, and a new one cannot be opened.
+    pub async fn lost(&self) -> Stop {
+        loop {
+            if let Some(problem) = self.client.problem() {
+                return Stop::Retry(format!("{self}: {problem}"));
+            }
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Adds the endpoint to the error of a call, and decides whether to retry.
+    pub fn check<T>(&self, result: kv_client::Result<T>) -> Result<T> {
+        result.map_err(|error| stop(&self.endpoint, &error))
+    }
+
+    /// Returns a client with a long timeout, for calls that take longer the more data the cluster has.
+    pub fn slow(&self) -> Client {
+        self.client.with_timeout(Some(LONG_TIMEOUT))
+    }
+
+    /// Returns true if both connections lead to the same cluster. Equal cluster IDs do not prove that: the ID is
+    /// derived from flags, and an export keeps it.
+    pub async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
+        let members = async |side: &Side| {
+            let listed = side.client.cluster().list(Default::default()).await;
+            Ok::<_, Stop>(side.check(listed)?.members)
+        };
+        Ok(self.id == other.id
+            && members(self).await? == members(other).await?
+            && self.is_kv().await? == other.is_kv().await?)
+    }
+
+    /// Adds the incarnation (a random number) of a kv cluster to `copy_id`. Two clusters with the same flags have the
+    /// same ID, and could otherwise both take over from the same source.
+    pub async fn identify_copy(&mut self) -> Result<()> {
+        let probed = self.client.maintenance().follow(Default::default()).await;
+        self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |it| it.incarnation);
+        Ok(())
+    }
+
+    pub async fn is_kv(&self) -> Result<bool> {
+        let probed = self.client.maintenance().follow(Default::default()).await;
+        Ok(self.implemented(probed)?.is_some())
+    }
+
+    /// Returns whether authentication is on, and the revision of users and roles; `None` if the cluster does not report
+    /// them. `last` is an earlier result.
+    pub async fn auth_status(&self, last: Option<(bool, u64)>) -> Result<Option<(bool, u64)>> {
+        let auth = self.client.auth();
+        if let Some(status) = self.implemented(auth.status(Default::default()).await)? {
+            return Ok(Some((status.enabled, status.auth_revision)));
+        }
+        // etcd 3.4 has the revision only as a metric.
+        let page = self.http.http_get("/metrics", METRICS_TIMEOUT).await;
+        let metrics = page
+            .map(|it| Metrics::parse(&it.text()))
+            .unwrap_or_default();
+        let Some(revision) = metrics.get("etcd_debugging_auth_revision") else {
+            return Ok(None);
+        };
+        let revision = revision as u64;
+        // If the auth revision is unchanged, authentication is still on, because turning it off changes the revision.
+        // So skip the test login below, whose failure etcd would log.
+        if last == Some((true, revision)) {
+            return Ok(last);
+        }
+        let is_enabled = match auth.authenticate(Default::default()).await {
+            Err(error) if error.is(ApiError::AuthNotEnabled) => false,
+            Err(error) if error.is(ApiError::AuthFailed) => true,
+            result => self.check(result).map(|_| true)?,
+        };
+        Ok(Some((is_enabled, revision)))
+    }
+
+    fn implemented<T>(&self, result: kv_client::Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if error.code() == Code::Unimplemented => Ok(None),
+            result => self.check(result).map(Some),
+        }
+    }
+
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        self.check(self.slow().kv().range(request).await)
+    }
+
+    /// Returns the revision that includes all acknowledged writes. The member has applied them when this returns.
+    pub async fn revision(&self) -> Result<i64> {
+        let response = self.check(self.client.kv().range(probe(0)).await)?;
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    pub async fn has_compacted(&self, revision: i64) -> Result<bool> {
+        match self.client.kv().range(probe(revision)).await {
+            Err(error) if error.is(ApiError::Compacted) => Ok(true),
+            result => self.check(result).map(|_| false),
+        }
+    }
+
+    pub async fn leases(&self) -> Result<BTreeSet<i64>> {
+        let listed = self.check(self.client.lease().list().await)?;
+        Ok(listed.leases.iter().map(|lease| lease.id).collect())
+    }
+
+    /// The TTL with which a lease was granted; `None` if it does not exist.
+    pub async fn ttl(&self, id: i64) -> Result<Option<i64>> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let lease = self.check(self.client.lease().time_to_live(request).await)?;
+        Ok(Some(lease.granted_ttl).filter(|ttl| *ttl > 0))
+    }
+
+    /// Returns the cluster's fences: the CORRUPT alarms with which a migration blocks writes. Fails if it has a real
+    /// CORRUPT alarm.
+    pub async fn fences(&self) -> Result<Vec<Fence>> {
+        let alarms = self.client.maintenance().alarm(Default::default()).await;
+        let alarms = self.check(alarms)?.alarms;
+        let corrupt = alarms.iter().filter(|it| it.alarm() == AlarmType::Corrupt);
+        let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
+        fences.ok_or_else(|| {
+            Stop::Fatal(format!(
+                "{self} has a CORRUPT alarm: its members have different data. Repair it first:  kv doctor --endpoints={self}"
+            ))
+        })
+    }
+
+    pub async fn raise(&self, fence: Fence) -> Result<()> {
+        self.alarm(fence.request(AlarmAction::Activate)).await
+    }
+
+    pub async fn clear(&self, fence: Fence) -> Result<()> {
+        self.alarm(fence.request(AlarmAction::Deactivate)).await
+    }
+
+    async fn alarm(&self, request: AlarmRequest) -> Result<()> {
+        let response = self.client.maintenance().alarm(request).await;
+        self.check(response).map(drop)
+    }
+}
+
+/// The request for all keys at `revision`.
+pub fn all_keys(revision: i64) -> RangeRequest {
+    RangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        revision,
+        ..RangeRequest::default()
+    }
+}
+
+/// Returns the cheapest range request at `revision`: it counts a single key.
+fn probe(revision: i64) -> RangeRequest {
+    RangeRequest {
+        range_end: Vec::new(),
+        count_only: true,
+        ..all_keys(revision)
+    }
+}
+
+fn stop(endpoint: &str, error: &kv_client::Error) -> Stop {
+    use Code::*;
+    let reason = format!("{endpoint}: {error}");
+    match error.code() {
+        Unavailable | DeadlineExceeded | Cancelled | Aborted | Unknown | Internal => {
+            Stop::Retry(reason)
+        }
+        _ if error.is(ApiError::Compacted) || error.is(ApiError::InvalidAuthToken) => {
+            Stop::Retry(reason)
+        }
+        _ if error.is_too_large() => Stop::Fatal(format!(
+            "{reason}. One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
+        )),
+        _ => Stop::Fatal(reason),
+    }
+}

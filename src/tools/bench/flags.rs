@@ -1,0 +1,243 @@
+//! The flags that all loads share: endpoints, credentials, number of clients, and report format.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ArgAction;
+use clap::Args;
+use clap::ValueEnum;
+use parking_lot::Mutex;
+
+use super::keys::seeded_bytes;
+use super::pacer::Plan;
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::password;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+use kv_client::Config;
+use kv_net::Dialer;
+use kv_net::tls;
+use kv_runtime::task;
+
+/// How long to wait for a server that has just been started to listen.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for fetching the member list.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Flags of every load.
+#[derive(Args, Clone)]
+pub struct Global {
+    /// gRPC endpoints
+    #[arg(
+        long,
+        global = true,
+        action = ArgAction::Append,
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379"
+    )]
+    pub endpoints: Vec<String>,
+
+    /// Total number of gRPC connections
+    #[arg(long, global = true, default_value_t = 1)]
+    pub conns: u64,
+
+    /// Total number of gRPC clients
+    #[arg(long, global = true, default_value_t = 1)]
+    pub clients: u64,
+
+    /// use full floating point precision
+    #[arg(long, global = true)]
+    pub precise: bool,
+
+    /// 'true' to sample requests for every second
+    #[arg(long, global = true)]
+    pub sample: bool,
+
+    /// log in as name[:password]; asks for a missing password
+    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    user: String,
+
+    /// verify certificates of HTTPS-enabled servers using this CA bundle
+    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    cacert: String,
+
+    /// identify HTTPS client using this SSL certificate file
+    #[arg(long, global = true, default_value = "", hide_default_value = true)]
+    cert: String,
+
+    /// identify HTTPS client using this SSL key file
+    #[arg(
+        // `--key` needs its own clap ID, because some commands have an argument named `key`.
+        id = "certificate-key",
+        long = "key",
+        global = true,
+        default_value = "",
+        hide_default_value = true
+    )]
+    key: String,
+
+    /// skip server certificate verification
+    #[arg(long, global = true)]
+    insecure_skip_tls_verify: bool,
+
+    /// dial timeout for client connections
+    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration)]
+    dial_timeout: Duration,
+
+    /// interval for updating the endpoints from the member list; 0 disables it
+    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration)]
+    auto_sync_interval: Duration,
+
+    /// Generate benchmark report in perfdash format
+    #[arg(long, global = true)]
+    pub report_perfdash: bool,
+
+    /// Run for this time, instead of sending --total requests
+    #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration, help_heading = voice::OWN)]
+    pub duration: Duration,
+
+    /// Report format: simple, or json with one line for each type of request
+    #[arg(
+        short,
+        long,
+        global = true,
+        value_enum,
+        default_value = "simple",
+        help_heading = voice::OWN
+    )]
+    pub write_out: Form,
+
+    #[arg(skip = Voice::Etcd)]
+    pub voice: Voice,
+
+    /// The tasks that update the endpoints of the connections. The lock lets [`Global::connect`] add one.
+    #[arg(skip)]
+    syncs: Arc<Mutex<task::Set>>,
+}
+
+/// What a report looks like.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Form {
+    Simple,
+    Json,
+}
+
+impl Global {
+    /// Prompts for the password if `--user` has none.
+    pub fn complete(&mut self) -> Result<(), Failure> {
+        if !self.user.is_empty() && !self.user.contains(':') {
+            let password = password::ask("Password: ")?;
+            self.user = format!("{}:{password}", self.user);
+        }
+        Ok(())
+    }
+
+    /// Returns a copy with only the first endpoint, one connection and one client.
+    pub fn first(&self) -> Global {
+        Global {
+            endpoints: self.endpoints.iter().take(1).cloned().collect(),
+            conns: 1,
+            clients: 1,
+            ..self.clone()
+        }
+    }
+
+    /// Builds the schedule for `total` requests at `rate` per second. Negative numbers count as zero. Under the name
+    /// `benchmark`, a request is sent only when a client is free (a closed loop), as in etcd's tool.
+    pub fn plan(&self, total: i64, rate: i64) -> Plan {
+        let positive = |number| u64::try_from(number).unwrap_or_default();
+        Plan {
+            total: match self.duration.is_zero() {
+                true => positive(total),
+                false => u64::MAX,
+            },
+            rate: positive(rate),
+            is_open: rate > 0 && self.voice == Voice::Own,
+            duration: self.duration,
+        }
+    }
+
+    /// Returns a source of random values. Under the name `benchmark`, it repeats one value, as etcd's tool does.
+    pub fn values(&self, len: i64) -> impl Fn() -> Vec<u8> + use<> {
+        let repeated = (self.voice == Voice::Etcd).then(|| fastrand::u64(..));
+        move || seeded_bytes(len, repeated.unwrap_or_else(|| fastrand::u64(..)))
+    }
+
+    /// Returns true if `--sample` prints each second's line while the load runs.
+    pub fn samples_live(&self) -> bool {
+        let is_read = self.voice == Voice::Own && Terminal::output().is_some();
+        self.sample && is_read && self.write_out == Form::Simple
+    }
+
+    /// Builds the client configuration, with the endpoints rotated to start at index `first`.
+    pub fn config(&self, first: usize) -> Result<Config, Failure> {
+        let options = tls::Options {
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+            trusted_ca: self.cacert.clone(),
+            skip_verify: self.insecure_skip_tls_verify,
+            ..tls::Options::default()
+        };
+        let mut endpoints = self.endpoints.clone();
+        endpoints.rotate_left(first % self.endpoints.len().max(1));
+        let mut config = Config::new(endpoints);
+        (config.dialer, config.tls) = Dialer::of_user(options).map_err(Failure::error)?;
+        if !self.dial_timeout.is_zero() {
+            config.dial_timeout = self.dial_timeout;
+        }
+        if let Some((name, password)) = self.user.split_once(':') {
+            config.user = Some(name.into());
+            config.password = Some(password.into());
+        }
+        Ok(config)
+    }
+
+    /// Opens the connections; client `i` uses connection `i % conns`.
+    pub async fn connect(&self) -> Result<Vec<Client>, Failure> {
+        let mut connections = Vec::new();
+        // Each connection starts with a different endpoint, to spread the load.
+        for n in 0..self.conns.max(1) as usize {
+            let client = Client::connect(self.config(n)?).await?;
+            if !self.auto_sync_interval.is_zero() {
+                let sync = keep_in_sync(client.clone(), self.auto_sync_interval);
+                self.syncs.lock().spawn("sync endpoints", sync);
+            }
+            connections.push(client);
+        }
+        self.reach(&connections[0]).await?;
+        let clients = connections.iter().cycle();
+        Ok(clients
+            .take(self.clients.max(1) as usize)
+            .cloned()
+            .collect())
+    }
+
+    /// Fails if no server is reachable. Otherwise the load would wait forever and measure nothing.
+    async fn reach(&self, client: &Client) -> Result<(), Failure> {
+        let reach = client.wait_for_server(START_TIMEOUT);
+        if self.dial_timeout.is_zero() {
+            return Ok(reach.await?);
+        }
+        let reached = tokio::time::timeout(self.dial_timeout, reach).await;
+        let late = |_| {
+            let endpoints = self.endpoints.join(", ");
+            Failure::error(format!(
+                "cannot connect to {endpoints} within --dial-timeout; check the endpoints, or increase the timeout"
+            ))
+        };
+        Ok(reached.map_err(late)??)
+    }
+}
+
+/// Periodically updates the endpoints from the member list. Keeps the current ones if that fails.
+async fn keep_in_sync(client: Client, interval: Duration) {
+    let asking = client.with_timeout(Some(SYNC_TIMEOUT));
+    loop {
+        tokio::time::sleep(interval).await;
+        let _ = asking.sync().await;
+    }
+}

@@ -1,0 +1,187 @@
+//! Chooses the key of each request: sequentially, uniformly at random, or with a Zipf distribution.
+
+use kv_cli::failure::Failure;
+
+/// A prime larger than any key space. Multiplying by it spreads the popular keys over the key space.
+const SCATTER: u128 = (1 << 61) - 1;
+
+/// The number of keys in a load, and their distribution.
+#[derive(Clone, Copy, Debug)]
+pub struct KeySpace {
+    size: u64,
+    order: Order,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Order {
+    Sequential,
+    Random,
+    Skewed(Zipf),
+}
+
+impl KeySpace {
+    /// `zipf` is the exponent of the Zipf distribution; 0 means uniform.
+    pub fn new(size: i64, sequential: bool, zipf: f64) -> Result<KeySpace, Failure> {
+        let positive = u64::try_from(size).ok().filter(|size| *size > 0);
+        let size = positive.ok_or_else(|| {
+            Failure::error(format!("expected positive --key-space-size, got ({size})"))
+        })?;
+        if !zipf.is_finite() || zipf < 0.0 {
+            return Err(Failure::error(format!(
+                "expected --zipf to be 0 or more, got ({zipf})"
+            )));
+        }
+        let order = match sequential {
+            true => Order::Sequential,
+            false if zipf > 0.0 => Order::Skewed(Zipf::new(size, zipf)),
+            false => Order::Random,
+        };
+        Ok(KeySpace { size, order })
+    }
+
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// The key of request `n`.
+    pub fn pick(&self, n: u64) -> u64 {
+        match self.order {
+            Order::Sequential => n % self.size,
+            Order::Random => fastrand::u64(..self.size),
+            Order::Skewed(zipf) => {
+                let rank = u128::from(zipf.pick(fastrand::f64) - 1);
+                (rank * SCATTER % u128::from(self.size)) as u64
+            }
+        }
+    }
+}
+
+/// Draws ranks `1..=size` with a probability proportional to `rank^-exponent`.
+///
+/// This is rejection-inversion sampling. It maps a random area under the curve `x^-exponent` to the `x` where that area
+/// ends, and rejects the draw if it falls outside the rank's own bar. It needs no table, and usually only one draw.
+#[derive(Clone, Copy, Debug)]
+struct Zipf {
+    size: f64,
+    exponent: f64,
+    /// The sampler draws a random area under the curve `x^-exponent` between `first` and `last`. `first` maps to rank
+    /// 1, and `last` to the highest rank.
+    first: f64,
+    last: f64,
+}
+
+impl Zipf {
+    fn new(size: u64, exponent: f64) -> Zipf {
+        let mut zipf = Zipf {
+            size: size as f64,
+            exponent,
+            first: 0.0,
+            last: 0.0,
+        };
+        zipf.first = zipf.area(1.5) - 1.0;
+        zipf.last = zipf.area(zipf.size + 0.5);
+        zipf
+    }
+
+    /// The area under the curve `x^-exponent`, from 1 to `x`.
+    fn area(&self, x: f64) -> f64 {
+        let power = 1.0 - self.exponent;
+        match power.abs() < 1e-9 {
+            true => x.ln(),
+            false => (x.powf(power) - 1.0) / power,
+        }
+    }
+
+    /// The inverse of `area`.
+    fn end(&self, area: f64) -> f64 {
+        let power = 1.0 - self.exponent;
+        match power.abs() < 1e-9 {
+            true => area.exp(),
+            false => (1.0 + area * power).max(0.0).powf(1.0 / power),
+        }
+    }
+
+    fn pick(&self, mut random: impl FnMut() -> f64) -> u64 {
+        loop {
+            let area = self.last + random() * (self.first - self.last);
+            let rank = self.end(area).round().clamp(1.0, self.size);
+            if area >= self.area(rank + 0.5) - rank.powf(-self.exponent) {
+                return rank as u64;
+            }
+        }
+    }
+}
+
+/// Builds key number `n` like etcd's tool: a varint, padded with zero bytes to `size`.
+pub fn key(n: u64, size: i64) -> Vec<u8> {
+    let size = usize::try_from(size).unwrap_or_default();
+    let mut key = Vec::with_capacity(size.max(10));
+    let mut rest = n << 1;
+    while rest >= 0x80 {
+        key.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    key.push(rest as u8);
+    key.resize(size.max(key.len()), 0);
+    key
+}
+
+pub fn random_bytes(len: i64) -> Vec<u8> {
+    seeded_bytes(len, fastrand::u64(..))
+}
+
+/// Returns incompressible bytes that depend only on `seed`.
+pub fn seeded_bytes(len: i64, seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_varints_padded_with_zeros() {
+        let cases: [(u64, i64, &[u8]); 4] = [
+            (0, 4, &[0, 0, 0, 0]),
+            (1, 4, &[2, 0, 0, 0]),
+            (64, 4, &[0x80, 1, 0, 0]),
+            (100_000, 2, &[0xc0, 0x9a, 0x0c]),
+        ];
+        for (n, size, expected) in cases {
+            assert_eq!(key(n, size), expected, "{n}");
+        }
+    }
+
+    #[test]
+    fn ranks_follow_the_law_of_zipf() {
+        const DRAWS: usize = 200_000;
+        for exponent in [0.5, 0.99, 1.0, 1.5] {
+            let zipf = Zipf::new(100, exponent);
+            let mut random = fastrand::Rng::with_seed(7);
+            let mut counts = [0usize; 101];
+            for _ in 0..DRAWS {
+                counts[zipf.pick(|| random.f64()) as usize] += 1;
+            }
+            let weight = |rank: usize| (rank as f64).powf(-exponent);
+            let all: f64 = (1..=100).map(weight).sum();
+            for rank in [1, 2, 3, 10, 100] {
+                let (share, wanted) = (counts[rank] as f64 / DRAWS as f64, weight(rank) / all);
+                // The measured share of a rank may differ from its probability by four standard deviations.
+                let slack = 4.0 * (wanted / DRAWS as f64).sqrt();
+                assert!(
+                    (share - wanted).abs() < slack,
+                    "{exponent}: rank {rank} has {share}, not {wanted}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn scattering_maps_ranks_to_distinct_keys() {
+        let seen: std::collections::BTreeSet<u128> =
+            (0..1000u128).map(|rank| rank * SCATTER % 1000).collect();
+        assert_eq!(seen.len(), 1000);
+    }
+}

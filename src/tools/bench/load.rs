@@ -1,0 +1,263 @@
+//! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+
+use super::cost::Meter;
+use super::flags::Global;
+use super::pacer::Pacer;
+use super::pacer::Plan;
+use super::recorder::Recorder;
+use super::report::Outcome;
+use super::report::Part;
+use super::report::terminal;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice::Voice;
+use kv_client::Client;
+use kv_client::Error;
+use kv_runtime::task;
+use kv_runtime::task::Task;
+
+/// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
+const MAX_IN_FLIGHT: usize = 1024;
+
+/// A request whose scheduled send time has come.
+#[derive(Clone, Copy)]
+pub struct Job {
+    /// The number of the request.
+    pub n: u64,
+    /// The time from which the request's latency is measured.
+    pub due: Instant,
+    /// The index of the worker that sends the request.
+    pub worker: usize,
+}
+
+/// Calls `work` for each request of `plan` at its scheduled time, and returns when all have finished.
+///
+/// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total, or
+/// one per client if that is more.
+pub async fn drive<F, Fut>(plan: Plan, clients: usize, work: F)
+where
+    F: Fn(Job) -> Fut,
+    Fut: Future<Output = ()>,
+{
+    let worker_count = match plan.is_open {
+        true => clients.max(MAX_IN_FLIGHT),
+        false => clients,
+    };
+    let pacer = Pacer::new(plan);
+    let workers = (0..worker_count).map(async |worker| {
+        while let Some((n, due)) = pacer.next().await {
+            let due = if plan.is_open { due } else { Instant::now() };
+            work(Job { n, due, worker }).await;
+        }
+    });
+    join_all(workers).await;
+}
+
+/// The relative frequencies of several request types.
+pub struct Shares<const KINDS: usize>(pub [f64; KINDS]);
+
+impl<const KINDS: usize> Shares<KINDS> {
+    pub fn pick(&self) -> usize {
+        let mut rest = fastrand::f64() * self.0.iter().sum::<f64>();
+        for (kind, share) in self.0.iter().enumerate() {
+            if rest < *share {
+                return kind;
+            }
+            rest -= share;
+        }
+        // Floating-point rounding can leave no request type chosen. Then use the last type whose share is not zero.
+        self.0
+            .iter()
+            .rposition(|share| *share > 0.0)
+            .unwrap_or_default()
+    }
+}
+
+/// Runs and measures a load with one request type on all clients.
+pub async fn run<F, Fut>(
+    global: &Global,
+    name: &str,
+    clients: &[Client],
+    plan: Plan,
+    request: F,
+) -> Result<Outcome, Failure>
+where
+    F: Fn(Client, u64) -> Fut,
+    Fut: Future<Output = Result<(), Error>>,
+{
+    let (run, [recorder]) = Run::begin(global, [name]).await?;
+    let recorder = &recorder;
+    run.drive(plan, clients.len(), |job| {
+        let answer = request(clients[job.worker % clients.len()].clone(), job.n);
+        async move { recorder.ended(job.due, &answer.await) }
+    })
+    .await;
+    Ok(run.end().await)
+}
+
+/// A measurement in progress.
+pub struct Run {
+    pub start: Instant,
+    recorders: Vec<(String, Recorder)>,
+    meter: Option<Meter>,
+    progress: Option<Task>,
+    forecast: Arc<Forecast>,
+}
+
+/// Estimates when a load ends.
+#[derive(Default)]
+struct Forecast {
+    /// The schedule of the running load, and the time at which it began.
+    plan: Mutex<Option<(Plan, Instant)>>,
+    sent: AtomicU64,
+}
+
+impl Forecast {
+    fn time_left(&self) -> Option<Duration> {
+        let (plan, start) = (*self.plan.lock())?;
+        if !plan.duration.is_zero() {
+            return plan.duration.checked_sub(start.elapsed());
+        }
+        let sent = self.sent.load(Ordering::Relaxed);
+        let ratio = plan.total.saturating_sub(sent) as f64 / sent as f64;
+        Duration::try_from_secs_f64(start.elapsed().as_secs_f64() * ratio).ok()
+    }
+}
+
+impl Run {
+    /// Starts measuring, with one recorder for each request type in `names`.
+    pub async fn begin<const KINDS: usize>(
+        global: &Global,
+        names: [&str; KINDS],
+    ) -> Result<(Run, [Recorder; KINDS]), Failure> {
+        let meter = match global.voice {
+            Voice::Own => Some(Meter::start(&global.config(0)?).await),
+            Voice::Etcd => None,
+        };
+        let start = Instant::now();
+        let recorders = names.map(|_| Recorder::new(start));
+        let names = names.into_iter().map(String::from);
+        let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
+        let forecast = Arc::new(Forecast::default());
+        let shown = (global.voice == Voice::Own).then(|| forecast.clone());
+        let writing = Progress::of(global).map(|it| it.write(start, named.clone(), shown));
+        let run = Run {
+            start,
+            progress: writing.map(|writing| task::spawn("progress", writing)),
+            forecast,
+            recorders: named,
+            meter,
+        };
+        Ok((run, recorders))
+    }
+
+    /// Like [`drive`], and adds the remaining time to the progress line.
+    pub async fn drive<F, Fut>(&self, plan: Plan, clients: usize, work: F)
+    where
+        F: Fn(Job) -> Fut,
+        Fut: Future<Output = ()>,
+    {
+        *self.forecast.plan.lock() = Some((plan, Instant::now()));
+        drive(plan, clients, |job| {
+            self.forecast.sent.store(job.n, Ordering::Relaxed);
+            work(job)
+        })
+        .await;
+    }
+
+    pub async fn end(self) -> Outcome {
+        let elapsed = self.start.elapsed();
+        if let Some(progress) = self.progress {
+            drop(progress);
+            Progress::clear();
+        }
+        let parts = self.recorders.iter();
+        let parts = parts.map(|(name, recorder)| Part::new(name, recorder.report(elapsed)));
+        let parts = parts.collect();
+        let members = match self.meter {
+            Some(meter) => meter.end().await,
+            None => Vec::new(),
+        };
+        Outcome {
+            parts,
+            members,
+            ..Outcome::default()
+        }
+    }
+}
+
+/// Prints one line of statistics per second.
+enum Progress {
+    /// Each progress line overwrites the previous one, on stderr.
+    Overwriting,
+    /// Each progress line is appended to stdout, so all stay visible.
+    Appending,
+}
+
+impl Progress {
+    fn of(global: &Global) -> Option<Progress> {
+        if global.samples_live() {
+            return Some(Progress::Appending);
+        }
+        Terminal::errors().map(|_| Progress::Overwriting)
+    }
+
+    async fn write(
+        self,
+        start: Instant,
+        recorders: Vec<(String, Recorder)>,
+        forecast: Option<Arc<Forecast>>,
+    ) {
+        for second in 1.. {
+            tokio::time::sleep_until((start + Duration::from_secs(second)).into()).await;
+            let now = Instant::now();
+            let kinds = recorders.iter();
+            let kinds = kinds.map(|(name, recorder)| (&name[..], recorder.last_second(now)));
+            let text = terminal::second(second, &kinds.collect::<Vec<_>>());
+            match self {
+                Progress::Appending => {
+                    // Ignore write errors: the terminal may be gone.
+                    let _ = kv_cli::write(format!("{text}\n").as_bytes());
+                }
+                Progress::Overwriting => {
+                    let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
+                    let left = forecast.as_ref().and_then(|it| it.time_left());
+                    let left = left.map_or(String::new(), |it| format!("  {}", progress::left(it)));
+                    let text = text.chars().take(width.saturating_sub(left.len()));
+                    let text = String::from_iter(text) + &left;
+                    kv_cli::eprint(&format!("\r{text}\x1b[K"));
+                }
+            }
+        }
+    }
+
+    fn clear() {
+        if Terminal::errors().is_some() {
+            kv_cli::eprint("\r\x1b[K");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kinds_are_picked_by_their_shares() {
+        let shares = Shares([1.0, 3.0, 0.0]);
+        let mut counts = [0; 3];
+        (0..4000).for_each(|_| counts[shares.pick()] += 1);
+        assert!((800..1200).contains(&counts[0]), "{counts:?}");
+        assert_eq!(counts[2], 0);
+    }
+}

@@ -1,0 +1,140 @@
+//! `bench mvcc put`: benchmarks the MVCC store in this process, without a server.
+
+use std::fs;
+use std::time::Duration;
+use std::time::Instant;
+
+use clap::Args;
+use clap::Subcommand;
+
+use super::flags::Global;
+use super::keys::random_bytes;
+use super::recorder::Recorder;
+use super::report::Outcome;
+use super::report::Part;
+use super::txn::put;
+use super::txn::txn;
+use kv_api::kvpb::Origin;
+use kv_base::tables::Batch;
+use kv_base::tables::Engine;
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_state::mvcc::Store;
+use kv_storage::engine;
+use kv_storage::engine::Kind;
+use kv_storage::prefetch;
+
+/// Bytes of values that the benchmarked MVCC store caches in memory.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// Benchmark mvcc
+#[derive(Args)]
+pub struct Mvcc {
+    /// Interval of batching (milliseconds)
+    #[arg(long, global = true, default_value_t = 100)]
+    batch_interval: i64,
+    /// A limit of batched transaction
+    #[arg(long, global = true, default_value_t = 10_000)]
+    batch_limit: i64,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Put(Put),
+}
+
+/// Benchmark put performance of storage
+#[derive(Args)]
+#[command(override_usage = "put")]
+struct Put {
+    /// a total number of keys to put
+    #[arg(long, default_value_t = 100)]
+    total: i64,
+    /// a size of key (Byte)
+    #[arg(long, default_value_t = 64)]
+    key_size: i64,
+    /// a size of value (Byte)
+    #[arg(long, default_value_t = 64)]
+    value_size: i64,
+    /// put a key in transaction or not
+    #[arg(long)]
+    txn: bool,
+    /// a number of keys to put per transaction
+    #[arg(long, default_value_t = 1)]
+    txn_ops: i64,
+    /// no effect: kv does not write Go profiles
+    #[arg(long, default_value = "", hide_default_value = true)]
+    cpuprofile: String,
+    /// no effect: kv does not write Go profiles
+    #[arg(long, default_value = "", hide_default_value = true)]
+    memprofile: String,
+}
+
+impl Mvcc {
+    pub fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let Command::Put(put) = &self.command;
+        if !put.cpuprofile.is_empty() || !put.memprofile.is_empty() {
+            kv_cli::eprint(
+                "--cpuprofile and --memprofile have no effect: kv does not write Go profiles\n",
+            );
+        }
+        let name = format!("kv-mvcc-bench-{}", std::process::id());
+        let dir = std::env::temp_dir().join(name);
+        fs::create_dir_all(&dir).map_err(Failure::error)?;
+        let measured = engine::open(Kind::default(), &dir)
+            .map_err(Failure::error)
+            .and_then(|engine| self.measure(put, &*engine, global));
+        fs::remove_dir_all(&dir).map_err(Failure::error)?;
+        measured
+    }
+
+    fn measure(
+        &self,
+        wanted: &Put,
+        engine: &dyn Engine,
+        global: &Global,
+    ) -> Result<Outcome, Failure> {
+        let mut store =
+            Store::restore_from(None, prefetch::loader(engine), CACHE_BYTES, &mut |_| {})
+                .map_err(Failure::error)?;
+        if global.voice == Voice::Etcd {
+            kv_cli::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
+        }
+        let interval = Duration::from_millis(self.batch_interval.max(0) as u64);
+        let each = if wanted.txn { wanted.txn_ops.max(0) } else { 1 };
+        let start = Instant::now();
+        let recorder = Recorder::new(start);
+        let (mut flushed, mut waiting) = (start, 0);
+        for _ in 0..wanted.total {
+            let pairs = (0..each).map(|_| {
+                (
+                    random_bytes(wanted.key_size),
+                    random_bytes(wanted.value_size),
+                )
+            });
+            let request = txn(pairs.map(|(key, value)| put(key, value)));
+            let due = Instant::now();
+            let mut batch = Batch::default();
+            let origin = Origin::default();
+            let put = store.txn(&mut batch, &request, &|_| false, &origin, None);
+            put.expect("a put without a lease cannot fail");
+            store.end_entry();
+            engine.commit(&batch).map_err(Failure::error)?;
+            waiting += 1;
+            if waiting >= self.batch_limit || flushed.elapsed() >= interval {
+                engine.flush().map_err(Failure::error)?;
+                (flushed, waiting) = (Instant::now(), 0);
+            }
+            // Record each key of the transaction as one request.
+            let latency = due.elapsed() / each.max(1) as u32;
+            let now = Instant::now();
+            (0..each).for_each(|_| recorder.latency(now, latency));
+        }
+        Ok(Outcome {
+            parts: vec![Part::new("put", recorder.report(start.elapsed()))],
+            ..Outcome::default()
+        })
+    }
+}

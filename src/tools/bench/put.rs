@@ -1,0 +1,127 @@
+//! `bench put`: writes one key per request.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use super::flags::Global;
+use super::keys::KeySpace;
+use super::keys::key;
+use super::load;
+use super::report::Outcome;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::HashKvRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_base::text::format_duration;
+use kv_base::text::go;
+use kv_base::text::human_size;
+use kv_cli::failure::Failure;
+use kv_cli::voice;
+use kv_client::Client;
+use kv_runtime::task;
+
+/// Benchmark put
+#[derive(clap::Args)]
+#[command(override_usage = "put")]
+pub struct Put {
+    /// Key size of put request
+    #[arg(long, default_value_t = 8)]
+    key_size: i64,
+    /// Value size of put request
+    #[arg(long, default_value_t = 8)]
+    val_size: i64,
+    /// Maximum puts per second (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    rate: i64,
+    /// Total number of put requests
+    #[arg(long, default_value_t = 10_000)]
+    total: i64,
+    /// Maximum possible keys
+    #[arg(long, default_value_t = 1)]
+    key_space_size: i64,
+    /// Use sequential keys
+    #[arg(long)]
+    sequential_keys: bool,
+    /// Interval between compactions; 0 disables them
+    #[arg(long, default_value = "0s", value_parser = go::parse_duration)]
+    compact_interval: Duration,
+    /// Number of revisions that a compaction keeps
+    #[arg(long, default_value_t = 1000)]
+    compact_index_delta: i64,
+    /// 'true' to check hashkv
+    #[arg(long)]
+    check_hashkv: bool,
+    /// Prefix of every key
+    #[arg(long, default_value = "", help_heading = voice::OWN)]
+    prefix: String,
+    /// Skew of the key distribution (exponent of Zipf's law): 0 uses all keys equally, 1 uses a few keys most of the time
+    #[arg(long, default_value_t = 0.0, help_heading = voice::OWN)]
+    zipf: f64,
+}
+
+impl Put {
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let keys = KeySpace::new(self.key_space_size, self.sequential_keys, self.zipf)?;
+        let clients = global.connect().await?;
+        let value = global.values(self.val_size);
+        let compactor = (!self.compact_interval.is_zero()).then(|| {
+            let (interval, delta) = (self.compact_interval, self.compact_index_delta);
+            task::spawn("compact", compact(clients[0].clone(), interval, delta))
+        });
+        let plan = global.plan(self.total, self.rate);
+        let measured = load::run(global, "put", &clients, plan, |client, n| {
+            let request = PutRequest {
+                key: [self.prefix.as_bytes(), &key(keys.pick(n), self.key_size)].concat(),
+                value: value(),
+                ..Default::default()
+            };
+            async move { client.kv().put(request).await.map(drop) }
+        });
+        let mut outcome = measured.await?.with_blank_lines();
+        drop(compactor);
+        if self.check_hashkv {
+            outcome.remarks = hash(global).await?;
+        }
+        Ok(outcome)
+    }
+}
+
+async fn compact(client: Client, interval: Duration, delta: i64) {
+    loop {
+        tokio::time::sleep(interval).await;
+        let here = RangeRequest {
+            key: b"compact".to_vec(),
+            count_only: true,
+            ..Default::default()
+        };
+        let Ok(reply) = client.kv().range(here).await else {
+            continue;
+        };
+        let revision = reply.header.map_or(0, |header| header.revision) - delta;
+        if revision > 0 {
+            let request = CompactionRequest {
+                revision,
+                physical: false,
+            };
+            // Ignore errors: the revision may already be compacted.
+            let _ = client.kv().compact(request).await;
+        }
+    }
+}
+
+/// Reports the KV hash and database size of the first endpoint, and how long the requests took.
+async fn hash(global: &Global) -> Result<String, Failure> {
+    let one = global.first();
+    let maintenance = one.connect().await?[0].maintenance();
+    let start = Instant::now();
+    let hash = maintenance.hash_kv(HashKvRequest { revision: 0 }).await?;
+    let status = maintenance.status(StatusRequest {}).await?;
+    Ok(format!(
+        "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {}\n\tTime taken to get hashkv: {}\n\tDB size: {}\n",
+        hash.hash,
+        one.endpoints.concat(),
+        format_duration(start.elapsed()),
+        human_size(status.db_size.max(0) as u64),
+    ))
+}

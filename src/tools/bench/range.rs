@@ -1,0 +1,172 @@
+//! `bench range`: reads of a key or a range.
+
+use std::ffi::OsString;
+
+use super::flags::Form;
+use super::flags::Global;
+use super::load;
+use super::report::Outcome;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_client::Client;
+use kv_client::Error;
+use kv_client::prefix_end;
+
+const PAGE: i64 = 10_000;
+
+/// Benchmark range
+#[derive(clap::Args)]
+#[command(override_usage = "range key [end-range]")]
+pub struct Range {
+    #[arg(value_name = "key")]
+    words: Vec<OsString>,
+    /// Maximum range requests per second (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    rate: i64,
+    /// Total number of range requests
+    #[arg(long, default_value_t = 10_000)]
+    total: i64,
+    /// Linearizable(l) or Serializable(s)
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// Maximum number of results to return from range request (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    limit: i64,
+    /// Only returns the count of keys
+    #[arg(long)]
+    count_only: bool,
+    /// Only returns the keys
+    #[arg(long)]
+    keys_only: bool,
+    /// Use RangeStream instead of unary Range
+    #[arg(long)]
+    stream: bool,
+    /// Read in pages of 10000 keys
+    #[arg(long)]
+    paginate: bool,
+    /// Range over all keys with the given key as prefix
+    #[arg(long)]
+    prefix: bool,
+}
+
+/// Prints the consistency level, as etcd's tool does. Returns true for linearizable reads.
+pub(super) fn announce(consistency: &str, global: &Global) -> Result<bool, Failure> {
+    let kind = match consistency {
+        "l" => "linearizable",
+        "s" => "serializable",
+        _ => {
+            return Err(Failure::args(
+                "invalid --consistency: use l (linearizable) or s (serializable)",
+            ));
+        }
+    };
+    if global.write_out == Form::Simple {
+        kv_cli::say(format_args!("bench with {kind} range"));
+    }
+    Ok(consistency == "l")
+}
+
+/// Computes `key` and `range_end` from the arguments. A range cannot start at the empty key, so that becomes `\0`.
+pub(super) fn bounds(key: Vec<u8>, end: Option<Vec<u8>>, prefix: bool) -> (Vec<u8>, Vec<u8>) {
+    let end = match end {
+        Some(end) => end,
+        None if prefix && key.is_empty() => vec![0],
+        None if prefix => prefix_end(&key),
+        None => Vec::new(),
+    };
+    let from_the_first = key.is_empty() && !end.is_empty();
+    (if from_the_first { vec![0] } else { key }, end)
+}
+
+impl Range {
+    fn check(&self) -> Result<(), Failure> {
+        if self.words.len() > 2 || (self.words.is_empty() && !self.prefix) {
+            return Err(Failure::args(
+                "range needs a key, and optionally the end of the range",
+            ));
+        }
+        if self.paginate && self.limit > 0 {
+            return Err(Failure::error(
+                "--paginate and --limit are mutually exclusive",
+            ));
+        }
+        if self.count_only && self.keys_only {
+            return Err(Failure::error(
+                "`--keys-only` and `--count-only` cannot be set at the same time",
+            ));
+        }
+        Ok(())
+    }
+
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        self.check()?;
+        let linearizable = announce(&self.consistency, global)?;
+        let clients = global.connect().await?;
+        let mut words = parse::bytes(self.words).into_iter();
+        let (key, range_end) = bounds(words.next().unwrap_or_default(), words.next(), self.prefix);
+        let request = RangeRequest {
+            key,
+            range_end,
+            limit: if self.paginate { PAGE } else { self.limit },
+            serializable: !linearizable,
+            count_only: self.count_only,
+            keys_only: self.keys_only,
+            ..Default::default()
+        };
+        let plan = global.plan(self.total, self.rate);
+        load::run(global, "range", &clients, plan, |client, _| {
+            let request = request.clone();
+            async move {
+                if self.stream {
+                    client.kv().range_stream(request).await.map(drop)
+                } else if self.paginate {
+                    pages(client, request).await.map(drop)
+                } else {
+                    client.kv().range(request).await.map(drop)
+                }
+            }
+        })
+        .await
+    }
+}
+
+/// Reads a whole range page by page at the revision of the first page, and returns that revision.
+pub(super) async fn pages(client: Client, mut request: RangeRequest) -> Result<i64, Error> {
+    loop {
+        let reply = client.kv().range(request.clone()).await?;
+        if request.revision == 0 {
+            request.revision = reply.header.map_or(0, |header| header.revision);
+        }
+        let Some(last) = reply.kvs.last().filter(|_| reply.more) else {
+            return Ok(request.revision);
+        };
+        request.key = [&last.key[..], &[0]].concat();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn range_bounds_follow_the_arguments() {
+        type Case<'a> = (&'a str, Option<&'a str>, bool, &'a [u8], &'a [u8]);
+        let cases: [Case<'_>; 6] = [
+            ("a", None, false, b"a", b""),
+            ("a", Some("c"), false, b"a", b"c"),
+            ("a", None, true, b"a", b"b"),
+            ("", None, true, b"\0", b"\0"),
+            ("", Some("c"), false, b"\0", b"c"),
+            ("", None, false, b"", b""),
+        ];
+        for (key, end, prefix, first, last) in cases {
+            let found = bounds(key.into(), end.map(Vec::from), prefix);
+            assert_eq!(
+                (&found.0[..], &found.1[..]),
+                (first, last),
+                "{key:?} {end:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Prints the results of a run in the requested format.
+//!
+//! | | |
+//! |---|---|
+//! | [`etcd`] | the report of etcd's tool, byte for byte |
+//! | [`terminal`] | tables and a logarithmic histogram, for a terminal |
+//! | [`json`] | one line for each request type, for programs and for `kv bench compare` |
+
+pub mod etcd;
+pub mod json;
+pub mod terminal;
+
+use super::cost::Member;
+use super::flags::Form;
+use super::flags::Global;
+use super::recorder::Report;
+use kv_cli::failure::Failure;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice::Voice;
+
+/// The results of a load.
+#[derive(Default)]
+pub struct Outcome {
+    pub parts: Vec<Part>,
+    /// The members' resource usage.
+    pub members: Vec<Member>,
+    /// Text to print after the report.
+    pub remarks: String,
+    /// True if etcd's tool has no such load, so that its report format does not apply.
+    pub is_ours: bool,
+    /// Describes a failed check. If it is set, the program exits with an error.
+    pub fault: Option<String>,
+}
+
+/// The report of one request type, and the text that etcd's tool prints before and after it.
+pub struct Part {
+    pub name: String,
+    pub report: Report,
+    before: String,
+    after: &'static str,
+}
+
+impl Part {
+    pub fn new(name: &str, report: Report) -> Part {
+        Part {
+            name: name.into(),
+            report,
+            before: String::new(),
+            after: "",
+        }
+    }
+}
+
+impl Outcome {
+    /// Sets the heading that etcd's report format prints before the results of each request type.
+    pub fn with_headings<const PARTS: usize>(mut self, headings: [String; PARTS]) -> Outcome {
+        for (part, heading) in self.parts.iter_mut().zip(headings) {
+            part.before = heading;
+        }
+        self
+    }
+
+    /// Makes etcd's report format print an empty line after the results of each request type.
+    pub fn with_blank_lines(mut self) -> Outcome {
+        self.parts.iter_mut().for_each(|part| part.after = "\n");
+        self
+    }
+
+    /// Marks the load as one that etcd's tool does not have, and drops the results of request types that were never
+    /// sent.
+    pub fn own_load(mut self) -> Outcome {
+        self.parts
+            .retain(|part| part.report.requests() + part.report.failures() > 0);
+        self.is_ours = true;
+        self
+    }
+
+    /// Appends the results of a later phase. Keeps only that phase's resource usage.
+    pub fn then(mut self, rest: Outcome) -> Outcome {
+        self.parts.extend(rest.parts);
+        self.members = rest.members;
+        self.remarks.push_str(&rest.remarks);
+        self
+    }
+
+    pub fn print(&self, global: &Global) -> Result<(), Failure> {
+        if global.report_perfdash {
+            for part in &self.parts {
+                kv_cli::say(etcd::save_for_perfdash(part)?);
+            }
+        }
+        if global.write_out == Form::Json {
+            let lines = self
+                .parts
+                .iter()
+                .map(|part| json::line(part, &self.members));
+            lines.for_each(kv_cli::say);
+        } else if self.is_ours || (global.voice == Voice::Own && Terminal::output().is_some()) {
+            kv_cli::show(&format!("{}{}", terminal::text(self), self.remarks));
+        } else {
+            for part in &self.parts {
+                let report = etcd::text(&part.report, global.precise, global.sample);
+                kv_cli::show(&format!("{}{report}{}", part.before, part.after));
+            }
+            kv_cli::show(&self.remarks);
+        }
+        match &self.fault {
+            Some(fault) => Err(Failure::error(fault)),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! `bench stm`: software transactional memory. Reads some keys, writes a part of them, and retries on a conflict.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::flags::Global;
+use super::keys::key;
+use super::keys::random_bytes;
+use super::load::Run;
+use super::report::Outcome;
+use super::txn::put;
+use super::txn::txn;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::v3lockpb::LockRequest;
+use kv_api::v3lockpb::UnlockRequest;
+use kv_cli::failure::Failure;
+use kv_client::Client;
+use kv_client::QueueEntry;
+use kv_client::Session;
+use kv_client::concurrency::compare;
+
+const KEY_BYTES: i64 = 16;
+const LOCK: &[u8] = b"stmlock";
+const TTL: Duration = Duration::from_secs(60);
+
+/// Benchmark STM
+#[derive(clap::Args)]
+#[command(override_usage = "stm")]
+pub struct Stm {
+    /// Read Committed (c), Repeatable Reads (r), Serializable (s), or Snapshot (ss)
+    #[arg(long, default_value = "r")]
+    isolation: String,
+    /// Total unique keys accessible by the benchmark
+    #[arg(long, default_value_t = 1)]
+    keys: i64,
+    /// Total number of completed STM transactions
+    #[arg(long, default_value_t = 10_000)]
+    total: i64,
+    /// Number of keys to access per transaction
+    #[arg(long, default_value_t = 1)]
+    keys_per_txn: i64,
+    /// Percentage of keys to overwrite per transaction
+    #[arg(long, default_value_t = 50)]
+    txn_wr_percent: i64,
+    /// Wrap STM transaction with a custom locking mechanism (stm, lock-client, lock-rpc)
+    #[arg(long, default_value = "stm")]
+    stm_locker: String,
+    /// Value size of each STM put request
+    #[arg(long, default_value_t = 8)]
+    val_size: i64,
+    /// Maximum STM transactions per second (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    rate: i64,
+}
+
+/// What a transaction checks when it commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Isolation {
+    /// The commit does not check for conflicts.
+    Committed,
+    /// The keys that were read must be unchanged.
+    Repeatable,
+    /// The keys that were read must be unchanged, and all keys are read at the same revision.
+    Serializable,
+}
+
+impl Isolation {
+    fn parse(name: &str) -> Option<Isolation> {
+        Some(match name {
+            "c" => Isolation::Committed,
+            "r" => Isolation::Repeatable,
+            // Snapshot isolation also checks the written keys. That adds nothing here, because every written key is
+            // also read.
+            "s" | "ss" => Isolation::Serializable,
+            _ => return None,
+        })
+    }
+}
+
+/// The lock that a client acquires before each transaction.
+enum Lock {
+    Nothing,
+    /// A lock that the client implements with keys and watches.
+    Client(Session),
+    /// A lock from the server's Lock service.
+    Rpc(Session),
+}
+
+impl Stm {
+    fn check(&self) -> Result<Isolation, Failure> {
+        let expected = |what| Err(Failure::error(format!("expected {what}")));
+        let (keys, percent) = (self.keys, self.txn_wr_percent);
+        if keys <= 0 {
+            return expected(format!("positive --keys, got ({keys})"));
+        }
+        if !(0..=100).contains(&percent) {
+            return expected(format!("[0, 100] --txn-wr-percent, got ({percent})"));
+        }
+        if !(0..=keys).contains(&self.keys_per_txn) {
+            let given = self.keys_per_txn;
+            return expected(format!(
+                "--keys-per-txn between 0 and {keys}, got ({given})"
+            ));
+        }
+        if !["stm", "lock-client", "lock-rpc"].contains(&&*self.stm_locker) {
+            let given = &self.stm_locker;
+            return Err(Failure::error(format!("unexpected stm locker {given:?}")));
+        }
+        let isolation = Isolation::parse(&self.isolation);
+        isolation.ok_or_else(|| Failure::args("invalid --isolation: use c (read committed), r (repeatable reads), s (serializable) or ss (snapshot)"))
+    }
+
+    async fn lock(&self, client: &Client) -> kv_client::Result<Lock> {
+        Ok(match &*self.stm_locker {
+            "lock-client" => Lock::Client(Session::open(client, TTL).await?),
+            "lock-rpc" => Lock::Rpc(Session::open(client, TTL).await?),
+            _ => Lock::Nothing,
+        })
+    }
+
+    /// Picks the distinct keys for one transaction.
+    fn choose(&self) -> Vec<Vec<u8>> {
+        let mut chosen = BTreeMap::new();
+        while (chosen.len() as i64) < self.keys_per_txn {
+            let number = fastrand::i64(..self.keys) as u64;
+            chosen.insert(number, key(number, KEY_BYTES));
+        }
+        chosen.into_values().collect()
+    }
+
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let isolation = self.check()?;
+        let mut clients = Vec::new();
+        for client in global.connect().await? {
+            let lock = self.lock(&client).await?;
+            clients.push((client, lock));
+        }
+        let mut plan = global.plan(self.total, self.rate);
+        // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
+        // wait for each response.
+        plan.is_open &= self.stm_locker == "stm";
+        let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
+        run.drive(plan, clients.len(), |job| {
+            let (client, lock) = &clients[job.worker % clients.len()];
+            let (recorder, stm) = (&recorder, &self);
+            async move {
+                let done = lock.around(client, || stm.apply(client, isolation)).await;
+                recorder.ended(job.due, &done);
+            }
+        })
+        .await;
+        let outcome = run.end().await;
+        for (_, lock) in clients {
+            if let Lock::Client(session) | Lock::Rpc(session) = lock {
+                session.close().await;
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Runs one transaction, and retries it until it commits without a conflict.
+    async fn apply(&self, client: &Client, isolation: Isolation) -> kv_client::Result<()> {
+        let keys = self.choose();
+        let written = keys.len() as i64 * self.txn_wr_percent / 100;
+        let written = &keys[..written as usize];
+        loop {
+            let mut request = txn([]);
+            let mut revision = 0;
+            for key in &keys {
+                let read = RangeRequest {
+                    key: key.clone(),
+                    revision: match isolation {
+                        Isolation::Serializable => revision,
+                        _ => 0,
+                    },
+                    ..Default::default()
+                };
+                let answer = client.kv().range(read).await?;
+                if revision == 0 {
+                    revision = answer.header.unwrap_or_default().revision;
+                }
+                let modified = answer.kvs.first().map_or(0, |kv| kv.mod_revision);
+                if isolation != Isolation::Committed {
+                    let unchanged = TargetUnion::ModRevision(modified);
+                    request.compare.push(compare(key, unchanged));
+                }
+            }
+            let puts = written
+                .iter()
+                .map(|key| put(key.clone(), random_bytes(self.val_size)));
+            request.success = txn(puts).success;
+            if client.kv().txn(request).await?.succeeded {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl Lock {
+    /// Runs `work` while holding the lock.
+    async fn around<Fut>(
+        &self,
+        client: &Client,
+        work: impl FnOnce() -> Fut,
+    ) -> kv_client::Result<()>
+    where
+        Fut: Future<Output = kv_client::Result<()>>,
+    {
+        match self {
+            Lock::Nothing => work().await,
+            Lock::Client(session) => {
+                let mut turn = QueueEntry::queue(session, LOCK, b"").await?;
+                turn.wait_until_first().await?;
+                let done = work().await;
+                turn.leave().await?;
+                done
+            }
+            Lock::Rpc(session) => {
+                let request = LockRequest {
+                    name: LOCK.to_vec(),
+                    lease: session.lease(),
+                };
+                let key = client.locks().lock(request).await?.key;
+                let done = work().await;
+                client.locks().unlock(UnlockRequest { key }).await?;
+                done
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        stm: Stm,
+    }
+
+    fn stm(flags: &[&str]) -> Stm {
+        let line = Line::try_parse_from(["stm"].iter().chain(flags));
+        line.unwrap_or_else(|error| panic!("{error}")).stm
+    }
+
+    #[test]
+    fn invalid_flags_are_rejected_with_the_messages_of_etcd() {
+        let cases = [
+            ("--keys=0", "expected positive --keys, got (0)"),
+            (
+                "--txn-wr-percent=101",
+                "expected [0, 100] --txn-wr-percent, got (101)",
+            ),
+            (
+                "--keys-per-txn=2",
+                "expected --keys-per-txn between 0 and 1, got (2)",
+            ),
+            ("--stm-locker=x", "unexpected stm locker \"x\""),
+        ];
+        for (flag, words) in cases {
+            let refusal = stm(&[flag]).check().expect_err("a refusal").message;
+            assert_eq!(refusal.as_deref(), Some(words));
+        }
+    }
+
+    #[test]
+    fn a_transaction_has_each_key_once() {
+        let mut keys = stm(&["--keys=5", "--keys-per-txn=5"]).choose();
+        keys.dedup();
+        assert_eq!(keys.len(), 5);
+    }
+}

@@ -1,0 +1,172 @@
+//! `bench txn-put` and `bench txn-mixed`: write transactions, alone or mixed with read transactions.
+
+use std::ffi::OsString;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+use super::flags::Global;
+use super::keys::KeySpace;
+use super::keys::key;
+use super::load;
+use super::load::Run;
+use super::range::announce;
+use super::range::bounds;
+use super::report::Outcome;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_cli::failure::Failure;
+use kv_cli::parse;
+use kv_cli::voice;
+
+/// Builds a transaction without comparisons.
+pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    TxnRequest {
+        success: requests.into_iter().map(op).collect(),
+        ..Default::default()
+    }
+}
+
+pub(super) fn put(key: Vec<u8>, value: Vec<u8>) -> Request {
+    Request::RequestPut(PutRequest {
+        key,
+        value,
+        ..Default::default()
+    })
+}
+
+/// Benchmark txn-put
+#[derive(clap::Args)]
+#[command(override_usage = "txn-put")]
+pub struct TxnPut {
+    /// Key size of txn put
+    #[arg(long, default_value_t = 8)]
+    key_size: i64,
+    /// Value size of txn put
+    #[arg(long, default_value_t = 8)]
+    val_size: i64,
+    /// Number of puts per txn
+    #[arg(long, default_value_t = 1)]
+    txn_ops: i64,
+    /// Maximum txns per second (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    rate: i64,
+    /// Total number of txn requests
+    #[arg(long, default_value_t = 10_000)]
+    total: i64,
+    /// Maximum possible keys
+    #[arg(long, default_value_t = 1)]
+    key_space_size: i64,
+}
+
+impl TxnPut {
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let keys = KeySpace::new(self.key_space_size, true, 0.0)?;
+        if self.txn_ops > self.key_space_size {
+            return Err(Failure::error(format!(
+                "expected --txn-ops no larger than --key-space-size, got txn-ops({}) key-space-size({})",
+                self.txn_ops, self.key_space_size
+            )));
+        }
+        let clients = global.connect().await?;
+        let value = global.values(self.val_size);
+        let each = u64::try_from(self.txn_ops).unwrap_or_default();
+        let plan = global.plan(self.total, self.rate);
+        let measured = load::run(global, "txn-put", &clients, plan, |client, n| {
+            let numbers = n * each..(n + 1) * each;
+            let puts = numbers.map(|n| put(key(keys.pick(n), self.key_size), value()));
+            let request = txn(puts);
+            async move { client.kv().txn(request).await.map(drop) }
+        });
+        Ok(measured.await?.with_blank_lines())
+    }
+}
+
+/// Benchmark a mixed load of txn-put & txn-range.
+#[derive(clap::Args)]
+#[command(override_usage = "txn-mixed key [end-range]")]
+pub struct TxnMixed {
+    #[arg(value_name = "key")]
+    words: Vec<OsString>,
+    /// Key size of mixed txn
+    #[arg(long, default_value_t = 8)]
+    key_size: i64,
+    /// Value size of mixed txn
+    #[arg(long, default_value_t = 8)]
+    val_size: i64,
+    /// Maximum txns per second (0 is no limit)
+    #[arg(long, default_value_t = 0)]
+    rate: i64,
+    /// Total number of txn requests
+    #[arg(long, default_value_t = 10_000)]
+    total: i64,
+    /// End of the range to read; if empty, all keys
+    #[arg(long, default_value = "")]
+    end_key: String,
+    /// Read operation range result limit
+    #[arg(long, default_value_t = 1000)]
+    limit: i64,
+    /// Maximum possible keys
+    #[arg(long, default_value_t = 1)]
+    key_space_size: i64,
+    /// Linearizable(l) or Serializable(s)
+    #[arg(long, default_value = "l")]
+    consistency: String,
+    /// Read/write ops ratio
+    #[arg(long, default_value_t = 1.0)]
+    rw_ratio: f64,
+    /// Skew of the written keys (exponent of Zipf's law); 0 writes them in sequence
+    #[arg(long, default_value_t = 0.0, help_heading = voice::OWN)]
+    zipf: f64,
+}
+
+impl TxnMixed {
+    fn read(&self, serializable: bool) -> TxnRequest {
+        let mut words = parse::bytes(self.words.clone()).into_iter();
+        let (first, last) = (words.next().unwrap_or_default(), words.next());
+        let last = last.or_else(|| (!self.end_key.is_empty()).then(|| self.end_key.clone().into()));
+        let (key, range_end) = bounds(first, last, true);
+        txn([Request::RequestRange(RangeRequest {
+            key,
+            range_end,
+            limit: self.limit,
+            serializable,
+            ..Default::default()
+        })])
+    }
+
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let keys = KeySpace::new(self.key_space_size, self.zipf == 0.0, self.zipf)?;
+        let linearizable = announce(&self.consistency, global)?;
+        let clients = global.connect().await?;
+        let value = global.values(self.val_size);
+        let read = self.read(!linearizable);
+        let counts = [AtomicU64::new(0), AtomicU64::new(0)];
+        let names = ["txn-mixed-read", "txn-mixed-write"];
+        let (run, recorders) = Run::begin(global, names).await?;
+        let plan = global.plan(self.total, self.rate);
+        run.drive(plan, clients.len(), |job| {
+            let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
+            let request = match writes {
+                true => txn([put(key(keys.pick(job.n), self.key_size), value())]),
+                false => read.clone(),
+            };
+            counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);
+            let recorder = &recorders[usize::from(writes)];
+            let kv = clients[job.worker % clients.len()].kv();
+            async move { recorder.ended(job.due, &kv.txn(request).await) }
+        })
+        .await;
+        let [reads, writes] = counts.map(AtomicU64::into_inner);
+        let headings = [
+            format!("Total Read Ops: {reads}\nDetails:"),
+            format!("Total Write Ops: {writes}\nDetails:"),
+        ];
+        Ok(run.end().await.with_headings(headings).with_blank_lines())
+    }
+}

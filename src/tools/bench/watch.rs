@@ -1,0 +1,386 @@
+//! `bench watch`, `watch-latency` and `watch-get`: measure how fast events reach watchers.
+//!
+//! Each value starts with the time at which its put was due, so that a watcher can compute the latency of an event.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::time::Duration;
+use std::time::Instant;
+
+use super::flags::Global;
+use super::keys::KeySpace;
+use super::keys::key;
+use super::keys::random_bytes;
+use super::load::Run;
+use super::pacer::Plan;
+use super::recorder::Recorder;
+use super::report::Outcome;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::mvccpb::Event;
+use kv_cli::failure::Failure;
+use kv_client::Client;
+use kv_client::MAX_UNREAD_BYTES;
+use kv_client::MAX_UNREAD_RESPONSES;
+use kv_runtime::task;
+
+/// If a stream receives nothing for this long, its remaining events count as missing.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
+const STAMP_BYTES: usize = 8;
+
+/// Benchmark watch
+#[derive(clap::Args)]
+#[command(override_usage = "watch")]
+pub struct Watch {
+    /// Total watch streams
+    #[arg(long, default_value_t = 10)]
+    streams: i64,
+    /// Total watchers per stream
+    #[arg(long, default_value_t = 100)]
+    watch_per_stream: i64,
+    /// Total number of keys to be watched
+    #[arg(long, default_value_t = 1)]
+    watched_key_total: i64,
+    /// Number of keys to put per second
+    #[arg(long, default_value_t = 0)]
+    put_rate: i64,
+    /// Number of put requests
+    #[arg(long, default_value_t = 1000)]
+    put_total: i64,
+    /// Key size of watch request
+    #[arg(long, default_value_t = 32)]
+    key_size: i64,
+    /// Maximum possible keys
+    #[arg(long, default_value_t = 1)]
+    key_space_size: i64,
+    /// Use sequential keys
+    #[arg(long)]
+    sequential_keys: bool,
+}
+
+/// Benchmark watch latency
+#[derive(clap::Args)]
+#[command(override_usage = "watch-latency")]
+pub struct WatchLatency {
+    /// Total watch streams
+    #[arg(long, default_value_t = 10)]
+    streams: i64,
+    /// Total watchers per stream
+    #[arg(long, default_value_t = 10)]
+    watchers_per_stream: i64,
+    /// PrevKV enabled on watch requests
+    #[arg(long)]
+    prevkv: bool,
+    /// Total number of put requests
+    #[arg(long, default_value_t = 1000)]
+    put_total: i64,
+    /// Number of keys to put per second
+    #[arg(long, default_value_t = 100)]
+    put_rate: i64,
+    /// Key size of watch response
+    #[arg(long, default_value_t = 32)]
+    key_size: i64,
+    /// Value size of watch response
+    #[arg(long, default_value_t = 32)]
+    val_size: i64,
+}
+
+/// Benchmark watch with get
+#[derive(clap::Args)]
+#[command(override_usage = "watch-get")]
+pub struct WatchGet {
+    /// Total number of watchers
+    #[arg(long, default_value_t = 10_000)]
+    watchers: i64,
+    /// Total number of watcher streams
+    #[arg(long, default_value_t = 1)]
+    streams: i64,
+    /// Number of events per watcher
+    #[arg(long, default_value_t = 8)]
+    events: i64,
+}
+
+/// A fan-out load: the watchers, their keys, and the puts to these keys.
+struct FanOut {
+    streams: i64,
+    watchers_per_stream: i64,
+    /// Watchers and puts use these keys round-robin. The list can contain duplicates.
+    keys: Vec<Vec<u8>>,
+    prev_kv: bool,
+    /// Returns the bytes that follow the timestamp in a value.
+    filler: Box<dyn Fn() -> Vec<u8>>,
+    puts: Plan,
+}
+
+impl Watch {
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let keys = KeySpace::new(self.key_space_size, self.sequential_keys, 0.0)?;
+        let keys = (0..self.watched_key_total.max(1) as u64).map(|n| keys.pick(n));
+        let fan_out = FanOut {
+            streams: self.streams,
+            watchers_per_stream: self.watch_per_stream,
+            keys: keys.map(|n| key(n, self.key_size)).collect(),
+            prev_kv: false,
+            filler: Box::new(Vec::new),
+            puts: global.plan(self.put_total, self.put_rate).counted()?,
+        };
+        let clients = global.connect().await?;
+        let (run, [created]) = Run::begin(global, ["watch-make"]).await?;
+        let streams = fan_out.create(&clients, &created).await?;
+        let creation = run.end().await;
+        let (run, [received]) = Run::begin(global, ["watch-put"]).await?;
+        fan_out
+            .put(&clients, streams, &run, None, &received)
+            .await?;
+        Ok(creation.then(run.end().await).with_headings([
+            "Watch creation summary:\n".into(),
+            "Watch events received summary:\n".into(),
+        ]))
+    }
+}
+
+impl WatchLatency {
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        let fan_out = FanOut {
+            streams: self.streams,
+            watchers_per_stream: self.watchers_per_stream,
+            keys: vec![random_bytes(self.key_size)],
+            prev_kv: self.prevkv,
+            filler: Box::new(global.values(self.val_size - STAMP_BYTES as i64)),
+            puts: global.plan(self.put_total, self.put_rate).counted()?,
+        };
+        let clients = global.connect().await?;
+        let streams = fan_out
+            .create(&clients, &Recorder::new(Instant::now()))
+            .await?;
+        let names = ["watch-latency-put", "watch-latency-watch"];
+        let (run, [put, received]) = Run::begin(global, names).await?;
+        let first = &clients[..1];
+        fan_out
+            .put(first, streams, &run, Some(&put), &received)
+            .await?;
+        Ok(run.end().await.with_headings([
+            "\nPut summary:\n".into(),
+            "\nWatch events summary:\n".into(),
+        ]))
+    }
+}
+
+impl WatchGet {
+    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+        const KEY: &[u8] = b"watchkey";
+        let clients = global.connect().await?;
+        let mut first = 0;
+        for n in 0..self.events.max(1) {
+            let request = PutRequest {
+                key: KEY.to_vec(),
+                value: n.to_string().into(),
+                ..Default::default()
+            };
+            let revision = clients[0]
+                .kv()
+                .put(request)
+                .await?
+                .header
+                .unwrap_or_default()
+                .revision;
+            first = if n == 0 { revision } else { first };
+        }
+        let request = RangeRequest {
+            key: b"abc".to_vec(),
+            serializable: true,
+            ..Default::default()
+        };
+        let reader = clients[0].with_new_connections()?;
+        // Warm up, because the first request also waits for the connection.
+        reader.kv().range(request.clone()).await?;
+        let streams =
+            (0..self.streams.max(1) as usize).map(|n| Stream::open(&clients[n % clients.len()]));
+        let mut streams: Vec<Stream> = streams.collect();
+        let (run, [reads]) = Run::begin(global, ["watch-get"]).await?;
+        for n in 0..self.watchers.max(0) as usize {
+            let stream = n % streams.len();
+            let request = WatchCreateRequest {
+                key: KEY.to_vec(),
+                start_revision: first,
+                ..Default::default()
+            };
+            streams[stream].add(request, self.events.max(1) as u64)?;
+        }
+        let received = Recorder::new(run.start);
+        let is_over = Cell::new(false);
+        let listening = async {
+            let received = listen(streams, run.start, &received).await;
+            is_over.set(true);
+            received
+        };
+        let reading = async {
+            // Send at least one range request, even if the watchers finish before the first response.
+            loop {
+                let due = Instant::now();
+                reads.ended(due, &reader.kv().range(request.clone()).await);
+                if is_over.get() {
+                    break;
+                }
+            }
+        };
+        let (received, ()) = tokio::join!(listening, reading);
+        received?;
+        let headings = ["Get during watch summary:\n".into()];
+        Ok(run.end().await.with_headings(headings))
+    }
+}
+
+impl FanOut {
+    /// Creates the watchers one at a time, and records how long each creation takes.
+    async fn create(&self, clients: &[Client], created: &Recorder) -> Result<Vec<Stream>, Failure> {
+        let mut puts: HashMap<&[u8], u64> = HashMap::new();
+        let keys = self.keys.len() as u64;
+        for (n, key) in self.keys.iter().enumerate() {
+            let own = (self.puts.total.saturating_add(keys - 1 - n as u64)) / keys;
+            *puts.entry(key).or_default() += own;
+        }
+        let mut streams = Vec::new();
+        for n in 0..self.streams.max(0) as usize {
+            let mut stream = Stream::open(&clients[n % clients.len()]);
+            for watcher in 0..self.watchers_per_stream.max(0) as usize {
+                let number = n * self.watchers_per_stream as usize + watcher;
+                let key = &self.keys[number % self.keys.len()];
+                let request = WatchCreateRequest {
+                    key: key.clone(),
+                    prev_kv: self.prev_kv,
+                    ..Default::default()
+                };
+                let due = Instant::now();
+                stream.add(request, puts[&key[..]])?;
+                stream.created().await?;
+                created.success(due);
+            }
+            streams.push(stream);
+        }
+        Ok(streams)
+    }
+
+    /// Sends the puts, each stamped with its due time, and waits until all watchers have received their events.
+    async fn put(
+        &self,
+        clients: &[Client],
+        streams: Vec<Stream>,
+        run: &Run,
+        puts: Option<&Recorder>,
+        received: &Recorder,
+    ) -> Result<(), Failure> {
+        let putting = run.drive(self.puts, clients.len(), |job| {
+            let stamp = (job.due - run.start).as_nanos() as u64;
+            let request = PutRequest {
+                key: self.keys[job.n as usize % self.keys.len()].clone(),
+                value: [&stamp.to_be_bytes()[..], &(self.filler)()].concat(),
+                ..Default::default()
+            };
+            let kv = clients[job.worker % clients.len()].kv();
+            async move {
+                let answer = kv.put(request).await;
+                match (puts, answer) {
+                    (Some(puts), answer) => puts.ended(job.due, &answer),
+                    (None, Err(error)) => received.failure(&error.to_string()),
+                    (None, Ok(_)) => {}
+                }
+            }
+        });
+        let ((), listened) = tokio::join!(putting, listen(streams, run.start, received));
+        listened
+    }
+}
+
+/// Reads all streams until each has received its expected events.
+async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Result<(), Failure> {
+    let mut readers = task::Set::default();
+    for stream in streams {
+        readers.spawn("read events", stream.read(start, received.clone()));
+    }
+    while let Some(reader) = readers.join_next().await {
+        reader.map_err(Failure::error)?;
+    }
+    Ok(())
+}
+
+/// A watch stream whose watchers share one queue. A queue and a task per watcher would use more CPU time than handling
+/// the events.
+struct Stream {
+    watch: kv_client::Watch,
+    output: kv_client::Output,
+    responses: kv_client::Inbox,
+    expected: u64,
+}
+
+impl Stream {
+    fn open(client: &Client) -> Stream {
+        let (output, responses) = kv_client::Output::new(MAX_UNREAD_RESPONSES, MAX_UNREAD_BYTES);
+        Stream {
+            watch: client.watch(),
+            output,
+            responses,
+            expected: 0,
+        }
+    }
+
+    /// Starts a watcher that expects `events` events.
+    fn add(&mut self, request: WatchCreateRequest, events: u64) -> Result<(), Failure> {
+        self.watch.feed(request, self.output.clone())?;
+        self.expected = self.expected.saturating_add(events);
+        Ok(())
+    }
+
+    /// Waits until the server has created the watcher that was added last.
+    async fn created(&mut self) -> Result<(), Failure> {
+        let response = self
+            .responses
+            .recv()
+            .await
+            .expect("the stream holds a sender");
+        match response? {
+            refused if refused.canceled => Err(Failure::error(refused.cancel_reason)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the expected events, and records the time from each put's due time to its arrival.
+    async fn read(mut self, start: Instant, received: Recorder) {
+        let (mut seen, mut arrived, mut ages) = (0, Vec::new(), Vec::new());
+        while seen < self.expected {
+            let more = async {
+                arrived.extend(self.responses.recv().await);
+                while arrived.len() < MAX_UNREAD_RESPONSES
+                    && let Some(next) = self.responses.try_recv()
+                {
+                    arrived.push(next);
+                }
+            };
+            if tokio::time::timeout(EVENT_TIMEOUT, more).await.is_err() {
+                return received.failure("events are missing");
+            }
+            let now = Instant::now();
+            let age = |event: &Event| {
+                let stamp = event.kv.as_ref()?.value.first_chunk::<STAMP_BYTES>()?;
+                let due = start + Duration::from_nanos(u64::from_be_bytes(*stamp));
+                Some(now - due)
+            };
+            let mut fault = None;
+            for response in arrived.drain(..) {
+                match response {
+                    Ok(ended) if ended.canceled => fault = Some("events are missing".to_string()),
+                    Err(error) => fault = Some(error.to_string()),
+                    Ok(response) => {
+                        seen += response.events.len() as u64;
+                        ages.extend(response.events.iter().filter_map(age));
+                    }
+                }
+            }
+            received.latencies(now, ages.drain(..));
+            if let Some(fault) = fault {
+                return received.failure(&fault);
+            }
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Opens a database path, which is a snapshot file or the data of a stopped member, of kv or of etcd.
+
+use std::fs;
+use std::io;
+use std::io::Read;
+use std::path::Path;
+use std::time::Duration;
+use std::time::Instant;
+
+use bytes::Buf;
+use bytes::Bytes;
+use indicatif::ProgressBar;
+
+use super::etcd::EtcdFile;
+use super::saved::Saved;
+use super::saved::Sha;
+use kv_api::error::Error;
+use kv_api::error::without_prefix;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_base::tables::View;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_state::machine::Machine;
+use kv_state::machine::snapshot;
+use kv_state::machine::snapshot::Export;
+use kv_state::machine::snapshot::ReadError;
+use kv_state::machine::snapshot::Status;
+use kv_state::mvcc::HashKv;
+use kv_state::mvcc::Store;
+use kv_storage::buffer::Tables;
+use kv_storage::disk;
+use kv_storage::disk::DirLock;
+use kv_storage::disk::RealDisk;
+use kv_storage::engine;
+use kv_storage::prefetch;
+use kv_storage::successor;
+use kv_storage::wal;
+use kv_storage::wal::Position;
+
+/// Interval between attempts to lock a directory that is in use.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// Fails with Go's `stat` error if `path` does not exist.
+pub fn stat(path: &Path) -> Result<(), Failure> {
+    fs::metadata(path).map(drop).map_err(|error| {
+        let why = kv_cli::reason(&error);
+        Failure::error(format!("stat {}: {why}", path.display()))
+    })
+}
+
+/// A database that is open for reading.
+pub enum Database {
+    Saved(Saved),
+    Member(Member),
+    Etcd(Box<EtcdFile>),
+}
+
+impl Database {
+    /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
+    pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
+        let refused = |error: io::Error| {
+            let path = path.display().to_string();
+            Failure::error(kv_cli::unreadable(&path, &error))
+        };
+        let real = path.canonicalize().map_err(refused)?;
+        let dir = real.parent().filter(|_| real.ends_with("db"));
+        if let Some(dir) = dir
+            && engine::find(dir).map_err(Failure::error)?.is_some()
+        {
+            let member = Member::open(dir, timeout)?;
+            member.compare_with_log(dir);
+            return Ok(Database::Member(member));
+        }
+        let saved = Saved::open(path).map_err(refused)?;
+        Ok(match kv_etcd_files::database::is_database(path) {
+            true => Database::Etcd(EtcdFile::open(path, saved, timeout)?.into()),
+            false => Database::Saved(saved),
+        })
+    }
+
+    /// Verifies the SHA-256 digest at the end of the file.
+    pub fn check_digest(&self) -> Result<(), Failure> {
+        let saved = match self {
+            Database::Saved(saved) => saved,
+            Database::Etcd(file) => &file.saved,
+            Database::Member(_) => return Err(without_digest()),
+        };
+        let expected = saved.digest().ok_or_else(without_digest)?;
+        let found = saved.compute_digest().map_err(unreadable)?;
+        if found == expected {
+            return Ok(());
+        }
+        let list = |sha: Sha| sha.map(|byte| byte.to_string()).join(" ");
+        Err(Failure::error(format!(
+            "expected sha256 [{}], got [{}]",
+            list(expected),
+            list(found)
+        )))
+    }
+
+    /// Verifies the digest of a snapshot of etcd, which has no other checksums.
+    fn check_etcd_digest(&self) -> Result<(), Failure> {
+        match self {
+            Database::Etcd(file) if file.saved.digest().is_some() => self.check_digest(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the whole database, and returns its hash, revision, key count and size.
+    pub fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+        let read = self.read(bar, &mut |_| Ok(()));
+        read.map_err(read_failure)
+    }
+
+    /// Like [`Database::status`], but for a file that etcd wrote, it reports the revision of the last stored change, as
+    /// etcdutl does.
+    pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+        let Database::Etcd(file) = self else {
+            return self.status(bar);
+        };
+        self.check_etcd_digest()?;
+        let contents = file.contents()?;
+        Ok(Status {
+            revision: contents.last_change,
+            ..contents.status
+        })
+    }
+
+    /// Reads the whole database, passes its records to `keep`, and advances `bar` by the bytes that were read.
+    pub fn read<E: From<Fault> + From<io::Error>>(
+        &self,
+        bar: &ProgressBar,
+        keep: &mut dyn FnMut(Batch) -> Result<(), E>,
+    ) -> Result<Status, E> {
+        match self {
+            Database::Saved(saved) => snapshot::try_read(&mut bar.wrap_read(saved.stream()), keep),
+            Database::Member(member) => {
+                snapshot::try_read(&mut bar.wrap_read(member.stream()?), keep)
+            }
+            Database::Etcd(file) => {
+                let size = bar.length().unwrap_or_default() as f64;
+                let contents = file.database.try_read::<E>(&mut |records, share| {
+                    bar.set_position((share * size) as u64);
+                    keep(records)
+                })?;
+                Ok(contents.status)
+            }
+        }
+    }
+
+    /// Returns the hash of the keys at `revision`. 0 means the latest revision.
+    pub fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
+        match self {
+            Database::Saved(saved) => {
+                let (view, _) = saved.view().map_err(read_failure)?;
+                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
+                    .map_err(Failure::error)?;
+                hash(&store, &view, revision)
+            }
+            Database::Member(member) => {
+                let machine = member.machine().map_err(Failure::error)?;
+                hash(&machine.store, &member.tables, revision)
+            }
+            Database::Etcd(file) => {
+                self.check_etcd_digest()?;
+                file.contents()?;
+                let view = file.database.view().map_err(Failure::error)?;
+                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
+                    .map_err(Failure::error)?;
+                hash(&store, &view, revision)
+            }
+        }
+    }
+}
+
+fn hash(store: &Store, view: &dyn View, revision: i64) -> Result<HashKv, Failure> {
+    store.hash_kv(view, revision).map_err(|error| match error {
+        // No server is involved, so strip the `etcdserver: ` prefix.
+        Error::Api(refusal) => Failure::error(without_prefix(refusal.text())),
+        other => Failure::error(other),
+    })
+}
+
+fn without_digest() -> Failure {
+    Failure::error("snapshot missing hash but --skip-hash-check=false")
+}
+
+fn unreadable(error: io::Error) -> Failure {
+    Failure::error(format!("read snapshot: {}", kv_cli::reason(&error)))
+}
+
+/// Converts an error from reading a snapshot.
+pub fn read_failure(error: ReadError) -> Failure {
+    match error {
+        ReadError::Io(error) => unreadable(error),
+        ReadError::Fault(Fault::Damaged { place, reason }) => Failure::error(format!(
+            "snapshot file integrity check failed: {place}: {reason}"
+        )),
+        ReadError::Fault(fault) => Failure::error(fault),
+    }
+}
+
+/// The tables of a stopped member. The directory lock prevents the member from starting.
+pub struct Member {
+    pub tables: Tables,
+    _lock: DirLock,
+}
+
+impl Member {
+    /// Opens the tables in `data_dir`.
+    pub fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
+        let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
+        let snap = data_dir.join("member/snap");
+        stat(&snap.join("db"))?;
+        Member::open(&snap, timeout)
+    }
+
+    /// Opens the tables in `snap`, a subdirectory of the member's directory.
+    fn open(snap: &Path, timeout: Duration) -> Result<Member, Failure> {
+        let member = snap.parent().unwrap_or(snap);
+        let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
+        let open = || {
+            // If the member stopped while a snapshot was replacing its storage engine's files, finish that replacement
+            // first.
+            successor::recover(&RealDisk, snap)?;
+            let kind = engine::find(snap)?.unwrap_or_default();
+            Tables::open_offline(engine::open(kind, snap)?)
+        };
+        Ok(Member {
+            tables: open().map_err(Failure::error)?,
+            _lock: lock,
+        })
+    }
+
+    /// Warns if the write-ahead log may contain changes that the tables in `snap` lack. A member acknowledges a change
+    /// once it is in the log, and writes it to the tables later.
+    fn compare_with_log(&self, snap: &Path) {
+        let log = snap.with_file_name("wal");
+        let flushed = self.tables.flushed();
+        let is_whole = |end: Option<Position>| end.is_none_or(|end| end.index <= flushed);
+        if wal::end(&RealDisk, &log).is_ok_and(is_whole) {
+            return;
+        }
+        kv_cli::remark(format_args!(
+            "Warning: the write-ahead log in {} may have changes that are not in this database yet. To include them, start \
+             and stop the member once, with --force-new-cluster if the other members are lost.",
+            log.display()
+        ));
+    }
+
+    /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
+    /// restore from them would lose data silently.
+    fn machine(&self) -> Result<Machine, Fault> {
+        self.tables.check()?;
+        let machine =
+            Machine::restore_from(None, prefetch::loader(&self.tables), &Default::default())?;
+        let applied = machine.applied().map(|last| last.index);
+        match applied == Some(self.tables.flushed()) {
+            true => Ok(machine),
+            false => Err(Fault::damaged(
+                "the tables of this member",
+                "they are incomplete, probably because a restore was interrupted; restore the snapshot again",
+            )),
+        }
+    }
+
+    /// Returns the snapshot stream that the member would send.
+    fn stream(&self) -> Result<ExportReader<'_>, Fault> {
+        let machine = self.machine()?;
+        Ok(ExportReader {
+            export: Export::begin(&machine),
+            tables: &self.tables,
+            piece: Bytes::new(),
+        })
+    }
+}
+
+/// Retries `open` for up to `timeout` while a directory is in use; zero means no limit.
+pub fn retry_while_in_use<T>(
+    timeout: Duration,
+    open: impl Fn() -> Result<T, Fault>,
+) -> Result<T, Failure> {
+    let start = Instant::now();
+    loop {
+        match open() {
+            Err(Fault::InUse(_)) if timeout.is_zero() || start.elapsed() < timeout => {
+                std::thread::sleep(RETRY);
+            }
+            Err(Fault::InUse(reason)) => return Err(Failure::new(Exit::InUse, reason)),
+            locked => return locked.map_err(Failure::error),
+        }
+    }
+}
+
+/// Reads a snapshot export as a byte stream.
+struct ExportReader<'a> {
+    export: Export,
+    tables: &'a Tables,
+    piece: Bytes,
+}
+
+impl Read for ExportReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.piece.is_empty() {
+            let next = self.export.next(self.tables);
+            let next = next.map_err(|fault| io::Error::other(fault.to_string()))?;
+            self.piece = next.unwrap_or_default();
+        }
+        let length = buffer.len().min(self.piece.len());
+        self.piece.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}

@@ -1,0 +1,65 @@
+//! `defrag`: releases the unused disk space of a data directory.
+
+use std::time::Instant;
+
+use clap::Args;
+use tracing::info;
+
+use super::Globals;
+use super::database::Member;
+use kv_base::Fault;
+use kv_base::text::format_duration;
+use kv_base::text::human_size;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+
+/// Defragment the data directory of a stopped member
+#[derive(Debug, Args)]
+#[command(override_usage = "defrag")]
+pub struct Defrag {
+    /// Data directory of a stopped member
+    #[arg(long, value_name = "string")]
+    data_dir: String,
+}
+
+impl Defrag {
+    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let dir = &self.data_dir;
+        let failed = |reason: String| {
+            Failure::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))
+        };
+        let start = Instant::now();
+        let opened = Member::of(dir, globals.timeout);
+        let member = opened.map_err(|failure| Failure {
+            exit: failure.exit,
+            ..failed(failure.message.unwrap_or_default())
+        })?;
+        let tables = &member.tables;
+        let compact = || -> Result<(u64, u64), Fault> {
+            let (before, _) = tables.size()?;
+            tables.compact()?;
+            let (after, _) = tables.size()?;
+            tables.close()?;
+            Ok((before, after))
+        };
+        let bar = progress::time(globals.voice, format!("defragmenting {dir}"));
+        let compacted = compact();
+        bar.finish_and_clear();
+        let (before, after) = compacted.map_err(|fault| failed(fault.to_string()))?;
+        if progress::is_shown(globals.voice) {
+            let sizes = [before, after].map(human_size);
+            kv_cli::remark(format_args!(
+                "Defragmented {dir}: {} before, {} now.",
+                sizes[0], sizes[1]
+            ));
+        }
+        info!(
+            path = dir,
+            "current-db-size-bytes-diff" = after as i64 - before as i64,
+            "current-db-size-bytes" = after,
+            took = format_duration(start.elapsed()),
+            "finished defragmenting directory"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,174 @@
+//! `export`: writes data directories for the real etcd.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::Globals;
+use super::database;
+use kv_api::etcdserverpb::AlarmType;
+use kv_base::text::human_size;
+use kv_base::text::quote_for_shell;
+use kv_cli::failure::Failure;
+use kv_cli::progress;
+use kv_cli::voice;
+use kv_etcd_files::dirs;
+use kv_etcd_files::export;
+use kv_raft::Stopped;
+use kv_state::machine::Machine;
+use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
+
+/// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
+///
+/// Revisions, leases, users, alarms, members and IDs are preserved, including writes that are only in the log. The data
+/// of kv does not change.
+///
+/// For a cluster, stop all members and compare their logs with --dry-run. Choose the log with the highest term, and
+/// then the highest index, and pass its end in --log-end. The export writes a directory for each member.
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "export --data-dir {directory of kv} --to {new directory} [options]",
+    next_help_heading = voice::OWN
+)]
+pub(super) struct Export {
+    /// Data directory of a stopped member
+    #[arg(long, value_name = "string")]
+    data_dir: String,
+
+    /// Directory of its write-ahead log (default: inside the data directory)
+    #[arg(long, value_name = "string", default_value = "")]
+    wal_dir: String,
+
+    /// Directory to write; it must be empty or missing
+    #[arg(long, value_name = "string", default_value = "")]
+    to: String,
+
+    /// For a cluster: the end of the newest log of all members, as TERM:INDEX
+    #[arg(long, value_name = "string", default_value = "")]
+    log_end: String,
+
+    /// Only print where the log of this member ends
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Export the other data if there are keys or users of the v2 API, which cannot be exported
+    #[arg(long)]
+    skip_v2: bool,
+}
+
+impl Export {
+    pub(super) fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let target = Path::new(&self.to);
+        if !self.dry_run {
+            if self.to.is_empty() {
+                return Err(Failure::args("export needs a new directory: pass --to"));
+            }
+            export::check_target(target).map_err(Failure::error)?;
+        }
+        let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
+        let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
+        check_owner(&data_dir)?;
+        let open = || Stopped::open(&data_dir, wal_dir.as_deref());
+        let member = database::retry_while_in_use(globals.timeout, open)?;
+        kv_cli::say(format_args!(
+            "Member {:x} of cluster {:x}: the log ends at term {}, index {}.",
+            member.identity.member_id,
+            member.identity.cluster_id,
+            member.last.term,
+            member.last.index
+        ));
+        if self.dry_run {
+            return Ok(());
+        }
+        // All members must be exported from the same log. etcd takes all exported entries as committed, so it cannot
+        // reconcile different logs.
+        let own_end = format!("{}:{}", member.last.term, member.last.index);
+        if !self.log_end.is_empty() && self.log_end != own_end {
+            return Err(Failure::error(format!(
+                "cannot export this member: its log does not end at --log-end={}; export the member whose log does",
+                self.log_end
+            )));
+        }
+        let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
+        let loaded = member.load();
+        bar.finish_and_clear();
+        let (machine, view) = loaded.map_err(Failure::error)?;
+        if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
+            return Err(Failure::error(
+                "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \
+                 the highest term and then the highest index, and pass them as --log-end=TERM:INDEX",
+            ));
+        }
+        if export::has_v2_data(&machine) && !self.skip_v2 {
+            return Err(Failure::error(
+                "cannot export the keys and users of the v2 API: etcd 3.6 and later reject them; pass --skip-v2 to \
+                 export all other data",
+            ));
+        }
+        let cluster_id = member.identity.cluster_id;
+        let bar = progress::bytes(globals.voice, "writing", machine.store.live_bytes());
+        let export = export::Export {
+            machine: &machine,
+            view: &view,
+            progress: &|bytes| bar.inc(bytes),
+        };
+        let dirs = export.directories(cluster_id, target);
+        bar.finish_and_clear();
+        kv_cli::show(&summary(&machine, &dirs.map_err(Failure::error)?));
+        Ok(())
+    }
+}
+
+/// Fails if the data directory belongs to another user. Opening the storage engine creates files, which the member
+/// could then not read.
+fn check_owner(data_dir: &Path) -> Result<(), Failure> {
+    match data_dir.join("member").metadata().map(|it| it.uid()) {
+        Ok(owner) if owner != rustix::process::geteuid().as_raw() => Err(Failure::error(format!(
+            "cannot open {}: it belongs to another user; run the export with `sudo -u '#{owner}'`",
+            data_dir.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Describes the export, and how to start etcd on `dirs`.
+fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
+    let database = dirs
+        .first()
+        .and_then(|dir| dir.join(kv_etcd_files::DATABASE).metadata().ok());
+    let size = database.map_or(0, |file| file.len());
+    let mut text = format!(
+        "Exported revision {}: {} keys, {} leases, {} users, {}.\n",
+        machine.store.revision(),
+        machine.store.live_keys(),
+        machine.lessor.len(),
+        machine.auth.users().len(),
+        human_size(size),
+    );
+    if !machine.cluster.alarms(AlarmType::None as i32).is_empty() {
+        text += "An alarm is raised. etcd rejects writes until `etcdctl alarm disarm`.\n";
+    }
+    if dirs.len() > 1 {
+        text += "Copy each directory to the machine of its member.\n";
+    }
+    text += "Never merge an export with an old data directory or --wal-dir of etcd.\n\
+             Start etcd with the same URLs and certificates, and with:\n";
+    let quota = match size > DEFAULT_QUOTA_BYTES / 2 {
+        true => format!(
+            " --quota-backend-bytes={}",
+            (2 * size).next_multiple_of(1 << 30)
+        ),
+        false => String::new(),
+    };
+    for (member, dir) in machine.cluster.members().zip(dirs) {
+        let name = match member.name.is_empty() {
+            true => String::new(),
+            false => format!(" --name={}", quote_for_shell(&member.name)),
+        };
+        let dir = quote_for_shell(&dir.to_string_lossy());
+        text += &format!("  --data-dir={dir}{name}{quota}\n");
+    }
+    text
+}

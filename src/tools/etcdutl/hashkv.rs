@@ -1,0 +1,96 @@
+//! `hashkv`: hashes the keys of a database file, for comparison with a server's `HashKV` response.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Args;
+
+use super::Globals;
+use super::database;
+use super::database::Database;
+use kv_api::json::Json;
+use kv_base::text::table::Grid;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::parse;
+use kv_cli::parse::Line;
+use kv_cli::progress;
+use kv_ctl::render::Page;
+use kv_ctl::render::Render;
+use kv_state::mvcc::HashKv;
+
+/// Print the hash of all keys and revisions in a database file
+#[derive(Debug, Args)]
+#[command(override_usage = "hashkv <filename>")]
+pub struct Hashkv {
+    #[arg(value_name = "filename")]
+    words: Vec<OsString>,
+
+    /// Hash the revisions up to this one (default: the latest)
+    #[arg(long, value_name = "int", default_value = "0")]
+    rev: i64,
+}
+
+/// Fails with a usage error unless `hashkv` has exactly one argument.
+pub fn check(line: &Line<'_>) -> Result<(), Failure> {
+    if line.command().get_name() != "hashkv" || line.words.len() == 1 {
+        return Ok(());
+    }
+    let message = format!("accepts 1 arg(s), received {}", line.words.len());
+    Err(parse::usage_error(line, message))
+}
+
+impl Hashkv {
+    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+        globals.format()?;
+        let path = Path::new(&self.words[0]);
+        database::stat(path)?;
+        let database = Database::open(path, globals.timeout)?;
+        let bar = progress::time(globals.voice, format!("reading {}", path.display()));
+        let hash = database.hash(self.rev);
+        bar.finish_and_clear();
+        super::print(&Output(hash?), globals)
+    }
+}
+
+fn cells(hash: &HashKv) -> Vec<String> {
+    vec![
+        hash.hash.to_string(),
+        hash.hash_revision.to_string(),
+        hash.compact_revision.to_string(),
+    ]
+}
+
+/// The output of `hashkv`.
+struct Output(HashKv);
+
+impl Render for Output {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json, Format::Fields, Format::Table]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(cells(&self.0).join(", "));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::object([
+            ("hash", Json::Uint(self.0.hash.into())),
+            ("hashRevision", Json::Int(self.0.hash_revision)),
+            ("compactRevision", Json::Int(self.0.compact_revision)),
+        ])
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.field("Hash", self.0.hash);
+        page.field("Hash revision", self.0.hash_revision);
+        page.field("Compact revision", self.0.compact_revision);
+    }
+
+    fn table(&self) -> Grid {
+        Grid {
+            heading: &["HASH", "HASH REVISION", "COMPACT REVISION"],
+            rows: vec![cells(&self.0)],
+        }
+    }
+}

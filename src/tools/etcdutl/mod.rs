@@ -1,0 +1,191 @@
+//! `kv utl`: the equivalent of etcdutl. It works on snapshot files and data directories, without a server.
+
+pub(crate) mod database;
+mod defrag;
+mod etcd;
+pub mod export;
+mod hashkv;
+mod migrate;
+pub(crate) mod saved;
+mod snapshot;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use clap::CommandFactory;
+use clap::FromArgMatches;
+use clap::Parser;
+use clap::Subcommand;
+use tracing::Level;
+
+use kv_base::text::go;
+use kv_cli::about;
+use kv_cli::failure::Exit;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::help;
+use kv_cli::log;
+use kv_cli::parse;
+use kv_cli::progress;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice::Voice;
+use kv_cli::write;
+use kv_ctl::render;
+use kv_ctl::render::Render;
+use kv_ctl::render::RenderOptions;
+use kv_storage::engine;
+
+/// The command line.
+#[derive(Debug, Parser)]
+#[command(
+    name = "etcdutl",
+    about = "Works with snapshots and with the data directories of stopped members",
+    long_about = None,
+    disable_help_subcommand = true
+)]
+pub struct Utl {
+    #[command(flatten)]
+    globals: Globals,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Clone, Debug, Args)]
+struct Globals {
+    /// Set the output format (fields, json, protobuf, simple, table)
+    #[arg(
+        long,
+        short = 'w',
+        global = true,
+        value_name = "string",
+        default_value = "simple"
+    )]
+    write_out: String,
+
+    /// Time to wait for a data directory that is in use; 0 means no limit
+    #[arg(long, global = true, value_name = "duration", default_value = "10s", value_parser = go::parse_duration)]
+    timeout: Duration,
+
+    #[arg(skip = Voice::Etcd)]
+    voice: Voice,
+
+    #[arg(skip)]
+    is_default_format: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Defrag(defrag::Defrag),
+    Export(export::Export),
+    Hashkv(hashkv::Hashkv),
+    Migrate(migrate::Migrate),
+    Snapshot(snapshot::Snapshot),
+    /// Print the version
+    #[command(override_usage = "version")]
+    Version,
+    /// Generate completion script
+    #[command(override_usage = "completion [bash|zsh|fish|powershell]")]
+    Completion {
+        #[arg(value_name = "shell")]
+        words: Vec<OsString>,
+    },
+    /// Help about any command
+    #[command(override_usage = "help [command]")]
+    Help {
+        #[arg(value_name = "command")]
+        words: Vec<OsString>,
+    },
+}
+
+impl Globals {
+    fn format(&self) -> Result<Format, Failure> {
+        Format::parse(&self.write_out, self.voice)
+            .ok_or_else(|| Failure::feature("unsupported output format"))
+    }
+}
+
+/// Prints a reply. Fails if it does not support the `--write-out` format.
+fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
+    let format = globals.format()?;
+    let render_options = RenderOptions {
+        terminal: Terminal::output().filter(|_| globals.voice == Voice::Own),
+        is_default_format: globals.is_default_format,
+        ..RenderOptions::default()
+    };
+    let text = render::render(reply, format, render_options).ok_or_else(|| {
+        Failure::feature(format!("{} not supported as output format", format.name()))
+    })?;
+    write(&text)
+}
+
+/// Runs the program; the first argument is its name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    engine::prepare_process();
+    let voice = Voice::of(&args);
+    // On a terminal, progress bars and a summary replace the info log.
+    let quiet = progress::is_shown(voice);
+    log::start_columns(if quiet { Level::WARN } else { Level::INFO });
+    report_panics();
+    let outcome = run(voice, &args);
+    let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
+    if in_use && voice == Voice::Etcd {
+        // etcdutl panics if the files are in use. Print its panic line before the reason.
+        kv_cli::remark("panic: failed to open database");
+    }
+    kv_cli::end(voice, outcome)
+}
+
+/// Reports storage engine panics as errors, because some kinds of corruption make the engine's library panic.
+fn report_panics() {
+    let otherwise = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
+        Some(fault) => {
+            kv_cli::remark(format_args!("Error: {fault}"));
+            std::process::exit(1);
+        }
+        None => otherwise(panic),
+    }));
+}
+
+fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
+    let root = voice.name(Utl::command(), "kv utl");
+    let line = parse::parse(&root, args)?;
+    if line.wants_help() || line.command().has_subcommands() {
+        return write(help::help(&line.path).as_bytes());
+    }
+    about::check_completion(&line)?;
+    hashkv::check(&line)?;
+    parse::check_required(&line)?;
+    parse::check_extra_words(&line)?;
+    // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
+    let matches = root.clone().try_get_matches_from(line.normal());
+    let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));
+    let Utl {
+        mut globals,
+        command,
+    } = utl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+    globals.voice = voice;
+    globals.is_default_format = !line.flags.contains_key("write-out");
+    match command {
+        Command::Defrag(command) => command.run(&globals),
+        Command::Export(command) => command.run(&globals),
+        Command::Hashkv(command) => command.run(&globals),
+        Command::Migrate(command) => command.run(&globals),
+        Command::Snapshot(command) => command.run(&globals),
+        Command::Version => {
+            let (version, api) = (about::VERSION, about::API_VERSION);
+            write(format!("etcdutl version: {version}\nAPI version: {api}\n").as_bytes())
+        }
+        Command::Completion { words } => {
+            let program = match voice {
+                Voice::Etcd => "etcdutl",
+                Voice::Own => "kv",
+            };
+            write(about::script(program, &words).as_bytes())
+        }
+        Command::Help { words } => write(about::help_about(&root, &words).as_bytes()),
+    }
+}

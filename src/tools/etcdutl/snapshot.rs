@@ -1,0 +1,257 @@
+//! `snapshot status` describes a snapshot, and `snapshot restore` creates a member's data directory from it.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::path::PathBuf;
+
+use clap::Args;
+use clap::Subcommand;
+use tracing::info;
+
+use super::Globals;
+use super::database;
+use super::database::Database;
+use kv_api::json::Json;
+use kv_base::text::human_size;
+use kv_base::text::table::Grid;
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::progress;
+use kv_ctl::render::Page;
+use kv_ctl::render::Render;
+use kv_net::Url;
+use kv_raft::Initial;
+use kv_raft::InitialCluster;
+use kv_state::machine::snapshot::ReadError;
+use kv_state::machine::snapshot::Status;
+use kv_storage::engine::Kind;
+
+/// Verify snapshots, and restore members from them
+#[derive(Debug, Args)]
+pub struct Snapshot {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Restore a snapshot into a new data directory
+    #[command(override_usage = "restore <filename> --data-dir {output dir} [options]")]
+    Restore(Restore),
+    /// Verify a snapshot, and print its revision, keys and size
+    #[command(override_usage = "status <filename>")]
+    Status {
+        #[arg(value_name = "filename")]
+        words: Vec<OsString>,
+    },
+}
+
+impl Snapshot {
+    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+        match self.command {
+            Command::Restore(restore) => restore.run(globals),
+            Command::Status { words } => status(&words, globals),
+        }
+    }
+}
+
+fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
+    let [path] = words else {
+        return Err(Failure::args(
+            "snapshot status requires exactly one argument",
+        ));
+    };
+    let path = Path::new(path);
+    database::stat(path)?;
+    globals.format()?;
+    let database = Database::open(path, globals.timeout)?;
+    let bar = match (&database, path.metadata()) {
+        (Database::Saved(_), Ok(file)) => progress::bytes(globals.voice, "verifying", file.len()),
+        _ => progress::time(globals.voice, format!("reading {}", path.display())),
+    };
+    let status = database.printed_status(&bar);
+    bar.finish_and_clear();
+    super::print(&Output(status?), globals)
+}
+
+fn cells(status: &Status) -> Vec<String> {
+    vec![
+        format!("{:x}", status.hash),
+        status.revision.to_string(),
+        status.total_keys.to_string(),
+        human_size(status.size),
+        status.version.clone(),
+    ]
+}
+
+/// The output of `snapshot status`.
+struct Output(Status);
+
+impl Render for Output {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json, Format::Fields, Format::Table]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(cells(&self.0).join(", "));
+    }
+
+    fn json(&self, _: bool) -> Json {
+        Json::object([
+            ("hash", Json::Uint(self.0.hash.into())),
+            ("revision", Json::Int(self.0.revision)),
+            ("totalKey", Json::Int(self.0.total_keys)),
+            ("totalSize", Json::Uint(self.0.size)),
+            ("version", Json::text(&self.0.version)),
+        ])
+    }
+
+    fn fields(&self, page: &mut Page) {
+        page.field("Hash", self.0.hash);
+        page.field("Revision", self.0.revision);
+        page.field("Keys", self.0.total_keys);
+        page.field("Size", self.0.size);
+        page.field("Version", &self.0.version);
+    }
+
+    fn table(&self) -> Grid {
+        Grid {
+            heading: &["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"],
+            rows: vec![cells(&self.0)],
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+struct Restore {
+    #[arg(value_name = "filename")]
+    words: Vec<OsString>,
+
+    /// Data directory to create (default: <name>.etcd)
+    #[arg(long, value_name = "string", default_value = "")]
+    data_dir: String,
+
+    /// Directory of the write-ahead log (default: inside the data directory)
+    #[arg(long, value_name = "string", default_value = "")]
+    wal_dir: String,
+
+    /// Name of the member
+    #[arg(long, value_name = "string", default_value = "default")]
+    name: String,
+
+    /// All members of the new cluster with their peer URLs
+    #[arg(
+        long,
+        value_name = "string",
+        default_value = "default=http://localhost:2380"
+    )]
+    initial_cluster: String,
+
+    /// Token for the ID of the new cluster; clusters with the same members need different tokens
+    #[arg(long, value_name = "string", default_value = "etcd-cluster")]
+    initial_cluster_token: String,
+
+    /// Peer URLs of the member, as in --initial-cluster
+    #[arg(long, value_name = "string", default_value = "http://localhost:2380")]
+    initial_advertise_peer_urls: String,
+
+    /// Accept a file with a missing or wrong digest; its records are still verified
+    #[arg(long)]
+    skip_hash_check: bool,
+
+    /// No effect: kv does not map files into memory
+    #[arg(long, value_name = "uint", default_value = "10737418240")]
+    initial_memory_map_size: u64,
+
+    /// Increase the revision by this number, so that it is higher than any revision that clients have seen
+    #[arg(long, value_name = "uint", default_value = "0")]
+    bump_revision: u64,
+
+    /// Mark all revisions before the new one as compacted (with --bump-revision)
+    #[arg(long)]
+    mark_compacted: bool,
+
+    /// Storage engine of the new member: sled or redb
+    #[arg(long, value_name = "string", default_value = "sled")]
+    storage_engine: String,
+}
+
+impl Restore {
+    fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let [path] = &self.words[..] else {
+            return Err(Failure::args(
+                "snapshot restore requires exactly one argument",
+            ));
+        };
+        if (self.bump_revision > 0) != self.mark_compacted {
+            return Err(Failure::args(
+                "--mark-compacted required if --revision-bump > 0",
+            ));
+        }
+        let restore = self.restore()?;
+        let (data, wal) = (restore.data_dir.clone(), restore.wal_dir.clone());
+        let planned = restore.plan().map_err(Failure::error)?;
+        let path = Path::new(path);
+        let log_step = |what: &str| {
+            let wal = wal.clone().unwrap_or_else(|| data.join("member/wal"));
+            info!(
+                path = %path.display(),
+                "wal-dir" = %wal.display(),
+                "data-dir" = %data.display(),
+                "snap-dir" = %data.join("member/snap").display(),
+                "initial-memory-map-size" = self.initial_memory_map_size,
+                "{what}"
+            );
+        };
+        log_step("restoring snapshot");
+        let database = Database::open(path, globals.timeout)?;
+        if !self.skip_hash_check {
+            let bar = progress::time(globals.voice, "checking the SHA-256".into());
+            database.check_digest()?;
+            bar.finish_and_clear();
+        }
+        // Verify the whole snapshot before writing anything.
+        let size = path.metadata().map_or(0, |file| file.len());
+        let bar = progress::bytes(globals.voice, "verifying", size);
+        let status = database.status(&bar)?;
+        bar.finish_and_clear();
+        let bar = progress::bytes(globals.voice, "restoring", size);
+        let made = planned.run_from(&status, &mut |keep| {
+            database.read(&bar, &mut |batch| keep(batch).map_err(ReadError::Fault))
+        });
+        bar.finish_and_clear();
+        made.map_err(Failure::error)?;
+        log_step("restored snapshot");
+        if progress::is_shown(globals.voice) {
+            let data = data.display();
+            kv_cli::remark(format_args!(
+                "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn restore(&self) -> Result<kv_raft::Restore, Failure> {
+        let engine: Kind = self.storage_engine.parse().map_err(Failure::args)?;
+        if engine == Kind::Memory {
+            return Err(Failure::args(
+                "the memory engine cannot store a snapshot: use sled or redb",
+            ));
+        }
+        let dir = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
+        let urls = Url::parse_list(&self.initial_advertise_peer_urls).map_err(Failure::error)?;
+        Ok(kv_raft::Restore {
+            data_dir: dir(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
+            wal_dir: dir(&self.wal_dir),
+            initial: Initial {
+                name: self.name.clone(),
+                cluster: InitialCluster::parse(&self.initial_cluster),
+                token: self.initial_cluster_token.clone(),
+                advertise_peer_urls: urls,
+                ..Initial::default()
+            },
+            engine,
+            skipped: self.bump_revision,
+        })
+    }
+}

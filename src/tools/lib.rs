@@ -1,0 +1,6 @@
+//! XXX
+
+pub mod adopt;
+pub mod bench;
+pub mod etcdutl;
+pub mod local;

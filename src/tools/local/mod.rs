@@ -1,0 +1,213 @@
+//! `kv local`: runs a cluster on this machine, for learning, testing and trying out failures.
+//!
+//! `up` starts the members and supervises them. The other commands reach it through a socket in the cluster directory.
+//! Each member is an ordinary `kv server` process with an ordinary data directory.
+
+mod control;
+mod home;
+mod log_line;
+mod process;
+mod screen;
+mod status;
+mod up;
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use clap::CommandFactory;
+use clap::Parser;
+use clap::Subcommand;
+use clap::ValueHint;
+use tokio::time::Instant;
+
+use control::Action;
+use control::MemberState;
+use control::Request;
+use control::State;
+use kv_cli::failure::Failure;
+use kv_cli::help;
+use kv_cli::voice::Voice;
+
+const DEFAULT_DIR: &str = "local.etcd";
+
+/// How long to wait for a member to start or stop, or for a leader to be elected.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Run a cluster on this machine, for learning and for tests
+#[derive(Parser)]
+#[command(name = "local", bin_name = "kv local", disable_help_subcommand = true)]
+pub struct Local {
+    /// Directory for the cluster's data, logs and control socket
+    #[arg(long, global = true, value_name = "DIR", default_value = DEFAULT_DIR, value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Start all members, and show their log until you press Ctrl-C
+    Up(up::Up),
+    /// Show the state of each member
+    Status(status::Status),
+    /// Start stopped members with their existing data
+    Start(Names),
+    /// Stop members with a clean shutdown
+    Stop(Names),
+    /// Kill members immediately, like a crash
+    Kill(Names),
+}
+
+#[derive(Args)]
+struct Names {
+    /// Names of members, or `leader`
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+}
+
+/// Returns the clap definitions, for help, completion and the manual page.
+pub fn command() -> clap::Command {
+    Local::command()
+}
+
+/// Returns the member names of the cluster in `dir`.
+pub fn names(dir: &Path) -> Vec<String> {
+    let members = home::known(dir).unwrap_or_default().into_iter();
+    members.map(|member| member.name).collect()
+}
+
+/// Returns the default of `--dir`.
+pub fn default_dir() -> &'static Path {
+    Path::new(DEFAULT_DIR)
+}
+
+/// Runs the program. `args` are the arguments after its name.
+pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let mut args = args.into_iter().peekable();
+    if args.next_if(|word| word == "leash").is_some() {
+        kv_cli::remark(format_args!(
+            "cannot start: {}",
+            process::exec_with_parent(args)
+        ));
+        return ExitCode::FAILURE;
+    }
+    let named = std::iter::once(OsString::from("local")).chain(args);
+    let local: Local = match help::parse_own(named) {
+        Ok(local) => local,
+        Err(code) => return code,
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let done = match runtime {
+        Ok(runtime) => {
+            let done = runtime.block_on(local.run());
+            // Do not wait for threads: one may be blocked on a write to the terminal.
+            runtime.shutdown_background();
+            done
+        }
+        Err(error) => Err(error.to_string()),
+    };
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(reason) => {
+            kv_cli::print_error(Voice::Own, &Failure::error(reason));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+impl Local {
+    async fn run(self) -> Result<(), String> {
+        match self.command {
+            Command::Up(up) => up.run(&self.dir).await,
+            Command::Status(status) => status.run(&self.dir).await,
+            Command::Start(names) => names.order(&self.dir, Action::Start).await,
+            Command::Stop(names) => names.order(&self.dir, Action::Stop).await,
+            Command::Kill(names) => names.order(&self.dir, Action::Kill).await,
+        }
+    }
+}
+
+impl Names {
+    /// Applies `action` to all named members, then waits for each.
+    async fn order(self, dir: &Path, action: Action) -> Result<(), String> {
+        let mut names = self.names;
+        if let Some(name) = names.iter_mut().find(|name| *name == "leader") {
+            *name = leader(dir).await?;
+        }
+        for name in &names {
+            control::ask(dir, &Request(Some((action, name.clone())))).await?;
+        }
+        for name in &names {
+            kv_cli::say(format_args!(
+                "{name}: {}",
+                outcome(dir, name, action).await?
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name of the leader. Waits if an election is in progress.
+async fn leader(dir: &Path) -> Result<String, String> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let states = control::ask(dir, &Request(None)).await?;
+        let reports = status::reports(states).await;
+        let leader = reports.iter().find(|report| report.role == Some("leader"));
+        match leader {
+            Some(report) => return Ok(report.name.clone()),
+            None if Instant::now() > deadline => {
+                return Err(
+                    "the cluster has no leader; `kv local status` shows which members run".into(),
+                );
+            }
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Waits until `action` has taken effect on a member, and returns its state as text.
+async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, String> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    loop {
+        let states = control::ask(dir, &Request(None)).await?;
+        let running = states.iter().filter(|s| s.pid.is_some()).count();
+        let (all, needed) = (states.len(), states.len() / 2 + 1);
+        let Some(MemberState { state, pid, .. }) =
+            states.into_iter().find(|s| s.member.name == name)
+        else {
+            return Err(format!(
+                "unknown member {name}; `kv local status` lists the members"
+            ));
+        };
+        match (action, state) {
+            (Action::Start, State::Starting) if running < needed => {
+                return Ok(format!(
+                    "waiting for other members: {running} of {all} are running, a quorum needs {needed}"
+                ));
+            }
+            (Action::Start, State::Starting) => {}
+            (Action::Start, State::Running) => return Ok(state.name().into()),
+            (Action::Start, _) => {
+                return Err(format!(
+                    "{name} did not start: it is {}; see its log",
+                    state.name()
+                ));
+            }
+            (Action::Stop | Action::Kill, _) if pid.is_none() => return Ok(state.name().into()),
+            (Action::Stop | Action::Kill, _) => {}
+        }
+        if Instant::now() > deadline {
+            return Err(format!("{name} is still {}", state.name()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

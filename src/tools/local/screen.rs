@@ -1,0 +1,78 @@
+//! The output of `up`: lines with a timestamp and a member name.
+//!
+//! Printing never blocks the caller. If the terminal does not keep up, lines are dropped.
+
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::sync::mpsc;
+
+use kv_cli::terminal;
+use kv_cli::terminal::Terminal;
+use kv_runtime::task;
+use kv_runtime::task::Task;
+
+/// Capacity of the output queue: many screens of text, so that a briefly stalled terminal does not fill it.
+const QUEUED_LINES: usize = 1024;
+
+/// How long `kv local up` waits on exit for the queued lines to be printed.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// ANSI colours for member names. Red means an error, and the bright colours are unreadable on a light background.
+const COLOURS: [u8; 5] = [36, 35, 32, 34, 33];
+
+pub struct Screen {
+    lines: mpsc::Sender<String>,
+    writer: Task,
+    terminal: bool,
+    colours: bool,
+}
+
+impl Screen {
+    pub fn open() -> Screen {
+        let (lines, mut queue) = mpsc::channel::<String>(QUEUED_LINES);
+        let writer = task::spawn("screen", async move {
+            let mut out = tokio::io::stdout();
+            while let Some(line) = queue.recv().await {
+                // Ignore write errors, so that the cluster keeps running if standard output is closed.
+                let _ = out.write_all(line.as_bytes()).await;
+                let _ = out.flush().await;
+            }
+        });
+        let terminal = Terminal::output();
+        Screen {
+            lines,
+            writer,
+            terminal: terminal.is_some(),
+            colours: terminal.is_some_and(|terminal| terminal.colours),
+        }
+    }
+
+    /// Prints a line about the member `name`. Its index `at` selects the colour.
+    pub fn print_for(&self, at: usize, name: &str, text: &str) {
+        let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
+        let margin = " ".repeat(format!("{time} {name} | ").len());
+        let name = match self.colours {
+            true => format!("\x1b[{}m{name} |\x1b[0m", COLOURS[at % COLOURS.len()]),
+            false => format!("{name} |"),
+        };
+        let text = match Terminal::output() {
+            Some(terminal) => terminal::fit(text, terminal.width.saturating_sub(margin.len())),
+            None => text.to_string(),
+        };
+        let text = text.trim_end().replace('\n', &format!("\n{margin}"));
+        self.show(&format!("{time} {name} {text}"));
+    }
+
+    pub fn show(&self, text: &str) {
+        // Return to the first column, to overwrite the `^C` that the terminal echoes for Ctrl-C.
+        let margin = if self.terminal { "\r" } else { "" };
+        let _ = self.lines.try_send(format!("{margin}{text}\n"));
+    }
+
+    /// Waits until all queued lines are printed, or the timeout expires.
+    pub async fn close(self) {
+        drop(self.lines);
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.writer).await;
+    }
+}
