@@ -679,53 +679,6 @@ fn compare_fails_only_beyond_its_threshold() {
     assert!(String::from_utf8_lossy(&worse.stderr).contains("p99>0: put changed from"));
 }
 
-async fn keys(client: &Client) -> Vec<(Bytes, Bytes, i64)> {
-    let all = RangeRequest {
-        key: vec![0],
-        range_end: vec![0],
-        ..Default::default()
-    };
-    let found = client.kv().range(all).await.expect("a range").kvs;
-    found
-        .into_iter()
-        .map(|kv| (kv.key, kv.value, kv.version))
-        .collect()
-}
-
-#[tokio::test]
-async fn k8s_workload_deletes_all_its_keys() {
-    let dir = TempDir::new("bench-k8s");
-    let server = Server::start(dir.path(), &[]);
-    let url = server.client_url();
-    let words = [
-        "k8s",
-        "--nodes=50",
-        "--pods=100",
-        "--churn=20",
-        "--duration=2s",
-        "--clients=4",
-    ];
-    let measured = on_blocking_thread(move || figures(&url, &words)).await;
-    for name in [
-        "make cluster",
-        "renew lease",
-        "update pod",
-        "create pod",
-        "delete pod",
-        "create event",
-        "put-to-watch",
-    ] {
-        let errors = &measured
-            .get(name)
-            .unwrap_or_else(|| panic!("no {name}: {measured:?}"))["errors"];
-        assert_eq!(errors, &serde_json::json!({}), "{name}");
-    }
-    let client = Client::connect(Config::new([server.client_url()]))
-        .await
-        .expect("a client");
-    assert_eq!(keys(&client).await, []);
-}
-
 #[tokio::test]
 async fn benchmark_authenticates_as_the_given_user() {
     let dir = TempDir::new("bench-user");

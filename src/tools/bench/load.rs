@@ -40,29 +40,6 @@ pub struct Job {
     pub worker: usize,
 }
 
-/// Calls `work` for each request of `plan` at its scheduled time, and returns when all have finished.
-///
-/// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total, or
-/// one per client if that is more.
-pub async fn drive<F, Fut>(plan: Plan, clients: usize, work: F)
-where
-    F: Fn(Job) -> Fut,
-    Fut: Future<Output = ()>,
-{
-    let worker_count = match plan.is_open {
-        true => clients.max(MAX_IN_FLIGHT),
-        false => clients,
-    };
-    let pacer = Pacer::new(plan);
-    let workers = (0..worker_count).map(async |worker| {
-        while let Some((n, due)) = pacer.next().await {
-            let due = if plan.is_open { due } else { Instant::now() };
-            work(Job { n, due, worker }).await;
-        }
-    });
-    join_all(workers).await;
-}
-
 /// The relative frequencies of several request types.
 pub struct Shares<const KINDS: usize>(pub [f64; KINDS]);
 
@@ -161,18 +138,30 @@ impl Run {
         Ok((run, recorders))
     }
 
-    /// Like [`drive`], and adds the remaining time to the progress line.
+    /// Calls `work` for each request of `plan` at its scheduled time, and returns when all have finished.
+    ///
+    /// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total,
+    /// or one per client if that is more.
     pub async fn drive<F, Fut>(&self, plan: Plan, clients: usize, work: F)
     where
         F: Fn(Job) -> Fut,
         Fut: Future<Output = ()>,
     {
         *self.forecast.plan.lock() = Some((plan, Instant::now()));
-        drive(plan, clients, |job| {
-            self.forecast.sent.store(job.n, Ordering::Relaxed);
-            work(job)
-        })
-        .await;
+        let worker_count = if plan.is_open {
+            clients.max(MAX_IN_FLIGHT)
+        } else {
+            clients
+        };
+        let pacer = Pacer::new(plan);
+        let workers = (0..worker_count).map(async |worker| {
+            while let Some((n, due)) = pacer.next().await {
+                let due = if plan.is_open { due } else { Instant::now() };
+                self.forecast.sent.store(n, Ordering::Relaxed);
+                work(Job { n, due, worker }).await;
+            }
+        });
+        join_all(workers).await;
     }
 
     pub async fn end(self) -> Outcome {

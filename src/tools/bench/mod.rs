@@ -18,7 +18,6 @@ mod checker;
 mod compare;
 mod cost;
 mod flags;
-mod k8s;
 mod keys;
 mod lease;
 mod load;
@@ -78,7 +77,6 @@ enum Command {
     LeaseKeepalive(lease::LeaseKeepalive),
     Mvcc(mvcc::Mvcc),
     Compare(compare::Compare),
-    K8s(k8s::K8s),
     #[command(skip)]
     Mixed(mixed::Mixed),
     /// Generate the autocompletion script for the specified shell
@@ -255,7 +253,6 @@ impl Command {
             Command::Mvcc(load) => load.run(global),
             Command::Mixed(load) => load.run(global).await,
             Command::Compare(runs) => runs.run(),
-            Command::K8s(load) => load.run(global).await,
             // The caller has already handled `completion` and `help`.
             Command::Completion { .. } | Command::Help { .. } => Ok(Outcome::default()),
         }

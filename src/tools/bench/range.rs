@@ -121,7 +121,7 @@ impl Range {
                 if self.stream {
                     client.kv().range_stream(request).await.map(drop)
                 } else if self.paginate {
-                    pages(client, request).await.map(drop)
+                    pages(client, request).await
                 } else {
                     client.kv().range(request).await.map(drop)
                 }
@@ -131,15 +131,15 @@ impl Range {
     }
 }
 
-/// Reads a whole range page by page at the revision of the first page, and returns that revision.
-pub(super) async fn pages(client: Client, mut request: RangeRequest) -> Result<i64, Error> {
+/// Reads a whole range page by page at the revision of the first page.
+async fn pages(client: Client, mut request: RangeRequest) -> Result<(), Error> {
     loop {
         let reply = client.kv().range(request.clone()).await?;
         if request.revision == 0 {
             request.revision = reply.header.map_or(0, |header| header.revision);
         }
         let Some(last) = reply.kvs.last().filter(|_| reply.more) else {
-            return Ok(request.revision);
+            return Ok(());
         };
         request.key = [&last.key[..], &[0]].concat();
     }
