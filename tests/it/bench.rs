@@ -648,35 +648,12 @@ async fn fixed_rate_latencies_avoid_coordinated_omission() {
 }
 
 #[test]
-fn compare_fails_only_beyond_its_threshold() {
-    let dir = TempDir::new("bench-compare");
+fn json_report_has_the_resource_usage_of_the_member() {
+    let dir = TempDir::new("bench-usage");
     let server = Server::start(dir.path(), &[]);
-    let path = |name: &str| dir.path().join(name).display().to_string();
-    let run = bench(
-        "kv",
-        &server.client_url(),
-        &["-w=json", "put", "--total=500"],
-    );
-    std::fs::write(path("a.json"), &run).expect("a file");
-    let measured: Value = serde_json::from_str(&run).expect("one line");
-    assert!(
-        measured["members"][0]["cpu_seconds"].as_f64().is_some(),
-        "{run}"
-    );
-
-    let (a, server) = (path("a.json"), server.client_url());
-    let compare = |limit: &str| {
-        call(
-            "kv",
-            &server,
-            &["compare", &a, &a, &format!("--fail-if={limit}")],
-        )
-    };
-    let same = compare("p99>+10%");
-    assert!(same.status.success() && String::from_utf8_lossy(&same.stdout).contains("+0.0%"));
-    let worse = compare("p99>0");
-    assert_eq!(worse.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&worse.stderr).contains("p99>0: put changed from"));
+    let measured = figures(&server.client_url(), &["put", "--total=500"]);
+    let cpu = &measured["put"]["members"][0]["cpu_seconds"];
+    assert!(cpu.as_f64().is_some(), "{measured:?}");
 }
 
 #[tokio::test]

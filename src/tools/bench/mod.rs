@@ -11,11 +11,10 @@
 //! | [`load`] [`pacer`] [`keys`] | schedule the requests and choose their keys |
 //! | [`recorder`] [`cost`] | measure latencies, and the members' resource usage |
 //! | [`checker`] | checks responses for `--check` |
-//! | [`report`] [`compare`] | print and compare the results |
+//! | [`report`] | prints the results |
 //! | the others | one load each |
 
 mod checker;
-mod compare;
 mod cost;
 mod flags;
 mod keys;
@@ -76,7 +75,6 @@ enum Command {
     WatchGet(watch::WatchGet),
     LeaseKeepalive(lease::LeaseKeepalive),
     Mvcc(mvcc::Mvcc),
-    Compare(compare::Compare),
     #[command(skip)]
     Mixed(mixed::Mixed),
     /// Generate the autocompletion script for the specified shell
@@ -252,7 +250,6 @@ impl Command {
             Command::LeaseKeepalive(load) => load.run(global).await,
             Command::Mvcc(load) => load.run(global),
             Command::Mixed(load) => load.run(global).await,
-            Command::Compare(runs) => runs.run(),
             // The caller has already handled `completion` and `help`.
             Command::Completion { .. } | Command::Help { .. } => Ok(Outcome::default()),
         }

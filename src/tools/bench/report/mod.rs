@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`etcd`] | the report of etcd's tool, byte for byte |
 //! | [`terminal`] | tables and a logarithmic histogram, for a terminal |
-//! | [`json`] | one line for each request type, for programs and for `kv bench compare` |
+//! | [`json`] | one line for each request type, for programs |
 
 pub mod etcd;
 pub mod json;
