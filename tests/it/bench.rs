@@ -1,4 +1,4 @@
-//! `kv bench` reports correct measurements and detects a server that returns wrong results.
+//! `kv bench` reports correct measurements.
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
@@ -21,11 +21,8 @@ use http_body_util::combinators::UnsyncBoxBody;
 use kv_api::etcdserverpb::AuthEnableRequest;
 use kv_api::etcdserverpb::AuthUserAddRequest;
 use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::PutResponse;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
 use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_client::Client;
 use kv_client::Config;
@@ -57,10 +54,7 @@ use crate::support::inject_delay_async;
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// A faulty proxy falsifies one in this many responses.
-const FAULT_INTERVAL: usize = 40;
-
-type Words<'a> = &'a [&'a str];
+type Arguments<'a> = &'a [&'a str];
 
 /// Runs the program under `name`, which selects the output format: that of `kv bench` or of etcd's `benchmark`.
 fn call(name: &str, endpoint: &str, words: &[&str]) -> Output {
@@ -170,7 +164,7 @@ fn each_etcd_benchmark_command_prints_its_report() {
     let (few, report) = (report(7), report(8));
     let total = "--total=1500";
     let many = ["--put-total=150", "--streams=2"];
-    let cases: &[(Words<'_>, String)] = &[
+    let cases: &[(Arguments<'_>, String)] = &[
         (&["put", total, "--key-space-size=9"], format!("{report}\n")),
         (
             &["put", total, "--sequential-keys", "--conns=2"],
@@ -273,7 +267,7 @@ fn each_etcd_benchmark_command_prints_its_report() {
 
 #[test]
 fn usage_errors_match_those_of_etcd() {
-    let cases: &[(Words<'_>, i32, &str)] = &[
+    let cases: &[(Arguments<'_>, i32, &str)] = &[
         (
             &["put", "--key-space-size=0"],
             1,
@@ -313,34 +307,23 @@ fn usage_errors_match_those_of_etcd() {
     }
 }
 
-/// A proxy that forwards calls to a server and injects delays or wrong responses.
+/// A proxy that forwards calls to a server and injects delays.
 struct FaultyProxy {
     client: Client,
     behaviour: Behaviour,
     /// The time of the first call.
     start: OnceLock<Instant>,
     calls: Mutex<usize>,
-    /// The first response to each range request.
-    old: Mutex<HashMap<Bytes, RangeResponse>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Behaviour {
-    Correct,
     /// Each call is delayed by 50 ms, and every tenth by 1.5 s.
     Slow,
     /// No call is answered between one and two seconds after the first call.
     Stalling,
     /// Events are delayed by one second.
     LateEvents,
-    /// Some reads return stale data under a current header.
-    StaleReads,
-    /// Some puts are acknowledged but not forwarded.
-    LostWrites,
-    /// Some events are dropped.
-    LostEvents,
-    /// Some events are sent twice.
-    RepeatedEvents,
 }
 
 type Body = UnsyncBoxBody<Bytes, Status>;
@@ -354,7 +337,6 @@ impl FaultyProxy {
             behaviour,
             start: OnceLock::new(),
             calls: Mutex::new(0),
-            old: Mutex::default(),
         };
         let address = format!("127.0.0.1:{}", free_port());
         let url = Url::parse(&format!("http://{address}")).expect("an address");
@@ -409,44 +391,16 @@ impl FaultyProxy {
             .await
             .expect("a message");
         self.wait().await;
-        if self.behaviour == Behaviour::LostWrites
-            && method == Method::Put
-            && self.is_nth_call(FAULT_INTERVAL)
-        {
-            let now = RangeRequest {
-                key: b"nothing".to_vec(),
-                ..Default::default()
-            };
-            let mut header = self.client.kv().range(now).await.expect("an answer").header;
-            header.as_mut().expect("a header").revision += 1;
-            return reply(&PutResponse {
-                header,
-                prev_kv: None,
-            });
-        }
-        let answer = self.client.relay(method, head.headers, asked.clone()).await;
+        let answer = self.client.relay(method, head.headers, asked).await;
         let (head, body) = answer.expect("an answer").into_parts();
         let answer = body.collect().await.expect("all of it");
         let trailers = answer.trailers().cloned();
         let bytes = answer.to_bytes();
-        if self.behaviour == Behaviour::StaleReads && method == Method::Range {
-            let message = message::unpack(bytes.clone(), Encoding::Identity, MAX_MESSAGE_BYTES)
-                .expect("a frame");
-            let new: RangeResponse = message::decode(&message).expect("a range");
-            let mut old = self.old.lock();
-            let old = old.entry(asked).or_insert_with(|| new.clone());
-            if self.is_nth_call(FAULT_INTERVAL) {
-                return reply(&RangeResponse {
-                    header: new.header,
-                    ..old.clone()
-                });
-            }
-        }
         let body = Full::new(bytes).with_trailers(async move { trailers.map(Ok) });
         Response::from_parts(head, body.map_err(|never| match never {}).boxed_unsync())
     }
 
-    /// Forwards one watch stream and injects the faults into its responses.
+    /// Forwards one watch stream and delays its responses for [`Behaviour::LateEvents`].
     fn watch(self: &Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let decoder = ProstDecoder::<WatchRequest>::new(BufferSettings::default());
         let mut requests =
@@ -476,9 +430,7 @@ impl FaultyProxy {
                             });
                             continue;
                         }
-                        for response in proxy.falsify(response) {
-                            let _ = answers.send(response);
-                        }
+                        let _ = answers.send(response);
                     }
                 }
             }
@@ -489,36 +441,6 @@ impl FaultyProxy {
             });
         head::reply(Encoding::Identity).map(|()| StreamBody::new(frames).boxed_unsync())
     }
-
-    fn falsify(&self, mut response: WatchResponse) -> Vec<WatchResponse> {
-        // The last event of a run has an empty value and marks the end. It must not be dropped or repeated.
-        let is_change = response
-            .events
-            .iter()
-            .any(|event| event.kv.as_ref().is_some_and(|kv| !kv.value.is_empty()));
-        if !is_change {
-            return vec![response];
-        }
-        match self.behaviour {
-            Behaviour::LostEvents if self.is_nth_call(FAULT_INTERVAL) => {
-                response.events.remove(0);
-                vec![response]
-            }
-            Behaviour::RepeatedEvents if self.is_nth_call(FAULT_INTERVAL) => {
-                vec![response.clone(), response]
-            }
-            _ => vec![response],
-        }
-    }
-}
-
-fn reply<M: prost::Message>(message: &M) -> Response<Body> {
-    let frame = message::encode(message, Encoding::Identity).expect("a frame");
-    let mut trailers = http::HeaderMap::new();
-    trailers.insert("grpc-status", http::HeaderValue::from_static("0"));
-    let body = Full::new(frame).with_trailers(async move { Some(Ok(trailers)) });
-    let body = body.map_err(|never| match never {}).boxed_unsync();
-    head::reply(Encoding::Identity).map(|()| body)
 }
 
 impl Service for FaultyProxy {
@@ -545,7 +467,6 @@ impl FaultyProxy {
             behaviour: self.behaviour,
             start: self.start.clone(),
             calls: Mutex::new(0),
-            old: Mutex::default(),
         }
     }
 }
@@ -556,38 +477,32 @@ async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send +
 }
 
 #[tokio::test]
-async fn check_detects_stale_reads_lost_writes_and_wrong_events() {
-    let dir = TempDir::new("bench-check");
+async fn mixed_load_measures_each_request_type_and_deletes_its_keys() {
+    let dir = TempDir::new("bench-mix");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
-    let cases = [
-        (Behaviour::Correct, "responses and events are correct"),
-        (Behaviour::StaleReads, "a read at revision"),
-        (Behaviour::LostWrites, "the watch skipped write"),
-        (Behaviour::LostEvents, "the watch skipped write"),
-        (Behaviour::RepeatedEvents, "the watch sent write"),
+    let url = server.client_url();
+    let words = [
+        "--mix=put=40,get=40,range=10,watch=10",
+        "--key-space-size=20",
+        "--clients=8",
+        "--total=2000",
+        "--zipf=1",
     ];
-    for (behaviour, words) in cases {
-        let (address, stop) = FaultyProxy::start(&server, behaviour).await;
-        // Omit `watch` operations if the proxy drops events: each one waits for one event, and would take long to time
-        // out.
-        let mix = match behaviour {
-            Behaviour::LostEvents => "--mix=put=40,get=40,range=10",
-            _ => "--mix=put=40,get=40,range=10,watch=10",
-        };
-        let flags = ["--check", mix, "--key-space-size=20"];
-        let more = ["--clients=8", "--total=2000", "--zipf=1"];
-        let output =
-            on_blocking_thread(move || call("kv", &address, &[&flags[..], &more].concat())).await;
-        stop.cancel();
-        let printed = String::from_utf8_lossy(&output.stdout);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(printed.contains(words), "{behaviour:?}: {printed}{stderr}");
-        assert_eq!(
-            output.status.success(),
-            behaviour == Behaviour::Correct,
-            "{behaviour:?}: {stderr}"
-        );
+    let measured = on_blocking_thread(move || figures(&url, &words)).await;
+    for name in ["put", "get", "range", "watch", "put-to-watch"] {
+        assert_eq!(measured[name]["errors"], serde_json::json!({}), "{name}");
     }
+    assert_eq!(
+        measured["put"]["requests"],
+        measured["put-to-watch"]["requests"]
+    );
+    let client = crate::proxy::connect(&server.client_url()).await;
+    let all = RangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        ..Default::default()
+    };
+    assert_eq!(client.kv().range(all).await.expect("a range").count, 0);
 }
 
 #[tokio::test]

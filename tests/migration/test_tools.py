@@ -30,8 +30,9 @@ class Tools(Test):
         self.each(TARGETS, check)
 
     def bench(self, cluster):
-        report = run(KV, "bench", "--check", "--total=500", "--clients=4", cluster.endpoints(), *cluster.client)
-        self.assertRegex(report, r"All \d+ responses and events are correct")
+        report = run(KV, "bench", "--total=500", "--clients=4", cluster.endpoints(), *cluster.client)
+        self.assertIn("put-to-watch", report)
+        self.assertNotIn("failed", report)
 
     def shell(self, cluster):
         self.assertEqual(cluster.kv("shell", input="put a 'b c'\nget a\n"), "OK\na\nb c\n")

@@ -10,11 +10,9 @@
 //! | [`flags`] | the flags that all loads share |
 //! | [`load`] [`pacer`] [`keys`] | schedule the requests and choose their keys |
 //! | [`recorder`] [`cost`] | measure latencies, and the members' resource usage |
-//! | [`checker`] | checks responses for `--check` |
 //! | [`report`] | prints the results |
 //! | the others | one load each |
 
-mod checker;
 mod cost;
 mod flags;
 mod keys;

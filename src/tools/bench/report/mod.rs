@@ -28,8 +28,6 @@ pub struct Outcome {
     pub remarks: String,
     /// True if etcd's tool has no such load, so that its report format does not apply.
     pub is_ours: bool,
-    /// Describes a failed check. If it is set, the program exits with an error.
-    pub fault: Option<String>,
 }
 
 /// The report of one request type, and the text that etcd's tool prints before and after it.
@@ -104,9 +102,6 @@ impl Outcome {
             }
             kv_cli::show(&self.remarks);
         }
-        match &self.fault {
-            Some(fault) => Err(Failure::error(fault)),
-            None => Ok(()),
-        }
+        Ok(())
     }
 }
