@@ -24,36 +24,22 @@ struct Column {
 
 /// Draws a table without a final newline. The most important columns must come first: the last ones may be dropped.
 pub fn draw(grid: &Grid, terminal: Option<Terminal>) -> String {
-    draw_selected(grid, terminal, None)
-}
-
-/// Like [`draw`], but inverts the row with the index `selected`.
-pub fn draw_selected(grid: &Grid, terminal: Option<Terminal>, selected: Option<usize>) -> String {
     let columns = columns(grid, terminal.map(|terminal| terminal.width));
     let heading = Vec::from_iter(columns.iter().map(|column| column.pad(column.heading)));
     let mut text = Terminal::paint(terminal, Colour::Bold, heading.join(GAP).trim_end());
-    for (number, row) in grid.rows.iter().enumerate() {
-        let is_selected = selected == Some(number);
+    for row in &grid.rows {
         let cells = columns.iter().enumerate().map(|(at, column)| {
             let (cell, padded) = (cell(row, at), column.pad(cell(row, at)));
-            match colour(column.heading, cell).filter(|_| !is_selected) {
+            match colour(column.heading, cell) {
                 Some(colour) => Terminal::paint(terminal, colour, &padded),
                 None => padded,
             }
         });
         let line = Vec::from_iter(cells).join(GAP);
         text.push('\n');
-        match is_selected {
-            true => text.push_str(&inverse(&line)),
-            false => text.push_str(line.trim_end()),
-        }
+        text.push_str(line.trim_end());
     }
     text
-}
-
-/// Swaps foreground and background. `NO_COLOR` does not apply, because nothing else marks a selection.
-pub fn inverse(text: &str) -> String {
-    format!("\x1b[7m{text}\x1b[0m")
 }
 
 fn cell(row: &[String], at: usize) -> &str {

@@ -328,28 +328,25 @@ fn top_shows_the_latency_of_a_few_requests() {
 }
 
 #[test]
-fn top_switches_views_on_key_presses() {
+fn top_refreshes_until_ctrl_c_and_leaves_the_terminal_usable() {
     let dir = TempDir::new("top");
     std::os::unix::fs::symlink(binary(), dir.path().join("kv")).expect("a link");
     let server = Server::start(dir.path(), &[]);
-    let mut top = Shell::start("kv top; echo over", dir.path(), &server.client_url());
+    let line = "trap : INT; kv top --prefix=/logs/; echo over $?; stty -a";
+    let mut top = Shell::start(line, dir.path(), &server.client_url());
     top.shows("1 of 1 members answer");
     top.shows("leader");
-    top.shows("details");
-    top.types("\n");
-    top.shows("RAFT TERM");
-    top.shows("back");
-    top.types("2");
     top.shows("KEY PREFIX");
     let put = "while kv put /logs/today/a b; do :; done >/dev/null 2>&1";
     let at = server.client_url();
     let writer =
         std::thread::spawn(move || run(&format!("export ETCDCTL_ENDPOINTS={at}; {put}"), false));
     top.shows("/logs/today/");
-    top.types("3");
     top.shows("127.0.0.1");
-    top.types("q");
-    top.shows("over");
+    top.types("\x03");
+    top.shows("over 0");
+    top.shows(" icanon");
+    top.shows(" echo ");
     drop(server);
     writer.join().expect("an end");
 }

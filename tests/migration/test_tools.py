@@ -64,7 +64,7 @@ class Tools(Test):
         while shown.count(b"3 of 3 members answer") < 3:
             self.assertTrue(select.select([ours], [], [], max(0, deadline - time.monotonic()))[0], shown)
             shown += os.read(ours, 65536)
-        os.write(ours, b"q")
+        process.send_signal(signal.SIGINT)
         self.assertEqual(process.wait(TIMEOUT), 0)
         # A member that a busy machine delays causes another login.
         self.assertLessEqual(logins(cluster) - before, 3)

@@ -5,19 +5,28 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::complete::keys::group;
+use kv_client::Client;
 use kv_client::Watcher;
+use kv_client::history::Keys;
+use kv_runtime::task;
+use kv_runtime::task::Task;
 
 /// Maximum number of prefixes that `top` counts changes for, to bound its memory. Changes below further prefixes are
 /// not counted.
 const MAX_PREFIXES: usize = 10_000;
 
-/// The counters of `top`: the prefix that the user has selected, and for each prefix below it the changes and bytes
-/// since the last `take`.
-#[derive(Clone, Default)]
-pub struct Changes(Arc<Mutex<(String, HashMap<String, Traffic>)>>);
+/// The changes and bytes of each prefix since the last [`Changes::take`].
+type Counts = Arc<Mutex<HashMap<String, Traffic>>>;
+
+/// Counts changes until it is dropped.
+pub struct Changes {
+    counts: Counts,
+    _counter: Task,
+}
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Traffic {
@@ -26,24 +35,26 @@ struct Traffic {
 }
 
 impl Changes {
-    pub async fn count(self, mut watcher: Watcher) {
-        while let Some(Ok(response)) = watcher.next().await {
-            let (below, counts) = &mut *self.0.lock();
-            let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
-            for kv in kvs.filter(|kv| kv.key.starts_with(below.as_bytes())) {
-                let prefix = prefix(&kv.key, below);
-                if counts.len() < MAX_PREFIXES || counts.contains_key(&prefix) {
-                    let traffic = counts.entry(prefix).or_default();
-                    traffic.changes += 1;
-                    traffic.bytes += (kv.key.len() + kv.value.len()) as u64;
-                }
-            }
-        }
+    /// Starts to count the changes of the keys with the prefix `below`.
+    pub async fn watch(client: &Client, below: &str) -> kv_client::Result<Changes> {
+        let range = Keys::prefix(below.as_bytes()).at(0);
+        let request = WatchCreateRequest {
+            key: range.key,
+            range_end: range.range_end,
+            ..Default::default()
+        };
+        let watcher = client.watch().create(request).await?;
+        let counts = Counts::default();
+        let counter = count(watcher, below.into(), counts.clone());
+        Ok(Changes {
+            counts,
+            _counter: task::spawn("count changes", counter),
+        })
     }
 
-    /// Returns the counts, busiest first, and resets them. From now on, only keys with the prefix `below` are counted.
-    pub fn take(&self, below: &str) -> Grid {
-        let (_, counts) = std::mem::replace(&mut *self.0.lock(), (below.into(), HashMap::new()));
+    /// Returns the counts, busiest first, and resets them.
+    pub fn take(&self) -> Grid {
+        let counts = std::mem::take(&mut *self.counts.lock());
         let mut counts: Vec<(String, Traffic)> = counts.into_iter().collect();
         counts.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));
         let row = |(prefix, traffic): (String, Traffic)| {
@@ -53,6 +64,21 @@ impl Changes {
         Grid {
             heading: &["CHANGES", "SIZE", "KEY PREFIX"],
             rows: counts.into_iter().map(row).collect(),
+        }
+    }
+}
+
+async fn count(mut watcher: Watcher, below: String, counts: Counts) {
+    while let Some(Ok(response)) = watcher.next().await {
+        let mut counts = counts.lock();
+        let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
+        for kv in kvs.filter(|kv| kv.key.starts_with(below.as_bytes())) {
+            let prefix = prefix(&kv.key, &below);
+            if counts.len() < MAX_PREFIXES || counts.contains_key(&prefix) {
+                let traffic = counts.entry(prefix).or_default();
+                traffic.changes += 1;
+                traffic.bytes += (kv.key.len() + kv.value.len()) as u64;
+            }
         }
     }
 }

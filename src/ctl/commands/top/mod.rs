@@ -1,132 +1,101 @@
 //! `top`: live statistics of members, changed keys and clients, updated every second.
 //!
-//! The data comes from [`Cluster`], which `doctor` also uses.
+//! The data comes from [`Cluster`], which `doctor` also uses. `top` changes no mode of the terminal, so the terminal
+//! stays usable however the process ends.
 
 mod changes;
 mod grids;
-mod keys;
-mod view;
 
-use std::io;
-use std::io::Read;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;
 
 use clap::Args;
-use tokio::sync::mpsc;
 
 use self::changes::Changes;
 use self::grids::clients;
 use self::grids::members;
-use self::keys::Key;
-use self::keys::RawMode;
-use self::view::List;
-use self::view::View;
 use crate::context::Context;
 use crate::doctor::Cluster;
 use crate::doctor::logged_in;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::table;
+use kv_cli::terminal;
+use kv_cli::terminal::Colour;
 use kv_cli::terminal::Terminal;
 use kv_client::Config;
-use kv_runtime::task;
-use kv_runtime::task::Task;
-use kv_runtime::threads;
 
-/// Number of prefixes and clients shown in non-interactive mode, where the user cannot scroll.
-const BUSIEST_ROWS: usize = 10;
-
-/// Delay between polls while no member answers. Also the timeout for starting the watch.
+/// Delay between polls while no member answers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long `top` uses an auth token before it logs in again. Tokens expire after five minutes by default.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Key presses that wait for the next redraw: more than a user types in that time. Further input stays in the terminal.
-const QUEUED_KEYS: usize = 64;
 
 /// A configuration with a token, and the time of its login.
 type Login = (Config, Instant);
 
 /// Show live statistics of all members
 ///
-/// It updates every second from the status API and /metrics, so it also works with etcd. Press `?` for help. Without a
-/// terminal, it prints the statistics once.
+/// It updates every second from the status API and /metrics, so it also works with etcd. Press Ctrl-C to stop it.
+/// Without a terminal, it prints the statistics once, with all columns: `kv top | cat`.
 #[derive(Debug, Args)]
 #[command(override_usage = "top [options]")]
 pub struct Top {
     /// Also watch all keys, and show the prefixes with the most changes
     #[arg(long)]
     keys: bool,
+
+    /// Like --keys, but only for the keys below this prefix
+    #[arg(long, value_name = "string")]
+    prefix: Option<String>,
+
+    /// Number of prefixes and of clients to show, busiest first; 0 means all
+    #[arg(long, value_name = "uint", default_value = "10")]
+    limit: u64,
 }
 
 impl Top {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let config = context.endpoints_config().await?;
-        let changes = Changes::default();
-        let counter = match self.keys {
-            true => Some(watch(&changes, context).await?),
-            false => None,
-        };
-        match context.terminal() {
-            Some(terminal) if context.is_interactive() => {
-                Top::follow(terminal, config, changes, counter, context).await
-            }
-            _ => {
-                let cluster = Cluster::sample(&logged_in(&config).await).await;
-                let terminal = context.terminal();
-                let mut text = table::draw(&members(&cluster), terminal) + "\n";
-                let mut others = vec![clients(&cluster)];
-                others.extend(self.keys.then(|| changes.take("")));
-                for mut grid in others.into_iter().filter(|grid| !grid.rows.is_empty()) {
-                    grid.rows.truncate(BUSIEST_ROWS);
-                    text.push_str(&format!("\n{}\n", table::draw(&grid, terminal)));
-                }
-                context.write(text.as_bytes())
-            }
+        let mut changes = None;
+        if let Some(prefix) = self.prefix.as_deref().or(self.keys.then_some("")) {
+            let client = context.client_without_timeout().await?;
+            changes = Some(Changes::watch(&client, prefix).await?);
+        }
+        if context.terminal().is_none() || !context.is_interactive() {
+            let cluster = Cluster::sample(&logged_in(&config).await).await;
+            return context.write(self.tables(&cluster, changes.as_ref()).as_bytes());
+        }
+        tokio::select! {
+            failed = self.refresh(&config, changes.as_ref()) => failed,
+            // End the line with the `^C` that the terminal has echoed.
+            _ = tokio::signal::ctrl_c() => context.write(b"\n"),
         }
     }
 
-    /// Runs the interactive view. Redraws it every second and after each key press.
-    async fn follow(
-        terminal: Terminal,
-        config: Config,
-        changes: Changes,
-        mut counter: Option<Task>,
-        context: &mut Context,
-    ) -> Result<(), Failure> {
-        let mut view = View::default();
-        let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
-        let _screen = Screen::open().map_err(Failure::error)?;
-        let mut typed = read_keys(context.input()).map_err(Failure::error)?;
-        let mut poll = Box::pin(poll(&config, None));
+    /// Redraws the screen after each poll, until the terminal is gone.
+    async fn refresh(&self, config: &Config, changes: Option<&Changes>) -> Result<(), Failure> {
+        let mut login = None;
         loop {
-            if view.list == List::Keys && counter.is_none() {
-                // If no member answers, the next iteration tries again.
-                let begun = tokio::time::timeout(RETRY_INTERVAL, watch(&changes, context)).await;
-                counter = begun.ok().and_then(Result::ok);
-            }
-            let grid = match view.list {
-                List::Members => members(&cluster),
-                List::Keys => keys.clone(),
-                List::Clients => clients(&cluster),
-            };
-            context.write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
-            tokio::select! {
-                (seen, login) = &mut poll => {
-                    cluster = seen;
-                    keys = changes.take(&view.prefix);
-                    poll.set(self::poll(&config, login));
-                }
-                key = typed.recv() => {
-                    if !key.is_some_and(|key| view.press(key, &cluster, &keys)) {
-                        return Ok(());
-                    }
-                }
-            }
+            let cluster;
+            (cluster, login) = poll(config, login).await;
+            let text = summary(&cluster) + "\n" + &self.tables(&cluster, changes);
+            kv_cli::write(overwrite(&text).as_bytes())?;
         }
+    }
+
+    /// Draws the members, and then the busiest prefixes and clients.
+    fn tables(&self, cluster: &Cluster, changes: Option<&Changes>) -> String {
+        let terminal = Terminal::output();
+        let mut text = table::draw(&members(cluster), terminal) + "\n";
+        let clients = Some(clients(cluster)).filter(|grid| !grid.rows.is_empty());
+        for mut grid in changes.map(Changes::take).into_iter().chain(clients) {
+            if self.limit > 0 {
+                grid.rows.truncate(self.limit as usize);
+            }
+            text += &format!("\n{}\n", table::draw(&grid, terminal));
+        }
+        text
     }
 }
 
@@ -147,56 +116,26 @@ async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>)
     (cluster, all_answered.then_some(login))
 }
 
-/// Counts the changes of all keys from now on, until the returned task is dropped.
-async fn watch(changes: &Changes, context: &mut Context) -> Result<Task, Failure> {
-    let watch = context.client_without_timeout().await?.watch();
-    let all = WatchCreateRequest {
-        key: vec![0],
-        range_end: vec![0],
-        ..Default::default()
-    };
-    let count = changes.clone().count(watch.create(all).await?);
-    Ok(task::spawn("count changes", count))
-}
-
-/// Switches the terminal to the alternate screen and raw mode until dropped.
-struct Screen {
-    _raw: RawMode,
-}
-
-impl Screen {
-    fn open() -> io::Result<Screen> {
-        let raw = RawMode::start()?;
-        // If this write fails, the next one reports the error.
-        let _ = kv_cli::write(b"\x1b[?1049h\x1b[?25l");
-        Ok(Screen { _raw: raw })
+/// Returns the state of the cluster, and its alarms on a second line.
+fn summary(cluster: &Cluster) -> String {
+    let terminal = Terminal::output();
+    let mut text = terminal::wrap(&cluster.summary(), terminal);
+    let alarms = cluster
+        .alarms
+        .iter()
+        .map(|raised| raised.alarm().as_str_name());
+    let alarms = Vec::from_iter(BTreeSet::from_iter(alarms)).join(", ");
+    if !alarms.is_empty() {
+        let alarm = format!("{alarms}: writes are rejected; run kv doctor.");
+        text += &(Terminal::paint(terminal, Colour::Error, &alarm) + "\n");
     }
+    text
 }
 
-impl Drop for Screen {
-    fn drop(&mut self) {
-        let _ = kv_cli::write(b"\x1b[?25h\x1b[?1049l");
-    }
-}
-
-/// Reads key presses on a separate thread until the receiver is dropped.
-fn read_keys(mut input: impl Read + Send + 'static) -> io::Result<mpsc::Receiver<Key>> {
-    let (sender, receiver) = mpsc::channel(QUEUED_KEYS);
-    threads::spawn("input", move || {
-        while !sender.is_closed() {
-            match Key::read(&mut input) {
-                Ok(Some(key)) => drop(sender.blocking_send(key)),
-                // No key was pressed before the read timed out.
-                Ok(None) => {}
-                Err(_) => return,
-            }
-        }
-    })?;
-    Ok(receiver)
-}
-
-/// Adds escape codes that overwrite the screen in place. Clearing it first would flicker.
+/// Adds escape codes that overwrite the screen in place. Clearing it first would flicker. Omits the lines that would
+/// make the screen scroll.
 fn overwrite(text: &str) -> String {
-    let lines: Vec<String> = text.lines().map(|line| format!("{line}\x1b[K")).collect();
-    format!("\x1b[H{}\x1b[J", lines.join("\r\n"))
+    let lines = text.lines().take(terminal::height() - 1);
+    let lines: String = lines.map(|line| format!("{line}\x1b[K\n")).collect();
+    format!("\x1b[H{lines}\x1b[J")
 }
