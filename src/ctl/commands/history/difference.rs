@@ -1,6 +1,11 @@
 //! Shows the difference between two values, line by line.
 
 use std::io;
+use std::time::Duration;
+use std::time::Instant;
+
+use similar::Algorithm;
+use similar::ChangeTag;
 
 use kv_api::json::Json;
 use kv_base::text::go;
@@ -25,10 +30,9 @@ const MAX_ESCAPED_BYTES: usize = 64;
 /// value to any size.
 const MAX_DECODED_BYTES: usize = 2 << 20;
 
-/// Maximum number of cells in the table that the line diff fills: one cell for each pair of an old and a new line in
-/// the changed part. The limit bounds time and memory. Above it, all old lines of that part are shown as removed, and
-/// all new lines as added.
-const MAX_ALIGNMENT_CELLS: usize = 1 << 20;
+/// Time limit for finding the shortest diff of two values. After it, the diff is still correct, but shows more lines as
+/// changed.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the diff of two values, as indented lines that begin with `-`, `+` or a space. A value is `None` if the key
 /// does not exist.
@@ -45,47 +49,42 @@ pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Termi
     let [old, new] = texts
         .each_ref()
         .map(|text| Vec::from_iter(text.iter().flat_map(|it| it.split('\n'))));
-    let lines = align(&old, &new);
-    let is_near_change = |at: usize| {
-        let near =
-            &lines[at.saturating_sub(CONTEXT_LINES)..lines.len().min(at + CONTEXT_LINES + 1)];
-        near.iter().any(|(sign, _)| *sign != ' ')
-    };
-    let first = |wanted| {
-        lines
-            .iter()
-            .find(|(sign, _)| *sign == wanted)
-            .map_or("", |it| it.1)
-    };
-    let same = first('-')
-        .chars()
-        .zip(first('+').chars())
-        .take_while(|(a, b)| a == b);
-    let skipped = same.count().saturating_sub(CONTEXT_CHARS);
-    let mut shown = (0..lines.len()).filter(|at| is_near_change(*at));
-    let (mut text, mut previous) = (String::new(), None);
-    for at in shown
-        .by_ref()
-        .take(terminal.map_or(usize::MAX, |_| MAX_SHOWN_LINES))
+    let deadline = Some(Instant::now() + DIFF_TIMEOUT);
+    let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
+    // The lines near a change, each with the number of its hunk.
+    let mut lines = Vec::new();
+    for (hunk, edits) in similar::group_diff_ops(edits, CONTEXT_LINES)
+        .iter()
+        .enumerate()
     {
-        if previous
-            .replace(at)
-            .is_some_and(|previous| previous + 1 < at)
-        {
-            text += "    …\n";
-        }
-        text += &format_line(lines[at], skipped, terminal);
+        let changes = edits.iter().flat_map(|edit| edit.iter_changes(&old, &new));
+        lines.extend(changes.map(|change| (hunk, change.tag(), change.value())));
     }
-    match shown.count() {
+    let [removed, added] = [ChangeTag::Delete, ChangeTag::Insert].map(|wanted| {
+        let first = lines.iter().find(|(_, sign, _)| *sign == wanted);
+        first.map_or("", |(_, _, line)| *line).chars()
+    });
+    let same = removed.zip(added).take_while(|(a, b)| a == b);
+    let skipped = same.count().saturating_sub(CONTEXT_CHARS);
+    let limit = terminal.map_or(usize::MAX, |_| MAX_SHOWN_LINES);
+    let (mut text, mut previous) = (String::new(), 0);
+    for &(hunk, sign, line) in lines.iter().take(limit) {
+        if hunk != previous {
+            text += "    …\n";
+            previous = hunk;
+        }
+        text += &format_line(sign, line, skipped, terminal);
+    }
+    match lines.len().saturating_sub(limit) {
         0 => text,
         rest => text + &format!("    … and {}\n", super::counted(rest, "more line")),
     }
 }
 
 /// Formats a line. If it is too long for the terminal, omits its first `skipped` characters and its end.
-fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Terminal>) -> String {
+fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Terminal>) -> String {
     let width = terminal.map_or(usize::MAX, |terminal| terminal.width - "  + ".len());
-    let is_cut = sign != ' ' && line.chars().count() > width.max(skipped);
+    let is_cut = sign != ChangeTag::Equal && line.chars().count() > width.max(skipped);
     let skipped = if is_cut { skipped } else { 0 };
     let mut text = String::from(if skipped > 0 { "…" } else { "" });
     for letter in line.chars().skip(skipped).take(width.saturating_add(1)) {
@@ -98,9 +97,9 @@ fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Term
         text = text.chars().take(width - 1).chain(['…']).collect();
     }
     let colour = match sign {
-        '-' => Colour::Error,
-        '+' => Colour::Success,
-        _ => Colour::Faint,
+        ChangeTag::Delete => Colour::Error,
+        ChangeTag::Insert => Colour::Success,
+        ChangeTag::Equal => Colour::Faint,
     };
     Terminal::paint(terminal, colour, &format!("  {sign} {text}")) + "\n"
 }
@@ -132,45 +131,6 @@ fn plain(value: &[u8]) -> String {
     }
 }
 
-/// Returns the lines of a diff, each with `-`, `+` or a space. The unchanged lines are a longest common subsequence.
-fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
-    let start = old.iter().zip(new).take_while(|(a, b)| a == b).count();
-    let backwards = old[start..].iter().rev().zip(new[start..].iter().rev());
-    let end = backwards.take_while(|(a, b)| a == b).count();
-    let (a, b) = (&old[start..old.len() - end], &new[start..new.len() - end]);
-    let signed = |sign: char| move |line: &&'a str| (sign, *line);
-    let mut lines = Vec::from_iter(old[..start].iter().map(signed(' ')));
-    let (mut i, mut j) = (0, 0);
-    if (a.len() + 1).saturating_mul(b.len() + 1) <= MAX_ALIGNMENT_CELLS {
-        // `common[i][j]` is the length of the longest common subsequence of the lines `a[i..]` and `b[j..]`.
-        let mut common = vec![vec![0_u32; b.len() + 1]; a.len() + 1];
-        for i in (0..a.len()).rev() {
-            for j in (0..b.len()).rev() {
-                common[i][j] = match a[i] == b[j] {
-                    true => common[i + 1][j + 1] + 1,
-                    false => common[i + 1][j].max(common[i][j + 1]),
-                };
-            }
-        }
-        while i < a.len() && j < b.len() {
-            let line = match a[i] == b[j] {
-                true => (' ', a[i]),
-                false if common[i + 1][j] >= common[i][j + 1] => ('-', a[i]),
-                false => ('+', b[j]),
-            };
-            lines.push(line);
-            (i, j) = (
-                i + usize::from(line.0 != '+'),
-                j + usize::from(line.0 != '-'),
-            );
-        }
-    }
-    lines.extend(a[i..].iter().map(signed('-')));
-    lines.extend(b[j..].iter().map(signed('+')));
-    lines.extend(old[old.len() - end..].iter().map(signed(' ')));
-    lines
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::Read;
@@ -191,6 +151,11 @@ mod tests {
                 b"{\"a\":1}",
                 b"{\"a\":2}",
                 "    {\n  -   \"a\": 1\n  +   \"a\": 2\n    }\n",
+            ),
+            (
+                b"a\n1\n2\n3\n4\n5\nb",
+                b"1\n2\n3\n4\n5",
+                "  - a\n    1\n    2\n    …\n    4\n    5\n  - b\n",
             ),
             (b"[1]", b"[ 1]", "  - [1]\n  + [ 1]\n"),
             (b"\x1b[2J\r", b"\xff", "  - \\u{1b}[2J\\r\n  + \\xff\n"),
