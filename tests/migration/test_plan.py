@@ -1,15 +1,24 @@
-"""Follows the steps of `kv adopt plan` on three members of the real etcd, while clients write."""
+"""Follows docs/guides/cluster-from-etcd.md on three members of the real etcd, while clients write."""
 
 import itertools
 import os
 import shlex
 import subprocess
+import textwrap
 import threading
 import time
+from pathlib import Path
 
 from support import KV, SOURCES, Test, post, run, secure_cluster, until
 
 KEYS = int(os.environ.get("KEYS", 20_000))
+
+
+def systemd_steps():
+    """Returns the guide's commands for systemd: prepare, stop, start, and return."""
+    guides = (parent / "docs/guides/cluster-from-etcd.md" for parent in Path(__file__).resolve().parents)
+    section = next(filter(Path.exists, guides)).read_text().split("### systemd\n")[1].split("\n#")[0]
+    return [textwrap.dedent(block) for block in section.split("\n\n") if block.startswith("    ")]
 
 
 class Writer(threading.Thread):
@@ -59,24 +68,26 @@ class Plan(Test):
                 writer.start()
                 self.addCleanup(setattr, writer, "stopping", True)
 
-            # Runs the printed commands with a `systemctl` that does nothing. This test stops and starts the members.
+            # Runs commands with a `systemctl` that does nothing. This test stops and starts the members.
             def execute(commands, member):
                 units = cluster.top / f"units-{member.name}"
-                script = "\n".join(commands).replace("/etc/systemd/system", str(units))
+                script = commands.replace("/etc/systemd/system", str(units))
                 run("bash", "-ec", f'cd {cluster.top}; kv() {{ {KV} "$@"; }}; systemctl() {{ :; }}\n{script}')
                 return units
 
-            paragraphs = cluster.kv("adopt", "plan", "--installation=systemd").split("\n\n")
-            step = lambda title: next(it for it in paragraphs if it.lstrip().startswith(title)).splitlines()[1:]
-            execute(step("1."), cluster.members[0])
+            prepare, _, start, _ = systemd_steps()
+            plan = cluster.kv("adopt", "plan").splitlines()
+            checks = dict(line.strip().split(":  ") for line in plan if ":  kv adopt check " in line)
+            cluster.kv("snapshot", "save", cluster.top / "before-kv.db")
             for member in cluster.members:
-                execute(step(f"On {member.name} "), member)
+                execute(checks[member.name], member)
+                execute(prepare.replace("FLAGS", shlex.join(member.process.args[1:])), member)
 
             def to_kv():
                 cluster.stop()
                 cluster.program = "kv"
                 for member in cluster.members:
-                    unit = (execute(step("4."), member) / "etcd.service.d/kv.conf").read_text()
+                    unit = (execute(start, member) / "etcd.service.d/kv.conf").read_text()
                     with open(member.log, "a") as log:
                         member.process = subprocess.Popen([KV, *shlex.split(unit.splitlines()[-1])[1:]], stderr=log)
 
@@ -86,7 +97,7 @@ class Plan(Test):
                 cluster.start(max(version, "3.5"))
 
             self.switch(writers, f"etcd {version} to kv, {KEYS} keys", to_kv)
-            until(lambda: execute(step("5."), cluster.members[0]))
+            until(lambda: cluster.kv("doctor"))
             self.assertIn("already runs kv", cluster.kv("adopt", "plan"))
             self.switch(writers, f"kv to etcd, {KEYS} keys", to_etcd)
             for writer in writers:
@@ -101,11 +112,10 @@ class Plan(Test):
 
         self.each(SOURCES, check)
 
-    def test_the_plan_repeats_the_credentials_without_the_password(self):
+    def test_the_plan_reads_the_flags_of_a_secure_cluster(self):
         cluster = secure_cluster(self, "3.6", size=1)
         plan = cluster.kv("adopt", "plan")
-        self.assertIn(f"kv doctor {cluster.endpoints()} {' '.join(cluster.client[:3])} --user=root\n", plan)
-        self.assertIn(f"kv adopt check {cluster.members[0].data} &&\n", plan)
+        self.assertIn(f"kv adopt check {cluster.members[0].data}\n", plan)
         self.assertNotIn("secret", plan)
 
     def test_a_peer_certificate_that_kv_rejects_is_found_before_the_move(self):

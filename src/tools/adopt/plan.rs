@@ -1,7 +1,7 @@
-//! `adopt plan`: prints the steps that move a running etcd cluster to kv. It changes nothing.
+//! `adopt plan`: checks that a running etcd cluster can move to kv. It changes nothing.
 //!
-//! etcd publishes its command line at `/debug/vars`. That shows how it was installed, where its data is, and whether kv
-//! accepts its flags. Everything that a server sends is quoted, because the operator pastes the commands into a shell.
+//! etcd publishes its command line at `/debug/vars`. That shows where its data is, and whether kv accepts its flags.
+//! Everything that a server sends is quoted, because the operator pastes the commands into a shell.
 
 use std::time::Duration;
 
@@ -16,7 +16,6 @@ use kv_cli::failure::Failure;
 use kv_client::Config;
 use kv_ctl::context::Context;
 use kv_ctl::doctor::Cluster;
-use kv_ctl::flags::Globals;
 use kv_server::flags;
 use kv_server::flags::Refusal;
 use kv_server::flags::Request;
@@ -24,74 +23,30 @@ use kv_server::flags::Request;
 /// The releases of etcd whose files kv reads.
 const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];
 
-/// kubeadm keeps the certificates of etcd in this directory.
-const KUBEADM_CERTIFICATES: &str = "/etc/kubernetes/pki/etcd/";
-const KUBEADM_MANIFEST: &str = "/etc/kubernetes/manifests/etcd.yaml";
-
-const NO_IMAGE: &str = "REGISTRY/kv:TAG";
+/// Stands for the data directory of a member whose command line does not name it.
 const NO_DIR: &str = "DATA_DIR_OF_ETCD";
-const NO_FLAGS: &str = "FLAGS_OF_ETCD";
-
-/// Placeholders for unknown values in the commands that `adopt plan` prints, each with its explanation.
-const PLACEHOLDERS: [(&str, &str); 3] = [
-    (NO_IMAGE, "kv's image, or pass --image"),
-    (
-        NO_DIR,
-        "the path in --data-dir, in ETCD_DATA_DIR or\nin the configuration file",
-    ),
-    (
-        NO_FLAGS,
-        "the member's flags. It does not publish them, so\nkv has not checked them, and cannot detect kubeadm",
-    ),
-];
 
 /// Timeout for fetching the command line of a member.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Print the steps that move a running etcd cluster to kv
+/// Check that a running etcd cluster can move to kv
 ///
-/// It checks the members, their versions, flags and peer certificates, and changes nothing. The steps replace etcd on
-/// the same machines, and interrupt clients during the import. The exit code is 1 if a problem must be fixed first.
+/// It checks the members, their versions, flags and peer certificates, and changes nothing. It prints the command that
+/// checks the data of each member. The exit code is 1 if a problem must be fixed first.
 #[derive(Debug, Args)]
-#[command(override_usage = "plan [options]")]
-pub struct Plan {
-    /// How etcd runs: kubeadm, systemd or container; `auto` detects kubeadm, and otherwise assumes systemd
-    #[arg(long, value_name = "string", default_value = "auto", value_parser = ["auto", "kubeadm", "systemd", "container"])]
-    installation: String,
-
-    /// Name of etcd's systemd unit or container
-    #[arg(long, value_name = "string", default_value = "etcd")]
-    service: String,
-
-    /// Container image of kv; for kubeadm, its tag must start with the version of etcd
-    #[arg(long, value_name = "string", default_value = NO_IMAGE)]
-    image: String,
-}
+#[command(override_usage = "plan")]
+pub struct Plan {}
 
 /// One member of the etcd cluster.
 #[derive(Debug, Default)]
 struct Member {
     name: String,
     peer_url: String,
-    is_leader: bool,
-    /// A client URL at which the member answered, its version, and the size of its database in bytes.
-    status: Option<(String, String, u64)>,
+    /// The member's version and the size of its database in bytes, if it answered.
+    status: Option<(String, u64)>,
     /// The arguments after the program name, if the member publishes them.
     args: Option<Vec<String>>,
 }
-
-/// The shell commands of the migration that depend on how etcd is installed.
-struct Commands<'a> {
-    prepare: PerMember<'a>,
-    stop: String,
-    start: String,
-    /// The commands that replace kv with etcd again. They are valid only before kv has accepted writes.
-    undo: String,
-    note: &'static str,
-}
-
-/// Returns the commands for one member. Each runs only if the previous one has succeeded.
-type PerMember<'a> = Box<dyn Fn(&Member) -> Vec<String> + 'a>;
 
 impl Plan {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
@@ -114,7 +69,7 @@ impl Plan {
         let mut problems = Vec::new();
         for member in &members {
             text += &match &member.status {
-                Some((_, version, size)) => format!(
+                Some((version, size)) => format!(
                     "  {}: etcd {}, {}\n",
                     member.title(),
                     quote(version),
@@ -154,172 +109,24 @@ impl Plan {
             ))?;
             return Err(Failure::reported(Exit::Error));
         }
-        text += &self.steps(&members, &credentials(&settings.globals));
-        context.write(text.as_bytes())
+        context.write((text + &next_steps(&members)).as_bytes())
     }
+}
 
-    /// Returns the numbered steps. `credentials` are the flags for client commands.
-    fn steps(&self, members: &[Member], credentials: &str) -> String {
-        let mut args = members.iter().flat_map(|it| it.args.iter().flatten());
-        let (installation, commands) = match &self.installation[..] {
-            "kubeadm" => ("kubeadm", self.kubeadm()),
-            "container" => ("containers", self.container()),
-            "systemd" => ("systemd", self.systemd()),
-            _ if args.any(|it| it.contains(KUBEADM_CERTIFICATES)) => ("kubeadm", self.kubeadm()),
-            _ => ("systemd (assumed; see --installation)", self.systemd()),
-        };
-        let mut urls = members.iter().filter_map(|it| Some(&it.status.as_ref()?.0));
-        let url = quote(urls.next().map_or("", |it| it));
-        let client = format!("--endpoints={url}{credentials}");
-        let mut steps = String::new();
-        let mut section = |title: &str, commands: &str| {
-            steps += &format!("\n{title}\n");
-            steps.extend(commands.lines().map(|line| format!("     {line}\n")));
-        };
-        section(
-            "1. Save a snapshot.",
-            &format!("kv snapshot save before-kv.db {client}"),
-        );
-        section(
-            "2. On each machine: install /usr/local/bin/kv, check the data, and prepare.",
-            "",
-        );
-        for member in members {
-            let prepare = (commands.prepare)(member).join(" &&\n");
-            section(&format!("   On {}:", member.title()), &prepare);
-        }
-        let has_tls = |it: &Member| it.peer_url.contains("https:");
-        if client.contains("https:") || client.contains(" --cert=") || members.iter().any(has_tls) {
-            section(
-                "   kv rejects some certificates that etcd accepts. Check the certificate of\n   \
-                 each client, and any --peer-client-cert-file:",
-                "kv adopt check CERT_FILE --key=KEY_FILE --cacert=CA_FILE",
-            );
-        }
-        let leader = members.iter().find(|it| it.is_leader);
-        let leader = leader.map_or(String::new(), |it| format!(", now {},", quote(&it.name)));
-        let stop = format!(
-            "3. Stop etcd on all machines. etcd and kv cannot be members of one cluster.\n   \
-             Stop the leader{leader} last, or it waits seven seconds for a successor."
-        );
-        section(&stop, &commands.stop);
-        section(
-            "4. Start kv on all machines. It serves when a majority has imported its data.",
-            &commands.start,
-        );
-        section(
-            "5. Check that all members answer and have the same data.",
-            &format!("kv doctor {client}"),
-        );
-        section(
-            "Only if kv has never run on a majority, return to etcd's old files:",
-            &commands.undo,
-        );
-        section(
-            "Otherwise kv may have accepted writes, which those files lack. Repair the\n\
-             member that fails, or return to etcd with an export:",
-            "kv utl export --help",
-        );
-        let placeholders = PLACEHOLDERS.iter().filter(|(name, _)| steps.contains(name));
-        let placeholders: String = placeholders
-            .map(|(name, text)| format!("Replace {name} with {text}.\n"))
-            .collect();
-        format!(
-            "\nSteps for {installation}.\nRun them as root. Only steps 3 and 4 interrupt clients.\n{}\n{placeholders}{steps}",
-            commands.note
-        )
-    }
-
-    fn kubeadm(&self) -> Commands<'_> {
-        let old = "/etc/kubernetes/etcd-before-kv.yaml";
-        let new = "/etc/kubernetes/kv.yaml";
-        let prepare = move |member: &Member| {
-            let image = quote(&self.image);
-            let script = quote(&format!("s|image: .*|image: {}|", self.image));
-            vec![
-                format!("kv {}", member.check()),
-                format!("{{ crictl inspecti -q {image} >/dev/null || crictl pull {image}; }}"),
-                format!("sed {script} {KUBEADM_MANIFEST} >{new}"),
-            ]
-        };
-        let wait = "while crictl ps -q --name '^etcd$' | grep -q .; do sleep 0.2; done";
-        Commands {
-            prepare: Box::new(prepare),
-            stop: format!("mv {KUBEADM_MANIFEST} {old}\n{wait}"),
-            start: format!("mv {new} {KUBEADM_MANIFEST}"),
-            undo: format!("mv {old} {KUBEADM_MANIFEST}"),
-            note: "Afterwards, always pass --etcd-upgrade=false to `kubeadm upgrade`. Otherwise it\n\
-                   would start etcd on its old files.",
+/// Returns the steps that depend on the cluster. The guide has all others.
+fn next_steps(members: &[Member]) -> String {
+    let mut text =
+        "\nNo problem was found. Check the data of each member on its machine:\n".to_string();
+    for member in members {
+        text += &format!("  {}:  {}\n", quote(&member.name), member.check_command());
+        if member.args.is_none() {
+            text += "    It does not publish its flags, so they were not checked.\n";
         }
     }
-
-    fn systemd(&self) -> Commands<'_> {
-        let unit = format!("{}.service", self.service.trim_end_matches(".service"));
-        let dir = format!("/etc/systemd/system/{unit}.d");
-        let (unit, file) = (quote(&unit), quote(&format!("{dir}/kv.conf")));
-        let prepared = quote(&format!("{dir}/kv.conf.new"));
-        // Without --no-block, `systemctl restart` would wait until a majority of the members runs.
-        let restart = format!("systemctl daemon-reload\nsystemctl restart --no-block {unit}");
-        let start = format!("mv {prepared} {file}\n{restart}");
-        let prepare = move |member: &Member| {
-            let flags = member.flags(quote_for_systemd);
-            let command = format!("ExecStart=/usr/local/bin/kv server{flags}");
-            // systemd's default start timeout of 90 s would interrupt a long import.
-            let lines = [
-                "[Service]",
-                "TimeoutStartSec=infinity",
-                "ExecStart=",
-                &command,
-            ];
-            vec![
-                format!("kv {}", member.check()),
-                format!("mkdir -p {}", quote(&dir)),
-                format!("printf '%s\\n' {} >{prepared}", lines.map(quote).join(" ")),
-            ]
-        };
-        Commands {
-            prepare: Box::new(prepare),
-            stop: format!("systemctl stop {unit}"),
-            start,
-            undo: format!("rm {file}\n{restart}"),
-            note: "The unit keeps its user and its ETCD_ variables. Its flags move to kv.conf.",
-        }
+    if text.contains(NO_DIR) {
+        text += &format!("Replace {NO_DIR} with the member's data directory.\n");
     }
-
-    fn container(&self) -> Commands<'_> {
-        let old = quote(&self.service);
-        let prepare = move |member: &Member| {
-            let (old, image) = (quote(&self.service), quote(&self.image));
-            let inspect = |template: &str| format!("docker inspect -f '{template}' {old}");
-            let variables = inspect("{{range .Config.Env}}{{println .}}{{end}}");
-            let network = inspect("{{.HostConfig.NetworkMode}}");
-            vec![
-                // Check the data from a new container: if it is not on a volume, kv would not see it, and would start
-                // an empty cluster.
-                format!(
-                    "docker run --rm --volumes-from={old} --entrypoint=kv {image} {}",
-                    member.check()
-                ),
-                format!("(umask 077; {variables} | sed -n '/^ETCD_/p' >kv.env)"),
-                format!(
-                    "docker create --name=kv --restart=unless-stopped --network=\"$({network})\" --volumes-from={old} \
-                     --env-file=kv.env --entrypoint=etcd {image}{}",
-                    member.flags(quote)
-                ),
-            ]
-        };
-        Commands {
-            prepare: Box::new(prepare),
-            stop: format!("docker update --restart=no {old}\ndocker stop {old}"),
-            start: "docker start kv".into(),
-            undo: format!(
-                "docker rm -f kv\ndocker update --restart=unless-stopped {old}\ndocker start {old}"
-            ),
-            note: "The data must be on a volume, at the absolute path in --data-dir or\n\
-                   ETCD_DATA_DIR. Add the --publish, --network-alias and --user options of etcd's\n\
-                   container to `docker create`. With Compose, replace the `image:` line instead.",
-        }
-    }
+    text + "Then follow docs/guides/cluster-from-etcd.md.\n"
 }
 
 impl Member {
@@ -327,9 +134,9 @@ impl Member {
         format!("{} ({})", quote(&self.name), quote(&self.peer_url))
     }
 
-    /// Returns the reason why this member cannot be migrated with the printed steps, if there is one.
+    /// Returns the reason why this member cannot be migrated, if there is one.
     fn problem(&self) -> Option<String> {
-        let Some((_, version, _)) = &self.status else {
+        let Some((version, _)) = &self.status else {
             return Some(
                 "it does not answer; start or remove it, or add its URL to --endpoints.".into(),
             );
@@ -362,8 +169,8 @@ impl Member {
         }
     }
 
-    /// Returns the arguments of `kv` that check the member's data.
-    fn check(&self) -> String {
+    /// Returns the command that checks the member's data.
+    fn check_command(&self) -> String {
         let path = |flag| match flags::parse(self.args.as_deref()?) {
             Ok(Request::Run(values)) if values.text("config-file").is_empty() => {
                 Some(values.text(flag))
@@ -374,15 +181,7 @@ impl Member {
         };
         let wal = path("wal-dir").map_or(String::new(), |dir| format!(" --wal-dir={dir}"));
         let dir = path("data-dir").unwrap_or_else(|| NO_DIR.into());
-        format!("adopt check {dir}{wal}")
-    }
-
-    /// Returns the member's flags, each after a space.
-    fn flags(&self, quote: fn(&str) -> String) -> String {
-        match &self.args {
-            Some(args) => args.iter().map(|it| format!(" {}", quote(it))).collect(),
-            None => format!(" {NO_FLAGS}"),
-        }
+        format!("kv adopt check {dir}{wal}")
     }
 }
 
@@ -391,18 +190,13 @@ async fn members(cluster: &Cluster, config: &Config) -> Vec<Member> {
         let mut found = Member {
             name: cluster.name(member.id),
             peer_url: member.peer_ur_ls.join(","),
-            is_leader: cluster.leader() == Some(member.id),
             ..Member::default()
         };
         if let Some((node, status)) = cluster
             .alive()
             .find(|(node, _)| node.id() == Some(member.id))
         {
-            found.status = Some((
-                node.endpoint.clone(),
-                status.version.clone(),
-                status.db_size.max(0) as u64,
-            ));
+            found.status = Some((status.version.clone(), status.db_size.max(0) as u64));
             let page = config
                 .endpoint(&node.endpoint)
                 .http_get("/debug/vars", TIMEOUT)
@@ -423,34 +217,6 @@ fn arguments(page: &str) -> Option<Vec<String>> {
     Some(words.get(1..)?.to_vec())
 }
 
-/// Returns the flags with which this command connects, without the password.
-fn credentials(globals: &Globals) -> String {
-    let user = globals.user.split(':').next().unwrap_or_default();
-    let flags = [
-        ("cacert", &globals.cacert[..]),
-        ("cert", &globals.cert),
-        ("key", &globals.key),
-        ("user", user),
-    ];
-    let given = flags.into_iter().filter(|(_, value)| !value.is_empty());
-    let mut text: String = given
-        .map(|(name, value)| format!(" --{name}={}", quote(value)))
-        .collect();
-    if globals.insecure_skip_tls_verify {
-        text += " --insecure-skip-tls-verify";
-    }
-    text
-}
-
-/// Quotes a word for `ExecStart=`, which also expands `%` and `$`.
-fn quote_for_systemd(word: &str) -> String {
-    if quote(word) == word {
-        return word.into();
-    }
-    let escaped = word.replace('\\', r"\\").replace('"', "\\\"");
-    format!("\"{}\"", escaped.replace('%', "%%").replace('$', "$$"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -459,19 +225,9 @@ mod tests {
         Member {
             name: "a".into(),
             peer_url: "https://10.0.0.1:2380".into(),
-            is_leader: true,
-            status: Some(("https://10.0.0.1:2379".into(), version.into(), 0)),
+            status: Some((version.into(), 0)),
             args: Some(args.iter().map(|it| it.to_string()).collect()),
         }
-    }
-
-    fn steps(args: &[&str]) -> String {
-        let plan = Plan {
-            installation: "auto".into(),
-            service: "etcd".into(),
-            image: "kv:1".into(),
-        };
-        plan.steps(&[member("3.5.21", args)], "")
     }
 
     #[test]
@@ -504,47 +260,20 @@ mod tests {
     }
 
     #[test]
-    fn kubeadm_is_detected_by_its_certificates() {
-        let text = steps(&[
-            "--data-dir",
-            "/var/lib/etcd",
-            "--cert-file=/etc/kubernetes/pki/etcd/server.crt",
-        ]);
-        assert!(
-            text.contains("     kv adopt check /var/lib/etcd &&\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("sed 's|image: .*|image: kv:1|' /etc/kubernetes/manifests/etcd.yaml"),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn placeholders_are_explained_before_the_first_step() {
-        let plan = Plan {
-            installation: "container".into(),
-            service: "etcd".into(),
-            image: NO_IMAGE.into(),
-        };
-        let text = plan.steps(&[Member::default()], "");
-        let (introduction, _) = text.split_once("1. Save").expect("a first step");
-        for (name, _) in PLACEHOLDERS {
-            assert!(introduction.contains(name), "{text}");
-        }
-        assert!(!steps(&["--data-dir=/d"]).contains("Replace"));
+    fn unknown_flags_and_directories_are_explained() {
+        let text = next_steps(&[Member::default()]);
+        assert!(text.contains("they were not checked"), "{text}");
+        assert!(text.contains("Replace DATA_DIR_OF_ETCD"), "{text}");
+        let text = next_steps(&[member("3.5.21", &["--data-dir", "/d", "--wal-dir=/w"])]);
+        assert!(text.ends_with("  a:  kv adopt check /d --wal-dir=/w\nThen follow docs/guides/cluster-from-etcd.md.\n"), "{text}");
     }
 
     #[test]
     fn text_from_a_server_cannot_become_a_command() {
-        let text = steps(&["--data-dir=/d'; reboot\n$(reboot) 5%"]);
-        assert!(
-            text.contains(r"kv adopt check '/d'\''; reboot?$(reboot) 5%'"),
-            "{text}"
-        );
-        assert!(
-            text.contains(r#"server "--data-dir=/d'\''; reboot?$$(reboot) 5%%"' >"#),
-            "{text}"
+        let member = member("3.5.21", &["--data-dir=/d'; reboot\n$(reboot) 5%"]);
+        assert_eq!(
+            member.check_command(),
+            r"kv adopt check '/d'\''; reboot?$(reboot) 5%'"
         );
     }
 }
