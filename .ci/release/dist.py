@@ -79,7 +79,7 @@ def build(options, out):
         documents["SECURITY.md"] += f"\n## Maintainer of this release\n\n{options.maintainer}\n".encode()
 
         if "tar" in options.formats:
-            entries = {path: file(content) for path, content in (documents | tracked("man", "completions")).items()}
+            entries = {path: file(content) for path, content in (documents | tracked("man/*.1", "completions")).items()}
             entries |= {"kv": file(binary, 0o755), "install.sh": file(Path("install.sh").read_bytes(), 0o755)}
             (out / f"{name}.tar.gz").write_bytes(compress(tar({f"{name}/{key}": entries[key] for key in entries})))
         for kind, package, machine in [("deb", packages.deb, architecture), ("rpm", packages.rpm, cpu)]:
