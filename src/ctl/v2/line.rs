@@ -172,16 +172,6 @@ const COMMANDS: &[Command] = &[
         "run a command for each change",
         &[AFTER, RECURSIVE],
     ),
-    command(
-        "import",
-        "",
-        "copy the keys of an old snapshot",
-        &[
-            value(&["snap"], "the file"),
-            value(&["hidden"], "hidden keys to copy as well"),
-            value(&["c"], "number of concurrent requests (10)"),
-        ],
-    ),
     command("member list", "", "list the members", &[]),
     command("member add", "NAME PEER-URL", "add a member", &[]),
     command("member remove", "ID", "remove a member", &[]),

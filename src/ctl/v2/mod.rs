@@ -8,11 +8,9 @@
 //! | [`watch`] | watches |
 //! | [`members`] | membership and health |
 //! | [`auth`] | users and roles |
-//! | [`import`] | import from old snapshots |
 
 mod auth;
 mod client;
-mod import;
 mod keys;
 mod line;
 mod members;
@@ -59,7 +57,7 @@ pub fn advice(args: &[OsString]) -> Option<String> {
         "cluster-health" => "endpoint health --cluster",
         "mkdir" | "setdir" | "updatedir" => "put (keys need no directories)",
         "exec-watch" => "watch KEY -- COMMAND",
-        "import" | "backup" => "snapshot save FILE",
+        "backup" => "snapshot save FILE",
         _ => return None,
     };
     Some(format!(
@@ -115,7 +113,6 @@ async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
         "member" | "cluster-health" => members::run(line).await,
         "user" | "role" | "auth" => auth::run(line).await,
         "watch" | "exec-watch" => watch::run(line).await,
-        "import" => import::run(line).await,
         "backup" => Err(fail(
             "to save the data of this server, including its v2 keys, run 'ETCDCTL_API=3 etcdctl snapshot save FILE'",
         )),
