@@ -9,7 +9,6 @@ use kv_cli::examples;
 use kv_cli::failure::Failure;
 use kv_cli::help;
 use kv_cli::parse;
-use kv_cli::redis;
 use kv_cli::voice::Voice;
 
 use crate::manual;
@@ -122,9 +121,6 @@ fn program_name(words: &[OsString]) -> String {
 
 /// Returns a "Did you mean" line with the program or subcommand closest to `word`, or an empty string.
 fn suggestion(word: &str) -> String {
-    if let Some(line) = redis::equivalent(word) {
-        return format!("\n{line}");
-    }
     let family = programs::family();
     let programs = family.iter().flat_map(|(name, program)| {
         let below = program.get_subcommands().map(move |command| {

@@ -14,7 +14,6 @@
 //! | [`complete`] | shell completion |
 //! | [`voice`] | etcd-compatible or native output |
 //! | [`advice`] | advice on how to fix an error |
-//! | [`redis`] | advice for the commands of Redis |
 //! | [`decode`] | decoding of values for display |
 //! | [`password`] | password prompt |
 //! | [`progress`] | progress bars |
@@ -35,7 +34,6 @@ pub mod log;
 pub mod parse;
 pub mod password;
 pub mod progress;
-pub mod redis;
 pub mod table;
 pub mod terminal;
 pub mod voice;

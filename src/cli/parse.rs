@@ -18,7 +18,6 @@ use clap::Command;
 
 use crate::failure::Failure;
 use crate::help;
-use crate::redis;
 use crate::voice::Voice;
 use kv_base::text::go;
 
@@ -294,12 +293,7 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
         "too many arguments: `{name}` takes at most {allowed}, but got {}",
         words.len()
     );
-    let advice = match words {
-        [_, _, option, _] if option.eq_ignore_ascii_case("ex") && name.ends_with(" put") => {
-            format!("\n  {}\n", redis::equivalent("setex").unwrap_or_default())
-        }
-        _ => format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n"),
-    };
+    let advice = format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n");
     Err(Failure::args(message).with_advice(advice))
 }
 
@@ -380,9 +374,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
             strsim::levenshtein(&word, &name) <= 2 || name.starts_with(&word)
         })
         .collect();
-    if let Some(line) = redis::equivalent(&word).filter(|_| name == "kv ctl") {
-        message.push_str(&format!("\n{line}"));
-    } else if !likely.is_empty() {
+    if !likely.is_empty() {
         message.push_str("\n\nDid you mean this?\n");
         likely
             .iter()

@@ -37,8 +37,6 @@ use kv_cli::failure::Failure;
 use kv_cli::help;
 use kv_cli::help::Group;
 use kv_cli::parse;
-use kv_cli::progress;
-use kv_cli::redis;
 use kv_cli::voice::Voice;
 use kv_runtime::task;
 
@@ -187,9 +185,6 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     }
     about::check_completion(&line)?;
     parse::check_extra_words(&line)?;
-    if let Some(note) = redis::wildcard_note(&line).filter(|_| progress::is_shown(voice)) {
-        kv_cli::remark(note);
-    }
     // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));

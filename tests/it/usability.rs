@@ -64,9 +64,6 @@ fn usage_errors_suggest_the_right_command() {
         ),
         ("kv sevrer".into(), "Did you mean `kv server`?\n".into()),
         ("kv compact 5".into(), "`kv ctl compaction`?\n".into()),
-        ("kv expire a 5".into(), "--ignore-value --ttl=60\n".into()),
-        ("kv ctl SET a b".into(), "use:  kv put KEY VALUE\n".into()),
-        ("kv set a b EX 5".into(), "VALUE --ttl=60\n".into()),
         ("kv get a --port=1".into(), "--endpoints=HOST:PORT\n".into()),
         ("kv hashkv".into(), "Did you mean `kv utl hashkv`?\n".into()),
         (
