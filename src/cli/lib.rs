@@ -14,7 +14,6 @@
 //! | [`complete`] | shell completion |
 //! | [`voice`] | etcd-compatible or native output |
 //! | [`advice`] | advice on how to fix an error |
-//! | [`decode`] | decoding of values for display |
 //! | [`password`] | password prompt |
 //! | [`progress`] | progress bars |
 //! | [`table`] | the tables of `kv` |
@@ -23,7 +22,6 @@
 pub mod about;
 pub mod advice;
 pub mod complete;
-pub mod decode;
 pub mod diagnostics;
 pub mod examples;
 pub mod failure;

@@ -9,6 +9,7 @@ pub mod commands;
 pub mod complete;
 pub mod console;
 pub mod context;
+mod decode;
 mod diagnose;
 pub mod doctor;
 mod done;

@@ -2,13 +2,13 @@
 
 use std::fmt::Display;
 
+use crate::decode;
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::json::Json;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
-use kv_cli::decode;
 use kv_cli::format::Format;
 use kv_cli::table;
 use kv_cli::terminal::Colour;

@@ -10,10 +10,10 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_json::json;
 
+use crate::decode;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origin::Kind;
 use kv_api::mvccpb::KeyValue;
-use kv_cli::decode;
 use kv_net::memory::Charge;
 
 /// A gzip value that expands to more than this many bytes is not decoded. The console shows it as binary data.

@@ -7,10 +7,10 @@ use std::time::Instant;
 use similar::Algorithm;
 use similar::ChangeTag;
 
+use crate::decode;
 use kv_api::json::Json;
 use kv_base::text::go;
 use kv_base::text::human_size;
-use kv_cli::decode;
 use kv_cli::terminal::Colour;
 use kv_cli::terminal::Terminal;
 
