@@ -8,7 +8,6 @@
 //! | [`render`] | output formats |
 //! | [`diagnostics`] | local diagnostics for a failure |
 //! | [`failure`] | exit codes and error messages |
-//! | [`log`] | log output of clients |
 //! | [`headers`] | debug output of request headers |
 //! | [`about`] | the `version`, `help` and `completion` commands |
 //! | [`complete`] | shell completion |
@@ -28,7 +27,6 @@ pub mod failure;
 pub mod format;
 pub mod headers;
 pub mod help;
-pub mod log;
 pub mod parse;
 pub mod password;
 pub mod progress;

@@ -8,8 +8,6 @@ use std::io::IsTerminal;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use tracing::Level;
-
 use crate::flags::GivenFlags;
 use crate::flags::Globals;
 use crate::input;
@@ -20,12 +18,14 @@ use kv_base::text::quote_bytes_for_shell;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::log;
 use kv_cli::parse::Line;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
 use kv_client::Client;
 use kv_client::Config;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::Level;
+use kv_runtime::telemetry::tool;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl Context {
                 .any(|command| command.get_name() == "endpoint"),
             logger: match line.command().get_name() {
                 "health" | "save" => "client",
-                _ => "etcd-client",
+                _ => tool::CLIENT,
             },
             env: env.collect(),
             dash: line.dash,
@@ -109,12 +109,12 @@ impl Context {
     fn read_settings(&self) -> Result<Settings, Failure> {
         let globals = Globals::read(&self.typed, &self.env, self.endpoint_group, self.voice)?;
         let level = match self.voice {
-            _ if globals.debug => Level::DEBUG,
-            Voice::Etcd => Level::WARN,
+            _ if globals.debug => Level::Debug,
+            Voice::Etcd => Level::Warn,
             // Do not log retries. If the call finally fails, its error gives the cause.
-            Voice::Own => Level::ERROR,
+            Voice::Own => Level::Error,
         };
-        log::start(level, self.logger);
+        tool::start(level, telemetry::Format::Json, self.logger);
         if globals.debug {
             for line in globals.variables() {
                 kv_cli::remark(line);

@@ -8,17 +8,17 @@ use clap::Args;
 use clap::Command;
 use clap::FromArgMatches;
 
-use kv_api::json::Json;
 use kv_base::text::format_duration;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
-use kv_cli::log;
 use kv_cli::parse::Kind;
 use kv_cli::voice::OWN;
 use kv_cli::voice::Voice;
 use kv_net::Dialer;
 use kv_net::tls;
+use kv_runtime::telemetry::Level;
+use kv_runtime::telemetry::tool;
 
 /// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[
@@ -26,6 +26,9 @@ const OTHER_VARIABLES: &[&str] = &[
     "ETCDCTL_WATCH_KEY",
     "ETCDCTL_WATCH_RANGE_END",
 ];
+
+/// The log field that names an environment variable.
+const VARIABLE: &str = "environment-variable";
 
 /// The global flags.
 #[derive(Clone, Debug, Args)]
@@ -315,18 +318,11 @@ fn merge(
             }
             match kind.values(value.as_ref()) {
                 Ok(values) => drop(merged.insert(name.clone(), values)),
-                Err(error) => log::line(
-                    "warn",
-                    "ctl/flags.rs",
-                    "environment variable is ignored",
-                    vec![
-                        (
-                            "environment-variable".into(),
-                            Json::text(format!("{variable}={value}")),
-                        ),
-                        ("error".into(), Json::text(error)),
-                    ],
-                ),
+                Err(error) => {
+                    let fields = [(VARIABLE, format!("{variable}={value}")), ("error", error)];
+                    let message = "environment variable is ignored";
+                    tool::log(Level::Warn, "ctl/flags.rs", message, &fields);
+                }
             }
         }
         variables.insert(variable, ());
@@ -337,26 +333,20 @@ fn merge(
             && !OTHER_VARIABLES.contains(&name.as_str())
     });
     for (name, value) in unknown {
-        log::line(
-            "warn",
-            "flags/flag.go:94",
-            "unrecognized environment variable",
-            vec![(
-                "environment-variable".into(),
-                Json::text(format!("{name}={value}")),
-            )],
-        );
+        let fields = [(VARIABLE, format!("{name}={value}"))];
+        let message = "unrecognized environment variable";
+        tool::log(Level::Warn, "flags/flag.go:94", message, &fields);
     }
     Ok(merged)
 }
 
 fn conflict(variable: &str) -> Failure {
-    log::line(
-        "fatal",
+    tool::log(
+        Level::Fatal,
         "flags/flag.go:86",
         "conflicting environment variable is shadowed by corresponding command-line flag \
          (either unset environment variable or disable flag))",
-        vec![("environment-variable".into(), Json::text(variable))],
+        &[(VARIABLE, variable.into())],
     );
     Failure::reported(Exit::Error)
 }

@@ -23,18 +23,18 @@ use indicatif::ProgressBar;
 use crate::backup_source;
 use crate::context::Context;
 use kv_api::etcdserverpb::SnapshotResponse;
-use kv_api::json::Json;
 use kv_api::snapshot::DIGEST_BYTES;
 use kv_api::snapshot::has_digest;
 use kv_base::text::format_duration;
 use kv_base::text::human_size;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
-use kv_cli::log;
 use kv_cli::progress;
 use kv_cli::voice;
 use kv_cli::voice::Voice;
 use kv_client::Responses;
+use kv_runtime::telemetry::Level;
+use kv_runtime::telemetry::tool;
 
 /// Manages etcd node snapshots
 #[derive(Debug, Args)]
@@ -123,7 +123,7 @@ async fn save(
     // On a terminal, a progress bar replaces the log lines.
     let log_info = |message: &str, fields: &[(&str, String)]| {
         if !progress::is_shown(voice) {
-            log_info(message, fields);
+            tool::log(Level::Info, "ctl/snapshot.rs", message, fields);
         }
     };
     log_info(
@@ -307,12 +307,6 @@ fn refused(error: io::Error) -> Failure {
 
 fn interrupted(message: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::Interrupted, message)
-}
-
-fn log_info(message: &str, fields: &[(&str, String)]) {
-    let fields = fields.iter();
-    let fields = fields.map(|(name, value)| (name.to_string(), Json::text(value)));
-    log::line("info", "ctl/snapshot.rs", message, fields.collect());
 }
 
 #[cfg(test)]

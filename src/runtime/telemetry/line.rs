@@ -56,16 +56,27 @@ impl fmt::Debug for Spliced {
 #[derive(Default)]
 pub struct Fields {
     pub message: String,
+    /// If true, a space follows each comma and colon, as in etcdutl's log.
+    pub is_spaced: bool,
     rest: String,
 }
 
 impl Fields {
-    fn push(&mut self, field: &Field, value: &str) {
-        if !self.rest.is_empty() {
-            self.rest.push(',');
+    pub fn of(message: &str, values: &[(&str, String)]) -> Fields {
+        let mut fields = Fields::default();
+        fields.message.push_str(message);
+        for (name, value) in values {
+            fields.push(name, &quoted(value));
         }
-        self.rest.push_str(&quoted(field.name()));
-        self.rest.push(':');
+        fields
+    }
+
+    fn push(&mut self, name: &str, value: &str) {
+        if !self.rest.is_empty() {
+            self.rest.push_str(if self.is_spaced { ", " } else { "," });
+        }
+        self.rest.push_str(&quoted(name));
+        self.rest.push_str(if self.is_spaced { ": " } else { ":" });
         self.rest.push_str(value);
     }
 }
@@ -80,13 +91,13 @@ impl Visit for Fields {
         if field.name() == "message" {
             self.message = text;
         } else if let Some(json) = text.strip_prefix(RAW_MARK) {
-            self.push(field, json);
+            self.push(field.name(), json);
         } else if let Some(fields) = text.strip_prefix(FIELDS_MARK) {
             let comma = if self.rest.is_empty() { "" } else { "," };
             self.rest.push_str(comma);
             self.rest.push_str(fields);
         } else {
-            self.push(field, &quoted(&text));
+            self.push(field.name(), &quoted(&text));
         }
     }
 
@@ -94,24 +105,24 @@ impl Visit for Fields {
         if field.name() == "message" {
             self.message = value.to_string();
         } else {
-            self.push(field, &quoted(value));
+            self.push(field.name(), &quoted(value));
         }
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.push(field, &value.to_string());
+        self.push(field.name(), &value.to_string());
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.push(field, &value.to_string());
+        self.push(field.name(), &value.to_string());
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.push(field, &value.to_string());
+        self.push(field.name(), &value.to_string());
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.push(field, &serde_json::Value::from(value).to_string());
+        self.push(field.name(), &serde_json::Value::from(value).to_string());
     }
 }
 
@@ -195,6 +206,7 @@ pub mod tests {
             caller: "server/lib.rs:12".into(),
             fields: Fields {
                 message: "slow \"disk\"".into(),
+                is_spaced: false,
                 rest: rest.into(),
             },
         }

@@ -8,6 +8,7 @@ mod line;
 mod queue;
 pub mod rotation;
 mod sink;
+pub mod tool;
 
 use std::ffi::c_int;
 use std::io;

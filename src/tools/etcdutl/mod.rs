@@ -18,7 +18,6 @@ use clap::CommandFactory;
 use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
-use tracing::Level;
 
 use kv_base::text::go;
 use kv_cli::about;
@@ -26,7 +25,6 @@ use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::help;
-use kv_cli::log;
 use kv_cli::parse;
 use kv_cli::progress;
 use kv_cli::terminal::Terminal;
@@ -35,6 +33,9 @@ use kv_cli::write;
 use kv_ctl::render;
 use kv_ctl::render::Render;
 use kv_ctl::render::RenderOptions;
+use kv_runtime::telemetry;
+use kv_runtime::telemetry::Level;
+use kv_runtime::telemetry::tool;
 use kv_storage::engine;
 
 /// The command line.
@@ -127,7 +128,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let voice = Voice::of(&args);
     // On a terminal, progress bars and a summary replace the info log.
     let quiet = progress::is_shown(voice);
-    log::start_columns(if quiet { Level::WARN } else { Level::INFO });
+    let level = if quiet { Level::Warn } else { Level::Info };
+    tool::start(level, telemetry::Format::Console, tool::CLIENT);
     report_panics();
     let outcome = run(voice, &args);
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
