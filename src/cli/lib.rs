@@ -25,6 +25,7 @@ pub mod diagnostics;
 pub mod examples;
 pub mod failure;
 pub mod format;
+pub mod go_flag;
 pub mod headers;
 pub mod help;
 pub mod parse;

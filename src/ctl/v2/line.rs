@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use kv_cli::go_flag::GoFlag;
+
 /// A flag definition. Values are stored under the first of its names.
 #[derive(Debug)]
 struct Flag {
@@ -263,28 +265,33 @@ pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
     let mut line = Line::default();
     let mut command: Option<&'static Command> = None;
     let mut group: Option<&'static str> = None;
-    let mut rest = words.into_iter();
+    let mut rest = words.iter();
     while let Some(word) = rest.next() {
         if word == "--" {
-            line.args.extend(rest.by_ref());
+            line.args.extend(rest.by_ref().cloned());
             break;
         }
-        if let Some(body) = word.strip_prefix('-').filter(|body| !body.is_empty()) {
-            let body = body.strip_prefix('-').unwrap_or(body);
-            read_flag(&mut line, command, body, &mut rest)?;
+        if let Some(written) = GoFlag::read(word) {
+            let own = command.map_or(&[][..], |command| command.flags);
+            let mut known = own.iter().chain(GLOBALS);
+            let flag = known.find(|flag| flag.names.contains(&written.name));
+            let flag = flag.ok_or_else(|| ParseError::Flag(written.undefined()))?;
+            let given = written.value(!flag.takes_value, &mut rest);
+            let given = given.map_err(ParseError::Flag)?;
+            line.flags.push((flag.names[0], given.into()));
             continue;
         }
         if command.is_some() {
-            line.args.push(word);
+            line.args.push(word.clone());
             // The remaining arguments belong to the command that `exec-watch` runs.
             if line.command == "exec-watch" && line.args.len() == 2 {
-                line.args.extend(rest.by_ref());
+                line.args.extend(rest.by_ref().cloned());
             }
             continue;
         }
         let name = match group {
             Some(group) => format!("{group} {word}"),
-            None => word,
+            None => word.clone(),
         };
         if let Some(found) = COMMANDS.iter().find(|it| it.name == name) {
             (command, line.command) = (Some(found), found.name);
@@ -302,37 +309,6 @@ pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
         Some(_) => Ok(Action::Run(line)),
         None => Ok(Action::Help(help(group))),
     }
-}
-
-fn read_flag(
-    line: &mut Line,
-    command: Option<&Command>,
-    body: &str,
-    rest: &mut impl Iterator<Item = String>,
-) -> Result<(), ParseError> {
-    let (name, given) = match body.split_once('=') {
-        Some((name, given)) => (name, Some(given.to_string())),
-        None => (body, None),
-    };
-    let own = command.map_or(&[][..], |command| command.flags);
-    let flag = own
-        .iter()
-        .chain(GLOBALS)
-        .find(|it| it.names.contains(&name));
-    let Some(flag) = flag else {
-        let text = format!("flag provided but not defined: -{name}");
-        return Err(ParseError::Flag(text));
-    };
-    let given = match given {
-        Some(given) => given,
-        None if !flag.takes_value => "true".into(),
-        None => rest.next().ok_or_else(|| {
-            let text = format!("flag needs an argument: -{name}");
-            ParseError::Flag(text)
-        })?,
-    };
-    line.flags.push((flag.names[0], given));
-    Ok(())
 }
 
 fn help(group: Option<&str>) -> String {

@@ -5,6 +5,7 @@ use super::FlagValues;
 use super::FoundFlag;
 use super::Kind;
 use kv_base::text::go;
+use kv_cli::go_flag::GoFlag;
 use kv_cli::parse::closest;
 
 /// The action that a command line requests.
@@ -30,40 +31,27 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
     let mut rest = args.iter();
     let mut stray = None;
     while let Some(word) = rest.next() {
-        let Some(body) = word.strip_prefix('-').filter(|body| !body.is_empty()) else {
-            stray = Some(word);
-            break;
-        };
-        if body == "-" {
+        if word == "--" {
             stray = rest.next();
             break;
         }
-        let body = body.strip_prefix('-').unwrap_or(body);
-        if body.starts_with('-') || body.starts_with('=') {
+        let Some(written) = GoFlag::read(word) else {
+            stray = Some(word);
+            break;
+        };
+        let name = written.name;
+        if name.is_empty() || name.starts_with('-') {
             return Err(Refusal::Syntax(format!("bad flag syntax: {word}")));
         }
-        let (name, given) = match body.split_once('=') {
-            Some((name, given)) => (name, Some(given)),
-            None => (body, None),
-        };
         let Some(flag) = FoundFlag::find(name).filter(|flag| flag.is_typed()) else {
             if name == "help" || name == "h" {
                 return Ok(Request::Help);
             }
-            return Err(Refusal::Syntax(undefined(name)));
+            return Err(Refusal::Syntax(written.undefined() + &suggestion(name)));
         };
         let kind = flag.kind();
-        let given = match (given, kind) {
-            (Some(given), _) => given,
-            (None, Kind::Bool) => "true",
-            (None, _) => match rest.next() {
-                Some(given) => given,
-                None => {
-                    let message = format!("flag needs an argument: -{name}");
-                    return Err(Refusal::Syntax(message));
-                }
-            },
-        };
+        let given = written.value(kind == Kind::Bool, &mut rest);
+        let given = given.map_err(Refusal::Syntax)?;
         typed.take(flag, given).map_err(|reason| {
             let what = if kind == Kind::Bool { "boolean " } else { "" };
             let link = if kind == Kind::Bool { "" } else { "flag " };
@@ -80,12 +68,11 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
     }
 }
 
-/// Returns Go's error for an unknown flag, with a suggestion on a second line.
-fn undefined(name: &str) -> String {
+/// Returns a second line for the error about an unknown flag, if a known flag has a similar name.
+fn suggestion(name: &str) -> String {
     let known = FLAGS.iter().filter(|flag| flag.is_suggested());
     let likely = closest(name, known.map(|flag| flag.name));
-    let likely = likely.map_or(String::new(), |flag| format!("\n  Did you mean --{flag}?"));
-    format!("flag provided but not defined: -{name}{likely}")
+    likely.map_or(String::new(), |flag| format!("\n  Did you mean --{flag}?"))
 }
 
 #[cfg(test)]
