@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 
+use clap::Arg;
 use clap::Command;
 
 use super::complete::shells;
@@ -9,14 +10,33 @@ use super::failure::Failure;
 use super::help;
 use super::parse;
 use super::parse::Line;
+use super::voice::Voice;
 use kv_base::text::go;
 
 pub use kv_base::release::CLUSTER_VERSION as API_VERSION;
 pub use kv_base::release::VERSION;
 
+pub const HELP: &str = "help";
+pub const COMPLETION: &str = "completion";
+
+/// Returns the definitions of `completion` and `help`, which [`crate::driver::read`] runs. `completion` is the
+/// description of the first, which differs between etcd's programs.
+pub fn commands(completion: &'static str) -> [Command; 2] {
+    [
+        Command::new(COMPLETION)
+            .about(completion)
+            .override_usage("completion [bash|zsh|fish|powershell]")
+            .arg(Arg::new("shell")),
+        Command::new(HELP)
+            .about("Help about any command")
+            .override_usage("help [command]")
+            .arg(Arg::new("command")),
+    ]
+}
+
 /// Returns the help of the command in `words`. For an unknown command, prints the usage on standard error and returns
 /// an empty string.
-pub fn help_about(root: &Command, words: &[OsString]) -> String {
+pub fn help(root: &Command, words: &[OsString]) -> String {
     let name = OsString::from(root.get_name());
     let args: Vec<OsString> = std::iter::once(name).chain(words.iter().cloned()).collect();
     if let Ok(line) = parse::parse(root, &args) {
@@ -31,25 +51,19 @@ pub fn help_about(root: &Command, words: &[OsString]) -> String {
     String::new()
 }
 
-/// Checks the shell argument of `completion`. Fails with etcdctl's message and the usage.
-pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
-    if line.command().get_name() != "completion" {
-        return Ok(());
-    }
-    let program = line.path[0].get_name();
-    let message = match &line.words[..] {
-        [shell] if !script(program, &line.words).is_empty() => return Ok(()),
-        [shell] => {
-            let shell = go::quote(shell.to_string_lossy().as_bytes());
-            format!("invalid argument {shell} for \"{program} completion\"")
-        }
-        words => format!("accepts 1 arg(s), received {}", words.len()),
+/// Returns the script for the shell that `line` names. Fails with etcdctl's message and the usage.
+pub fn completion(line: &Line<'_>) -> Result<String, Failure> {
+    let [shell] = &line.words[..] else {
+        return Err(parse::not_one_argument(line));
     };
-    Err(parse::usage_error(line, message))
-}
-
-/// Returns the completion script of `program` for the shell in `words`, or an empty string for an unknown shell.
-pub fn script(program: &str, words: &[OsString]) -> String {
-    let shell = words.first().map(|shell| shell.to_string_lossy());
-    shells::script(shell.as_deref().unwrap_or_default(), program).unwrap_or_default()
+    let (shell, name) = (shell.to_string_lossy(), line.path[0].get_name());
+    let program = match Voice::of_program(line.path[0]) {
+        Voice::Etcd => name,
+        Voice::Own => "kv",
+    };
+    shells::script(&shell, program).ok_or_else(|| {
+        let shell = go::quote(shell.as_bytes());
+        let message = format!("invalid argument {shell} for \"{name} completion\"");
+        parse::usage_error(line, message)
+    })
 }

@@ -10,6 +10,7 @@ use clap::Arg;
 use clap::Command;
 use clap::Parser;
 
+use crate::about;
 use crate::examples;
 use crate::failure::Failure;
 use crate::parse::Kind;
@@ -242,7 +243,7 @@ fn usage_line(names: &[&str], command: &Command) -> String {
         return format!("{parents} {} [flags]", own.replace(" [options]", ""));
     }
     // The usage line of `completion` has no `[flags]` suffix.
-    let flags = if own.contains('[') && own.ends_with("powershell]") {
+    let flags = if command.get_name() == about::COMPLETION {
         ""
     } else {
         " [flags]"

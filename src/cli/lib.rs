@@ -22,6 +22,7 @@ pub mod about;
 pub mod advice;
 pub mod complete;
 pub mod diagnostics;
+pub mod driver;
 pub mod examples;
 pub mod failure;
 pub mod format;

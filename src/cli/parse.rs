@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::Arg;
 use clap::ArgAction;
 use clap::Command;
+use clap::FromArgMatches;
 
 use crate::failure::Failure;
 use crate::help;
@@ -31,9 +32,35 @@ pub struct Line<'a> {
     pub words: Vec<OsString>,
     /// Number of positional arguments before `--`.
     pub dash: Option<usize>,
+    /// True if the line ends at a group of commands. A program that also runs without a command clears this.
+    pub lacks_command: bool,
 }
 
-impl Line<'_> {
+impl<'a> Line<'a> {
+    /// Returns the line of a command without flags and arguments.
+    pub fn new(path: Vec<&'a Command>) -> Line<'a> {
+        Line {
+            lacks_command: path[path.len() - 1].has_subcommands(),
+            path,
+            flags: BTreeMap::new(),
+            words: Vec::new(),
+            dash: None,
+        }
+    }
+
+    /// Lets clap fill in the program's type. This fails only for rules that this module does not check.
+    pub fn to_command<T: FromArgMatches>(&self) -> Result<T, String> {
+        let matches = self.path[0].clone().try_get_matches_from(self.normal());
+        let command = matches.and_then(|matches| T::from_arg_matches(&matches));
+        command.map_err(|error| {
+            error
+                .to_string()
+                .trim_start_matches("error: ")
+                .trim_end()
+                .into()
+        })
+    }
+
     /// Returns the arguments for clap: full names, one value per flag, positional arguments after `--`.
     pub fn normal(&self) -> Vec<OsString> {
         let names = self.path.iter().map(|command| command.get_name().into());
@@ -61,10 +88,10 @@ impl Line<'_> {
         line
     }
 
-    pub fn wants_help(&self) -> bool {
-        self.flags
-            .get("help")
-            .is_some_and(|values| values[0] == "true")
+    /// Returns true if the line has `--help`, or lacks a command.
+    pub fn shows_help(&self) -> bool {
+        let help = self.flags.get("help");
+        self.lacks_command || help.is_some_and(|values| values[0] == "true")
     }
 
     /// Returns the innermost subcommand.
@@ -147,12 +174,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
         rest.remove(at);
         path.push(command);
     }
-    let mut line = Line {
-        path,
-        flags: BTreeMap::new(),
-        words: Vec::new(),
-        dash: None,
-    };
+    let mut line = Line::new(path);
     // For an unknown subcommand below the top level, etcd's tools print the help and succeed.
     let strict = line.path.len() == 1 || (voice == Voice::Own && line.command().has_subcommands());
     if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
@@ -164,12 +186,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
 
 /// Parses the arguments of a single command, such as an operation in `txn`.
 pub fn parse_for<'a>(command: &'a Command, args: &[OsString]) -> Result<Line<'a>, String> {
-    let mut line = Line {
-        path: vec![command],
-        flags: BTreeMap::new(),
-        words: Vec::new(),
-        dash: None,
-    };
+    let mut line = Line::new(vec![command]);
     read_flags(&mut line, args.to_vec())?;
     Ok(line)
 }
@@ -274,10 +291,8 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     let positional = line.command().get_positionals().next();
     let allowed = positional.map_or(0, |_| placeholders(usage).len());
     let name = names(&line.path);
-    // Do not limit the arguments of `help`, which takes a path of commands, or of `member add`, which has a more
-    // specific error.
-    let is_exempt =
-        usage.contains("...") || name.ends_with(" help") || name.ends_with("member add");
+    // Do not limit the arguments of `member add`, which has a more specific error.
+    let is_exempt = usage.contains("...") || name.ends_with("member add");
     if is_exempt || words.len() <= allowed {
         return Ok(());
     }
@@ -311,6 +326,12 @@ pub fn placeholders(usage: &str) -> Vec<String> {
         rest = &inside[end..];
     }
     names
+}
+
+/// Returns cobra's error for a command that takes exactly one argument.
+pub fn not_one_argument(line: &Line<'_>) -> Failure {
+    let count = line.words.len();
+    usage_error(line, format!("accepts 1 arg(s), received {count}"))
 }
 
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.

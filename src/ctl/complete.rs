@@ -13,6 +13,7 @@ use kv_cli::complete::Candidate;
 use kv_cli::complete::Cursor;
 use kv_cli::complete::keys::MAX_CANDIDATES;
 use kv_cli::complete::keys::keys;
+use kv_cli::driver;
 use kv_cli::voice::Voice;
 use kv_client::Client;
 use kv_client::Config;
@@ -50,31 +51,23 @@ pub fn live(voice: Voice, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         None if config.user.is_some() => TIMEOUT_WITH_LOGIN,
         None => TIMEOUT,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let Ok(runtime) = runtime else {
-        return Vec::new();
-    };
     let query = Query {
         voice,
         what,
         typed: &cursor.typed,
     };
-    let found = runtime.block_on(ask(query, config, timeout));
-    runtime.shutdown_background();
-    found
+    ask(query, config, timeout)
 }
 
 /// Returns the candidates for `query`, from the cluster of `config`.
-pub async fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
+pub fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
     let mut found = Vec::new();
     let asking = async {
         let client = Client::connect(config).await?;
         fetch(query, &client, &mut found).await
     };
     // Ignore errors and timeouts: completion must not print messages while the user types.
-    let _ = tokio::time::timeout(timeout, asking).await;
+    let _ = driver::block_on(async { Ok(tokio::time::timeout(timeout, asking).await) });
     found
 }
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::Command;
-use clap::FromArgMatches;
 
 use kv_base::text::format_duration;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::parse::Kind;
+use kv_cli::parse::Line;
 use kv_cli::voice::OWN;
 use kv_cli::voice::Voice;
 use kv_net::Dialer;
@@ -156,25 +156,11 @@ impl Globals {
         if endpoint_group {
             known.insert("cluster".to_string(), Kind::Bool);
         }
-        let merged = merge(&known, typed, env, voice)?;
-        let mut line: Vec<OsString> = vec!["etcdctl".into()];
-        for (name, values) in merged.iter().filter(|(name, _)| *name != "cluster") {
-            let switch = matches!(known.get(name), Some(Kind::Bool))
-                && !matches!(name.as_str(), "insecure-transport" | "insecure-discovery");
-            if switch {
-                line.extend((values[0] == "true").then(|| format!("--{name}").into()));
-                continue;
-            }
-            for value in values {
-                let mut flag = OsString::from(format!("--{name}="));
-                flag.push(value);
-                line.push(flag);
-            }
-        }
-        let matches = command.try_get_matches_from(line);
-        let globals = matches.and_then(|matches| Globals::from_arg_matches(&matches));
-        let mut globals = globals.map_err(|error| Failure::error(error.to_string().trim_end()))?;
-        if merged.get("endpoints").is_some_and(Vec::is_empty) {
+        let mut line = Line::new(vec![&command]);
+        line.flags = merge(&known, typed, env, voice)?;
+        line.flags.remove("cluster");
+        let mut globals: Globals = line.to_command().map_err(Failure::error)?;
+        if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
             // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
         }

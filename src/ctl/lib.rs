@@ -24,7 +24,6 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
 
@@ -32,14 +31,13 @@ use context::Context;
 use flags::Globals;
 
 use kv_cli::about;
+use kv_cli::driver;
 use kv_cli::examples;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
-use kv_cli::help;
 use kv_cli::help::Group;
 use kv_cli::parse;
 use kv_cli::voice::Voice;
-use kv_runtime::task;
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -47,7 +45,8 @@ use kv_runtime::task;
     name = "etcdctl",
     about = "A simple command line client for etcd3.",
     long_about = None,
-    disable_help_subcommand = true
+    disable_help_subcommand = true,
+    subcommands = about::commands("Generate completion script").map(|command| command.display_order(Group::Utility as usize))
 )]
 pub struct Ctl {
     #[command(flatten)]
@@ -118,7 +117,7 @@ commands! {
     history: History, Blame, Log, Undo in Own;
     top: Top in Own;
     console: Console in Own;
-    usage: Completion, Options, Help in Utility;
+    options: Options in Utility;
 }
 
 /// Runs the program; the first argument is its name.
@@ -180,30 +179,24 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
         failure.with_advice(advice)
     })?;
-    let mut context = Context::new(voice, &line);
-    if line.wants_help() || line.command().has_subcommands() {
-        return context.write(help::help(&line.path).as_bytes());
-    }
-    about::check_completion(&line)?;
-    parse::check_extra_words(&line)?;
-    // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
-    let matches = root.clone().try_get_matches_from(line.normal());
-    let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));
-    let ctl = ctl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::error)?;
-    let mut outcome = match ctl.command {
-        Command::Shell(shell) => shell.run(&mut context, &line, &runtime),
-        command => task::run(&runtime, command.run_async(&mut context)),
+    let Some(Ctl { command, .. }) = driver::read(&line, parse::check_extra_words)? else {
+        return Ok(());
     };
-    if let (Voice::Own, Err(failure)) = (voice, &outcome)
-        && let Some(settings) = context.known_settings()
-    {
-        let diagnosed = diagnose::add_diagnostics(failure.clone(), settings.config.clone());
-        outcome = Err(runtime.block_on(diagnosed));
+    let mut context = Context::new(voice, &line);
+    if let Command::Shell(shell) = command {
+        return shell.run(&mut context, &line);
     }
+    let mut outcome = driver::block_on(async {
+        match (
+            command.run_async(&mut context).await,
+            context.known_settings(),
+        ) {
+            (Err(failure), Some(settings)) if voice == Voice::Own => {
+                Err(diagnose::add_diagnostics(failure, settings.config.clone()).await)
+            }
+            (outcome, _) => outcome,
+        }
+    });
     if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
         && failure.exit == Exit::BadArgs
         && failure
@@ -213,8 +206,6 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     {
         failure.advice += &examples::hint(&parse::names(&line.path));
     }
-    // Do not wait for threads: one may be blocked on standard input.
-    runtime.shutdown_background();
     outcome
 }
 
@@ -225,7 +216,7 @@ mod tests {
     #[test]
     fn the_help_names_every_command() {
         let root = program(Voice::Own);
-        let help = help::help(&[&root]);
+        let help = kv_cli::help::help(&[&root]);
         for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
             let line = format!("\n  {} ", command.get_name());
             assert!(help.contains(&line), "{line}");

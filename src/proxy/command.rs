@@ -11,10 +11,9 @@ use clap::Parser;
 use clap::Subcommand;
 
 use kv_base::text::go;
+use kv_cli::driver;
 use kv_cli::failure::Failure;
-use kv_cli::help;
 use kv_cli::parse;
-use kv_cli::write;
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]
@@ -313,16 +312,11 @@ fn read<T: FromArgMatches>(
     needed: bool,
     choose: impl FnOnce(T) -> Program,
 ) -> Result<Program, Failure> {
-    let line = parse::parse(root, args)?;
-    if line.wants_help() || (needed && line.command().has_subcommands()) {
-        write(help::help(&line.path).as_bytes())?;
+    let mut line = parse::parse(root, args)?;
+    line.lacks_command &= needed;
+    let Some(read) = driver::read(&line, parse::check_extra_words)? else {
         return Ok(Program::Nothing);
-    }
-    // kv's own parser has already accepted the command line. If clap rejects it here, kv's parser is missing one of
-    // clap's rules.
-    let matches = root.clone().try_get_matches_from(line.normal());
-    let read = matches.and_then(|matches| T::from_arg_matches(&matches));
-    let read = read.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+    };
     let mut program = choose(read);
     if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
         // An explicitly empty `--endpoints` must not fall back to the default endpoint.

@@ -7,7 +7,6 @@ use std::os::unix::ffi::OsStringExt;
 
 use clap::Args;
 use clap::CommandFactory;
-use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
 use prost::Message;
@@ -255,7 +254,7 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
         }
         invalid()
     })?;
-    if parsed.wants_help() || parsed.path.len() < 2 {
+    if parsed.shows_help() {
         return Err(invalid());
     }
     // `put`, `get` and `del` have at most two arguments. etcdctl ignores the others.
@@ -264,9 +263,11 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
             "too many arguments in txn request: {line}; put keys and values with spaces in quotes"
         )));
     }
-    let matches = root.clone().try_get_matches_from(parsed.normal());
-    let line = matches.and_then(|matches| Line::from_arg_matches(&matches));
-    let request = match line.map_err(|_| invalid())?.operation {
+    let request = match parsed
+        .to_command::<Line>()
+        .map_err(|_| invalid())?
+        .operation
+    {
         // Standard input holds the transaction, so a value cannot come from there.
         Operation::Put(put) => Request::RequestPut(put.into_request(&mut io::empty())?),
         Operation::Get(get) => Request::RequestRange(get.into_request()?),

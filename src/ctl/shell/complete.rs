@@ -9,7 +9,6 @@ use rustyline::completion::Pair;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
-use tokio::runtime::Runtime;
 
 use crate::complete;
 use crate::complete::Query;
@@ -26,7 +25,6 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Completer<'a> {
     pub voice: Voice,
     pub root: &'a Command,
-    pub runtime: &'a Runtime,
     pub config: Config,
 }
 
@@ -64,8 +62,7 @@ impl Completer<'_> {
                 what,
                 typed: &place.typed,
             };
-            let asking = complete::ask(query, config, TIMEOUT);
-            self.runtime.block_on(asking)
+            complete::ask(query, config, TIMEOUT)
         })
     }
 }

@@ -18,7 +18,6 @@ use rustyline::CompletionType;
 use rustyline::Editor;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
-use tokio::runtime::Runtime;
 
 use crate::context::Context;
 use crate::input;
@@ -55,12 +54,7 @@ const HISTORY_LINES: usize = 1000;
 pub struct Shell {}
 
 impl Shell {
-    pub fn run(
-        self,
-        context: &mut Context,
-        line: &Line<'_>,
-        runtime: &Runtime,
-    ) -> Result<(), Failure> {
+    pub fn run(self, context: &mut Context, line: &Line<'_>) -> Result<(), Failure> {
         let mut commands = Commands::new(line)?;
         if !context.is_interactive() {
             return commands.run_all(context.input());
@@ -72,7 +66,6 @@ impl Shell {
         let completer = Completer {
             voice: context.voice,
             root: line.path[0],
-            runtime,
             config: settings.config,
         };
         let mut editor = editor(completer).map_err(Failure::error)?;

@@ -23,9 +23,9 @@ use std::io::Read;
 use self::line::Action;
 use self::line::Line;
 use kv_cli::about;
+use kv_cli::driver;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
-use kv_runtime::task;
 
 /// Exit codes of etcdctl v2.
 const BAD_CONNECTION: u8 = 2;
@@ -97,14 +97,7 @@ pub fn run(args: &[OsString], input: &mut impl Read) -> Result<(), Failure> {
             return Err(say(Exit::Child(BAD_COMMAND), &text));
         }
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::error)?;
-    let outcome = task::run(&runtime, dispatch(&line, input));
-    // Do not wait for threads: one may be blocked on standard input.
-    runtime.shutdown_background();
-    outcome
+    driver::block_on(dispatch(&line, input))
 }
 
 async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {

@@ -33,7 +33,6 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
 use tokio::runtime::Builder;
@@ -41,6 +40,7 @@ use tokio::runtime::Builder;
 use self::flags::Global;
 use self::report::Outcome;
 use kv_cli::about;
+use kv_cli::driver;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::help;
@@ -52,6 +52,7 @@ use kv_runtime::task;
 /// A low-level benchmark tool for etcd3
 #[derive(Parser)]
 #[command(name = "benchmark", long_about = None, disable_help_subcommand = true)]
+#[command(subcommands = about::commands("Generate the autocompletion script for the specified shell"))]
 pub struct Bench {
     #[command(flatten)]
     global: Global,
@@ -75,18 +76,6 @@ enum Command {
     Mvcc(mvcc::Mvcc),
     #[command(skip)]
     Mixed(mixed::Mixed),
-    /// Generate the autocompletion script for the specified shell
-    #[command(override_usage = "completion [bash|zsh|fish|powershell]")]
-    Completion {
-        #[arg(value_name = "shell")]
-        words: Vec<OsString>,
-    },
-    /// Help about any command
-    #[command(override_usage = "help [command]")]
-    Help {
-        #[arg(value_name = "command")]
-        words: Vec<OsString>,
-    },
 }
 
 /// The command definition, for help, completions and the manual page.
@@ -125,11 +114,15 @@ pub fn program(voice: Voice) -> clap::Command {
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let voice = Voice::of(&args);
     let root = program(voice);
-    let line = match parse::parse(&root, &args) {
+    let mut line = match parse::parse(&root, &args) {
         Ok(line) => line,
         Err(failure) => return usage_error(voice, &failure),
     };
-    end(voice, run(voice, &root, &line))
+    // Flags without a command select the mixed load.
+    if voice == Voice::Own && line.path.len() == 1 && !line.flags.is_empty() {
+        line.lacks_command = false;
+    }
+    end(voice, run(voice, &line))
 }
 
 /// Reports a usage error. etcd's tool prints it twice and exits with 255.
@@ -155,46 +148,31 @@ fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     }
 }
 
-fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failure> {
-    // Flags without a command select the mixed load.
-    let is_mixed = voice == Voice::Own && line.path.len() == 1 && !line.flags.is_empty();
-    if line.wants_help() || (line.command().has_subcommands() && !is_mixed) {
-        return kv_cli::write(describe(line).as_bytes());
+fn run(voice: Voice, line: &Line<'_>) -> Result<(), Failure> {
+    if voice == Voice::Etcd && line.shows_help() {
+        // Unlike etcdutl, etcd's tool begins its help with the command's description.
+        let about = line.command().get_about().cloned().unwrap_or_default();
+        kv_cli::write(format!("{about}\n\n").as_bytes())?;
     }
-    about::check_completion(line)?;
-    if let Some(word) = line.words.first()
-        && voice == Voice::Own
-        && line.command().get_positionals().next().is_none()
-    {
-        // Reject an unexpected argument. It is probably an endpoint, and ignoring it would send the load to the wrong
-        // server.
-        let word = word.to_string_lossy();
-        return Err(parse::usage_error(
+    let takes_none = voice == Voice::Own && line.command().get_positionals().next().is_none();
+    let check = |line: &Line<'_>| match line.words.first() {
+        // The argument is probably an endpoint, and ignoring it would send the load to the wrong server.
+        Some(word) if takes_none => Err(parse::usage_error(
             line,
             format!("unexpected argument {word:?}"),
-        ));
-    }
-    // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
-    let matches = root.clone().try_get_matches_from(line.normal());
-    let bench = matches.and_then(|matches| Bench::from_arg_matches(&matches));
-    let bench = bench.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+        )),
+        _ => Ok(()),
+    };
+    let Some(bench) = driver::read::<Bench>(line, check)? else {
+        return Ok(());
+    };
     let mut global = bench.global;
     global.voice = voice;
     if voice == Voice::Own && global.clients == 0 {
         global.clients = global.conns;
     }
     let command = bench.command.unwrap_or(Command::Mixed(bench.mixed));
-    match &command {
-        Command::Completion { words } => {
-            let program = match voice {
-                Voice::Etcd => "benchmark",
-                Voice::Own => "kv",
-            };
-            return kv_cli::write(about::script(program, words).as_bytes());
-        }
-        Command::Help { words } => return kv_cli::write(about::help_about(root, words).as_bytes()),
-        _ => global.complete()?,
-    }
+    global.complete()?;
     let runtime = command.runtime().enable_all().build();
     let runtime = runtime.map_err(Failure::error)?;
     let outcome = task::run(&runtime, command.run(&global));
@@ -209,16 +187,6 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
         _ => failure,
     });
     outcome?.print(&global)
-}
-
-/// Returns a command's description and help text.
-fn describe(line: &Line<'_>) -> String {
-    if Voice::of_program(line.path[0]) == Voice::Own {
-        return help::help(&line.path);
-    }
-    let about = line.command().get_about();
-    let about = about.map(ToString::to_string).unwrap_or_default();
-    format!("{about}\n\n{}", help::help(&line.path))
 }
 
 impl Command {
@@ -248,8 +216,6 @@ impl Command {
             Command::LeaseKeepalive(load) => load.run(global).await,
             Command::Mvcc(load) => load.run(global),
             Command::Mixed(load) => load.run(global).await,
-            // The caller has already handled `completion` and `help`.
-            Command::Completion { .. } | Command::Help { .. } => Ok(Outcome::default()),
         }
     }
 }

@@ -36,8 +36,7 @@ pub fn check(line: &Line<'_>) -> Result<(), Failure> {
     if line.command().get_name() != "hashkv" || line.words.len() == 1 {
         return Ok(());
     }
-    let message = format!("accepts 1 arg(s), received {}", line.words.len());
-    Err(parse::usage_error(line, message))
+    Err(parse::not_one_argument(line))
 }
 
 impl Hashkv {

@@ -15,17 +15,17 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::CommandFactory;
-use clap::FromArgMatches;
 use clap::Parser;
 use clap::Subcommand;
 
 use kv_base::text::go;
 use kv_cli::about;
+use kv_cli::driver;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::help;
 use kv_cli::parse;
+use kv_cli::parse::Line;
 use kv_cli::progress;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
@@ -44,7 +44,8 @@ use kv_storage::engine;
     name = "etcdutl",
     about = "Works with snapshots and with the data directories of stopped members",
     long_about = None,
-    disable_help_subcommand = true
+    disable_help_subcommand = true,
+    subcommands = about::commands("Generate completion script")
 )]
 pub struct Utl {
     #[command(flatten)]
@@ -87,18 +88,6 @@ enum Command {
     /// Print the version
     #[command(override_usage = "version")]
     Version,
-    /// Generate completion script
-    #[command(override_usage = "completion [bash|zsh|fish|powershell]")]
-    Completion {
-        #[arg(value_name = "shell")]
-        words: Vec<OsString>,
-    },
-    /// Help about any command
-    #[command(override_usage = "help [command]")]
-    Help {
-        #[arg(value_name = "command")]
-        words: Vec<OsString>,
-    },
 }
 
 impl Globals {
@@ -155,23 +144,18 @@ fn report_panics() {
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     let root = voice.name(Utl::command(), "kv utl");
     let line = parse::parse(&root, args)?;
-    if line.wants_help() || line.command().has_subcommands() {
-        return write(help::help(&line.path).as_bytes());
-    }
-    about::check_completion(&line)?;
-    hashkv::check(&line)?;
-    parse::check_required(&line)?;
-    parse::check_extra_words(&line)?;
-    // `kv_cli::parse` has already accepted this command line. If clap rejects it, `kv_cli::parse` lacks one of clap's rules.
-    let matches = root.clone().try_get_matches_from(line.normal());
-    let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));
-    let Utl {
-        mut globals,
-        command,
-    } = utl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
+    let check = |line: &Line<'_>| {
+        hashkv::check(line)?;
+        parse::check_required(line)?;
+        parse::check_extra_words(line)
+    };
+    let Some(utl) = driver::read::<Utl>(&line, check)? else {
+        return Ok(());
+    };
+    let mut globals = utl.globals;
     globals.voice = voice;
     globals.is_default_format = !line.flags.contains_key("write-out");
-    match command {
+    match utl.command {
         Command::Defrag(command) => command.run(&globals),
         Command::Export(command) => command.run(&globals),
         Command::Hashkv(command) => command.run(&globals),
@@ -181,13 +165,5 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
             let (version, api) = (about::VERSION, about::API_VERSION);
             write(format!("etcdutl version: {version}\nAPI version: {api}\n").as_bytes())
         }
-        Command::Completion { words } => {
-            let program = match voice {
-                Voice::Etcd => "etcdutl",
-                Voice::Own => "kv",
-            };
-            write(about::script(program, &words).as_bytes())
-        }
-        Command::Help { words } => write(about::help_about(&root, &words).as_bytes()),
     }
 }

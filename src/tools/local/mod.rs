@@ -28,6 +28,7 @@ use control::Action;
 use control::MemberState;
 use control::Request;
 use control::State;
+use kv_cli::driver;
 use kv_cli::failure::Failure;
 use kv_cli::help;
 use kv_cli::voice::Voice;
@@ -102,25 +103,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(local) => local,
         Err(code) => return code,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let done = match runtime {
-        Ok(runtime) => {
-            let done = runtime.block_on(local.run());
-            // Do not wait for threads: one may be blocked on a write to the terminal.
-            runtime.shutdown_background();
-            done
-        }
-        Err(error) => Err(error.to_string()),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => {
-            kv_cli::print_error(Voice::Own, &Failure::error(reason));
-            ExitCode::FAILURE
-        }
-    }
+    let outcome = driver::block_on(async { local.run().await.map_err(Failure::error) });
+    kv_cli::end(Voice::Own, outcome)
 }
 
 impl Local {

@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
-use clap::FromArgMatches;
 use clap::Parser;
 use tokio::sync::mpsc;
 
@@ -104,9 +103,7 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
             let words: Vec<OsString> = words[1..].iter().cloned().map(OsString::from_vec).collect();
             let command = Line::command();
             let parsed = parse::parse_for(&command, &words).map_err(Failure::args)?;
-            let matches = command.clone().try_get_matches_from(parsed.normal());
-            let watch = matches.and_then(|matches| Line::from_arg_matches(&matches));
-            let watch = watch.map_err(|error| Failure::args(error.to_string().trim_end()))?;
+            let watch: Line = parsed.to_command().map_err(Failure::args)?;
             let (words, command) = watch.watch.words(parsed.dash, variables)?;
             Ok(match watch.watch.request(words) {
                 Ok(request) => Instruction::Watch(request, command),

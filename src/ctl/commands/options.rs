@@ -1,0 +1,18 @@
+//! `options`: lists the global flags.
+
+use clap::Args;
+
+use crate::context::Context;
+use kv_cli::failure::Failure;
+use kv_cli::help;
+
+/// Show the global command-line flags
+#[derive(Debug, Args)]
+#[command(override_usage = "options")]
+pub struct Options;
+
+impl Options {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        context.write(help::options(&crate::program(context.voice)).as_bytes())
+    }
+}
