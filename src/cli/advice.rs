@@ -145,14 +145,6 @@ const TABLE: &[Row] = &[
          \x20 kv ctl lease grant 60   creates one for 60 seconds",
     ),
     Row(
-        "bad TTL",
-        "The TTL is a number of seconds:  kv lease grant 60",
-    ),
-    Row(
-        "bad lease ID",
-        "Pass the ID of a lease, or a key that has a lease. To list the IDs:  kv lease list",
-    ),
-    Row(
         ApiError::Compacted.text(),
         "This revision was removed by a compaction. Without --rev, the newest is read; a watch must start later.",
     ),
@@ -285,19 +277,6 @@ const TABLE: &[Row] = &[
     Row(
         "not empty or could not be read",
         "A restore never overwrites data. Choose a new --data-dir, or stop the member and rename its directory.",
-    ),
-    Row(
-        "not supported as output format",
-        "This command does not have this format. Leave out -w, or try:  -w json",
-    ),
-    // Commands given to the wrong program.
-    Row(
-        "unknown command \"restore\" for \"kv ctl",
-        "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW",
-    ),
-    Row(
-        "unknown command \"status\" for \"kv ctl snapshot\"",
-        "Snapshots are checked without a server:  kv utl snapshot status FILE -w table",
     ),
 ];
 

@@ -52,10 +52,8 @@ pub struct Failure {
 impl Failure {
     pub fn new(exit: Exit, message: impl fmt::Display) -> Failure {
         Failure {
-            exit,
             message: Some(message.to_string()),
-            advice: String::new(),
-            diagnostics: Diagnostics::default(),
+            ..Failure::reported(exit)
         }
     }
 
@@ -90,6 +88,11 @@ impl Failure {
             diagnostics,
             ..self
         }
+    }
+
+    /// Adds a paragraph that only `kv` prints.
+    pub fn with_hint(self, hint: &str) -> Failure {
+        self.with_diagnostics(Diagnostics::new(hint))
     }
 
     pub fn with_advice(self, advice: String) -> Failure {

@@ -1,5 +1,6 @@
 //! The formats of `--write-out`.
 
+use crate::failure::Failure;
 use crate::voice::Voice;
 
 /// A format of `--write-out`.
@@ -17,29 +18,22 @@ pub enum Format {
 }
 
 impl Format {
-    pub const NAMES: [&str; 8] = [
-        "simple",
-        "table",
-        "wide",
-        "json",
-        "pretty-json",
-        "yaml",
-        "fields",
-        "protobuf",
-    ];
+    const ALL: [Format; 8] = {
+        use Format::*;
+        [
+            Simple, Table, Wide, Json, PrettyJson, Yaml, Fields, Protobuf,
+        ]
+    };
 
-    pub fn parse(name: &str, voice: Voice) -> Option<Format> {
-        Some(match name {
-            "wide" if voice == Voice::Own => Format::Wide,
-            "yaml" if voice == Voice::Own => Format::Yaml,
-            "pretty-json" if voice == Voice::Own => Format::PrettyJson,
-            "simple" => Format::Simple,
-            "table" => Format::Table,
-            "json" => Format::Json,
-            "fields" => Format::Fields,
-            "protobuf" => Format::Protobuf,
-            _ => return None,
-        })
+    /// Returns the formats that a program has.
+    pub fn all(voice: Voice) -> impl Iterator<Item = Format> {
+        let all = Format::ALL.into_iter();
+        all.filter(move |format| voice == Voice::Own || format.base() == *format)
+    }
+
+    pub fn parse(name: &str, voice: Voice) -> Result<Format, Failure> {
+        let found = Format::all(voice).find(|format| format.name() == name);
+        found.ok_or_else(|| Failure::feature("unsupported output format"))
     }
 
     pub fn name(self) -> &'static str {

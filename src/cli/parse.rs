@@ -8,6 +8,7 @@ use std::any::TypeId;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::ffi::OsString;
+use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
@@ -162,8 +163,41 @@ impl Kind {
     }
 }
 
+/// Why the flags of a command line are invalid.
+#[derive(Debug)]
+pub enum FlagError {
+    /// An unknown long flag, with its name.
+    Unknown(String),
+    /// An unknown letter, and the letters from there on.
+    UnknownShorthand(char, String),
+    /// Invalid syntax, or a missing or invalid value, with the message.
+    Invalid(String),
+}
+
+impl fmt::Display for FlagError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FlagError::Unknown(name) => write!(f, "unknown flag: --{name}"),
+            FlagError::UnknownShorthand(letter, letters) => {
+                write!(f, "unknown shorthand flag: '{letter}' in -{letters}")
+            }
+            FlagError::Invalid(message) => f.write_str(message),
+        }
+    }
+}
+
 /// Parses a command line. The first argument is the program name and is skipped.
 pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failure> {
+    let (mut line, rest) = find_command(root, args)?;
+    read_flags(&mut line, rest).map_err(|error| flag_error(&line, &error))?;
+    Ok(line)
+}
+
+/// The first step of [`parse`]. Also returns the arguments that are left for [`read_flags`].
+pub fn find_command<'a>(
+    root: &'a Command,
+    args: &[OsString],
+) -> Result<(Line<'a>, Vec<OsString>), Failure> {
     let voice = Voice::of_program(root);
     let mut path = vec![root];
     let mut rest = args.get(1..).unwrap_or_default().to_vec();
@@ -174,21 +208,13 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
         rest.remove(at);
         path.push(command);
     }
-    let mut line = Line::new(path);
+    let line = Line::new(path);
     // For an unknown subcommand below the top level, etcd's tools print the help and succeed.
     let strict = line.path.len() == 1 || (voice == Voice::Own && line.command().has_subcommands());
     if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
         return Err(unknown_command(&line.path, &rest[at]));
     }
-    read_flags(&mut line, rest).map_err(|message| usage_error(&line, message))?;
-    Ok(line)
-}
-
-/// Parses the arguments of a single command, such as an operation in `txn`.
-pub fn parse_for<'a>(command: &'a Command, args: &[OsString]) -> Result<Line<'a>, String> {
-    let mut line = Line::new(vec![command]);
-    read_flags(&mut line, args.to_vec())?;
-    Ok(line)
+    Ok((line, rest))
 }
 
 /// Returns the flags of the last command in `path`: its own, and the global flags of its parents.
@@ -231,8 +257,7 @@ pub fn first_word(args: &[OsString], flags: &[&Arg]) -> Option<usize> {
 
 /// Returns true if the flag is known and takes no value. Every command has `--help`.
 fn is_switch(flags: &[&Arg], named: impl Fn(&Arg) -> bool) -> bool {
-    let help = Arg::new("help").long("help").short('h');
-    named(&help)
+    named(&help_flag())
         || flags
             .iter()
             .any(|flag| named(flag) && Kind::of(flag) == Kind::Bool)
@@ -312,6 +337,13 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     Err(Failure::args(message).with_advice(advice))
 }
 
+/// Returns true if the line has fewer arguments than the usage line has in angle brackets.
+pub fn lacks_words(line: &Line<'_>) -> bool {
+    let usage = line.command().clone().render_usage().to_string();
+    let usage = usage.split(" (").next().unwrap_or_default();
+    line.words.len() < usage.matches('<').count()
+}
+
 /// Returns the placeholders in a usage line: `key` and `range_end` for `get [options] <key> [range_end]`.
 pub fn placeholders(usage: &str) -> Vec<String> {
     let mut names = Vec::new();
@@ -335,28 +367,34 @@ pub fn not_one_argument(line: &Line<'_>) -> Failure {
 }
 
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
-pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure {
+pub fn usage_error(line: &Line<'_>, message: impl fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
         return Failure::error(message).with_advice(format!("{}\n", help::usage(&line.path)));
     }
-    let message = message.to_string();
-    let flags = flags(&line.path);
-    let wrong = message.strip_prefix("unknown flag: --");
-    let likely = wrong.and_then(|wrong| closest(wrong, flags.iter().filter_map(|f| f.get_long())));
-    let has_endpoints = flags.iter().any(|f| f.get_long() == Some("endpoints"));
-    let likely = match likely {
-        _ if has_endpoints && matches!(wrong, Some("host" | "port")) => {
-            "  To select a server:  --endpoints=HOST:PORT\n".into()
-        }
-        Some(name) => format!("  Did you mean --{name}?\n"),
-        None if message.starts_with("unknown shorthand flag") => {
-            "  If this is an argument and not a flag, write -- before it.\n".into()
-        }
-        None => String::new(),
-    };
     let name = names(&line.path);
-    Failure::error(message)
-        .with_advice(format!("{likely}  `{name} --help` shows how it is used.\n"))
+    Failure::error(message).with_advice(format!("  `{name} --help` shows how it is used.\n"))
+}
+
+/// Builds the usage error for invalid flags. As `kv`, it suggests what the user may have meant.
+fn flag_error(line: &Line<'_>, error: &FlagError) -> Failure {
+    let known = || flags(&line.path).into_iter().filter_map(Arg::get_long);
+    let has_endpoints = known().any(|name| name == "endpoints");
+    let likely = match error {
+        _ if Voice::of_program(line.path[0]) == Voice::Etcd => None,
+        FlagError::Unknown(name) if has_endpoints && (name == "host" || name == "port") => {
+            Some("  To select a server:  --endpoints=HOST:PORT\n".into())
+        }
+        FlagError::Unknown(name) => {
+            closest(name, known()).map(|name| format!("  Did you mean --{name}?\n"))
+        }
+        FlagError::UnknownShorthand(..) => {
+            Some("  If this is an argument and not a flag, write -- before it.\n".into())
+        }
+        FlagError::Invalid(_) => None,
+    };
+    let mut failure = usage_error(line, error);
+    failure.advice.insert_str(0, &likely.unwrap_or_default());
+    failure
 }
 
 /// Returns the full name of a command, such as `kv ctl lease grant`.
@@ -401,12 +439,23 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
             .iter()
             .for_each(|name| message.push_str(&format!("\t{name}\n")));
     }
-    Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"))
+    let failure = Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"));
+    failure.with_hint(match (&name[..], &word[..]) {
+        ("kv ctl" | "kv ctl snapshot", "restore") => {
+            "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW"
+        }
+        ("kv ctl snapshot", "status") => {
+            "Snapshots are checked without a server:  kv utl snapshot status FILE -w table"
+        }
+        _ => "",
+    })
 }
 
 /// Reads flags and positional arguments in any order. All arguments after `--` are positional.
-fn read_flags(line: &mut Line<'_>, args: Vec<OsString>) -> Result<(), String> {
-    let known = flags(&line.path);
+pub fn read_flags(line: &mut Line<'_>, args: Vec<OsString>) -> Result<(), FlagError> {
+    let help = help_flag();
+    let mut known = flags(&line.path);
+    known.push(&help);
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
         match arg.as_bytes() {
@@ -428,10 +477,13 @@ fn read_long(
     known: &[&Arg],
     arg: &OsStr,
     args: &mut impl Iterator<Item = OsString>,
-) -> Result<(), String> {
+) -> Result<(), FlagError> {
     let bytes = &arg.as_bytes()[2..];
     if matches!(bytes[0], b'-' | b'=') {
-        return Err(format!("bad flag syntax: {}", arg.to_string_lossy()));
+        return Err(FlagError::Invalid(format!(
+            "bad flag syntax: {}",
+            arg.display()
+        )));
     }
     let (name, value) = match bytes.iter().position(|byte| *byte == b'=') {
         Some(at) => (
@@ -442,18 +494,13 @@ fn read_long(
     };
     let name = String::from_utf8_lossy(name);
     let flag = known.iter().find(|flag| flag.get_long() == Some(&name));
-    let Some(flag) = flag else {
-        if name == "help" {
-            return set(line, "help", &help_flag(), value.unwrap_or("true".into()));
-        }
-        return Err(format!("unknown flag: --{name}"));
-    };
+    let flag = flag.ok_or_else(|| FlagError::Unknown(name.to_string()))?;
     let value = match value {
         Some(value) => value,
         None if Kind::of(flag) == Kind::Bool => "true".into(),
         None => args
             .next()
-            .ok_or_else(|| format!("flag needs an argument: --{name}"))?,
+            .ok_or_else(|| FlagError::Invalid(format!("flag needs an argument: --{name}")))?,
     };
     set(line, &name, flag, value)
 }
@@ -463,34 +510,19 @@ fn read_short(
     known: &[&Arg],
     arg: &OsStr,
     args: &mut impl Iterator<Item = OsString>,
-) -> Result<(), String> {
+) -> Result<(), FlagError> {
     let mut letters = &arg.as_bytes()[1..];
     while let [letter, rest @ ..] = letters {
         let letter = *letter as char;
-        let joined = || String::from_utf8_lossy(letters);
-        let help = help_flag();
-        let flag = known
-            .iter()
-            .copied()
-            .find(|flag| flag.get_short() == Some(letter));
-        let flag = match flag {
-            None if letter == 'h' => &help,
-            None => {
-                return Err(format!(
-                    "unknown shorthand flag: '{letter}' in -{}",
-                    joined()
-                ));
-            }
-            Some(flag) => flag,
-        };
+        let joined = String::from_utf8_lossy(letters);
+        let flag = known.iter().find(|flag| flag.get_short() == Some(letter));
+        let flag = flag.ok_or_else(|| FlagError::UnknownShorthand(letter, joined.to_string()))?;
         let value = match rest {
             [b'=', value @ ..] if !value.is_empty() => Some(OsStr::from_bytes(value).to_owned()),
             _ if Kind::of(flag) == Kind::Bool => None,
-            [] => {
-                Some(args.next().ok_or_else(|| {
-                    format!("flag needs an argument: '{letter}' in -{}", joined())
-                })?)
-            }
+            [] => Some(args.next().ok_or_else(|| {
+                FlagError::Invalid(format!("flag needs an argument: '{letter}' in -{joined}"))
+            })?),
             value => Some(OsStr::from_bytes(value).to_owned()),
         };
         let name = flag.get_long().unwrap_or_default();
@@ -508,13 +540,15 @@ fn help_flag() -> Arg {
 }
 
 /// Records a flag's value. A repeated flag replaces the earlier value, except that list flags append.
-fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(), String> {
+fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(), FlagError> {
     let kind = Kind::of(flag);
     let values = kind.values(&value).map_err(|why| {
         let short = flag.get_short().map(|letter| format!("-{letter}, "));
         let shown = go::quote(value.as_bytes());
         let label = format!("{}--{name}", short.unwrap_or_default());
-        format!("invalid argument {shown} for \"{label}\" flag: {why}")
+        FlagError::Invalid(format!(
+            "invalid argument {shown} for \"{label}\" flag: {why}"
+        ))
     })?;
     let known = line.flags.entry(name.to_string()).or_default();
     if kind != Kind::List {

@@ -120,8 +120,7 @@ impl Context {
                 kv_cli::remark(line);
             }
         }
-        let format = Format::parse(&globals.write_out, self.voice)
-            .ok_or_else(|| Failure::feature("unsupported output format"))?;
+        let format = Format::parse(&globals.write_out, self.voice)?;
         let mut config = globals.config(&self.typed)?;
         if self.voice == Voice::Own {
             // An explicit `--command-timeout` also applies to refused connections.
@@ -302,9 +301,7 @@ impl Context {
     /// Renders a reply in the `--write-out` format.
     pub fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
         let (format, render_options) = (self.format()?, self.render_options()?);
-        render::render(reply, format, render_options).ok_or_else(|| {
-            Failure::feature(format!("{} not supported as output format", format.name()))
-        })
+        render::render(reply, format, render_options)
     }
 
     pub fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {

@@ -199,10 +199,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     });
     if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
         && failure.exit == Exit::BadArgs
-        && failure
-            .message
-            .as_ref()
-            .is_some_and(|it| it.contains("argument"))
+        && parse::lacks_words(&line)
     {
         failure.advice += &examples::hint(&parse::names(&line.path));
     }

@@ -9,6 +9,7 @@ use kv_api::mvccpb::KeyValue;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
+use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::table;
 use kv_cli::terminal::Colour;
@@ -55,10 +56,16 @@ pub trait Render {
     }
 }
 
-/// Renders a reply. Returns `None` if the reply does not support `format`.
-pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Option<Vec<u8>> {
+/// Renders a reply. Fails if the reply does not support `format`.
+pub fn render(
+    reply: &dyn Render,
+    format: Format,
+    options: RenderOptions,
+) -> Result<Vec<u8>, Failure> {
     if !reply.formats().contains(&format.base()) {
-        return None;
+        let message = format!("{} not supported as output format", format.name());
+        let hint = "This command does not have this format. Leave out -w, or try:  -w json";
+        return Err(Failure::feature(message).with_hint(hint));
     }
     let has_table = reply.formats().contains(&Format::Table);
     let format = match options.terminal {
@@ -82,7 +89,7 @@ pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Opt
         }
         Format::Protobuf => page.text = reply.protobuf(),
     }
-    Some(page.text)
+    Ok(page.text)
 }
 
 fn pretty(json: &Json) -> String {

@@ -249,9 +249,7 @@ impl<'a> Cursor<'a> {
         match name {
             "--write-out" => {
                 let voice = Voice::of_program(self.path[0]);
-                let formats = Format::NAMES.iter().copied();
-                let formats = formats.filter(|name| Format::parse(name, voice).is_some());
-                named(&Vec::from_iter(formats))
+                named(&Vec::from_iter(Format::all(voice).map(Format::name)))
             }
             _ if name.contains('|') => named(&Vec::from_iter(name.split('|'))),
             _ if is(FILES) => files(&self.typed, false),

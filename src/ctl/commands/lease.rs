@@ -28,6 +28,8 @@ use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
 
+const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
+
 /// Lease related commands
 #[derive(Debug, Args)]
 pub struct Lease {
@@ -101,7 +103,7 @@ async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failur
         return Err(Failure::args("lease grant command needs TTL argument"));
     };
     let ttl = go::parse_int(&ttl.to_string_lossy(), 10)
-        .map_err(|why| Failure::args(format!("bad TTL ({why})")))?;
+        .map_err(|why| Failure::args(format!("bad TTL ({why})")).with_hint(TTL_HINT))?;
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;
     let response =
@@ -178,8 +180,14 @@ async fn one_lease(
     if let Some(id) = lease_of_key(word, context).await? {
         return Ok(id);
     }
-    go::parse_int(&word.to_string_lossy(), 16)
-        .map_err(|why| Failure::args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+    parse_id(&word.to_string_lossy(), "lease ID arg")
+}
+
+/// Parses a hexadecimal lease ID. `what` is its name in the error.
+pub fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
+    let hint = "Pass the ID of a lease, or a key that has a lease. To list the IDs:  kv lease list";
+    let bad = |why| Failure::args(format!("bad {what} ({why}), expecting ID in Hex"));
+    go::parse_int(text, 16).map_err(|why| bad(why).with_hint(hint))
 }
 
 /// Returns the lease of the key `word`: `kv` accepts a key in place of a lease ID.

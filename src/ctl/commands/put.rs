@@ -7,6 +7,7 @@ use clap::Args;
 use prost::Message;
 
 use crate::commands::lease::lease_of_key;
+use crate::commands::lease::parse_id;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -113,8 +114,7 @@ impl Put {
             (Some(key), None) => (key, read_value(input)?),
             (None, _) => return Err(missing_value()),
         };
-        let lease = go::parse_int(&self.lease, 16)
-            .map_err(|why| Failure::args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
+        let lease = parse_id(&self.lease, "lease ID")?;
         Ok(PutRequest {
             key,
             value,

@@ -35,6 +35,7 @@ use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
+use kv_cli::help;
 use kv_cli::parse;
 use kv_cli::voice::Voice;
 use kv_cli::write;
@@ -248,12 +249,11 @@ async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
     let words = words.into_iter().map(OsString::from_vec);
     let args: Vec<OsString> = std::iter::once(OsString::new()).chain(words).collect();
     let root = Line::command();
-    let parsed = parse::parse(&root, &args).map_err(|failure| {
-        if failure.advice.starts_with("Usage") {
-            kv_cli::eprint(&failure.advice);
-        }
-        invalid()
-    })?;
+    let (mut parsed, rest) = parse::find_command(&root, &args).map_err(|_| invalid())?;
+    if parse::read_flags(&mut parsed, rest).is_err() {
+        kv_cli::eprint(&format!("{}\n", help::usage(&parsed.path)));
+        return Err(invalid());
+    }
     if parsed.shows_help() {
         return Err(invalid());
     }

@@ -45,13 +45,28 @@ const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two samples of the metrics. Comparing them separates current problems from past problems.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The value of [`Node::problem`] if nothing listens at the endpoint.
-pub const REFUSED: &str = "connection refused";
+/// The operating system's error if nothing listens at an endpoint.
+const REFUSED: &str = "connection refused";
 
-/// Values of [`Node::problem`] for a process that accepts connections, but serves no clients.
-pub const NO_DATA: &str = "it runs, but has no usable data";
-pub const OTHER_CLUSTER: &str = "it runs, but its data belongs to another cluster";
-pub const NOT_SERVING: &str = "it accepts connections, but does not serve clients";
+/// A known reason why a server does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Silence {
+    Refused,
+    NotServing,
+    NoData,
+    OtherCluster,
+}
+
+impl Silence {
+    fn text(self) -> &'static str {
+        match self {
+            Silence::Refused => REFUSED,
+            Silence::NotServing => "it accepts connections, but does not serve clients",
+            Silence::NoData => "it runs, but has no usable data",
+            Silence::OtherCluster => "it runs, but its data belongs to another cluster",
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct Cluster {
@@ -88,6 +103,8 @@ pub struct Node {
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
+    /// Why the status request failed, if that is known.
+    pub silence: Option<Silence>,
     /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
     /// The reason in `/health`, if the status request failed and the server is unhealthy. That page needs no login.
@@ -132,7 +149,7 @@ impl Node {
 
     /// Returns true if the server has neither answered nor rejected the connection or the user.
     fn is_unexplained(&self) -> bool {
-        let is_rejected = self.problem == REFUSED || advice::on_tls(&self.problem).is_some();
+        let is_rejected = self.silence.is_some() || advice::on_tls(&self.problem).is_some();
         self.is_silent()
             && !is_rejected
             && !self.refuses()
@@ -206,6 +223,7 @@ impl Node {
         };
         Node {
             status,
+            silence: (problem == REFUSED).then_some(Silence::Refused),
             problem,
             refusal,
             ..self
@@ -373,14 +391,16 @@ impl Cluster {
         let causes = self.nodes.iter().map(|node| self.find_cause(node, config));
         let causes = join_all(causes).await;
         for (node, cause) in self.nodes.iter_mut().zip(causes) {
-            node.problem = cause.map_or(node.problem.clone(), String::from);
+            if let Some(cause) = cause {
+                (node.silence, node.problem) = (Some(cause), cause.text().into());
+            }
         }
         self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
     }
 
     /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
     /// URL long before its client URL.
-    async fn find_cause(&self, node: &Node, config: &Config) -> Option<&'static str> {
+    async fn find_cause(&self, node: &Node, config: &Config) -> Option<Silence> {
         if !node.is_unexplained() {
             return None;
         }
@@ -398,16 +418,16 @@ impl Cluster {
                 .await
                 .ok()?;
             if page.status == http::StatusCode::SERVICE_UNAVAILABLE {
-                return Some(NO_DATA);
+                return Some(Silence::NoData);
             }
             let ours = self
                 .alive()
                 .find_map(|(_, status)| status.header)?
                 .cluster_id;
             let theirs = page.headers.get("x-etcd-cluster-id")?;
-            (*theirs != format!("{ours:x}")).then_some(OTHER_CLUSTER)
+            (*theirs != format!("{ours:x}")).then_some(Silence::OtherCluster)
         };
-        from_peer.await.or(Some(NOT_SERVING))
+        from_peer.await.or(Some(Silence::NotServing))
     }
 
     /// Returns the members that can hash their data. A learner rejects the request.

@@ -93,7 +93,6 @@ enum Command {
 impl Globals {
     fn format(&self) -> Result<Format, Failure> {
         Format::parse(&self.write_out, self.voice)
-            .ok_or_else(|| Failure::feature("unsupported output format"))
     }
 }
 
@@ -105,9 +104,7 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
         is_default_format: globals.is_default_format,
         ..RenderOptions::default()
     };
-    let text = render::render(reply, format, render_options).ok_or_else(|| {
-        Failure::feature(format!("{} not supported as output format", format.name()))
-    })?;
+    let text = render::render(reply, format, render_options)?;
     write(&text)
 }
 

@@ -102,7 +102,8 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
         b"watch" => {
             let words: Vec<OsString> = words[1..].iter().cloned().map(OsString::from_vec).collect();
             let command = Line::command();
-            let parsed = parse::parse_for(&command, &words).map_err(Failure::args)?;
+            let mut parsed = parse::Line::new(vec![&command]);
+            parse::read_flags(&mut parsed, words).map_err(Failure::args)?;
             let watch: Line = parsed.to_command().map_err(Failure::args)?;
             let (words, command) = watch.watch.words(parsed.dash, variables)?;
             Ok(match watch.watch.request(words) {

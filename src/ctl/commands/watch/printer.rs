@@ -68,11 +68,7 @@ impl Printer {
                 canceled: reason.is_some(),
                 response,
             };
-            let text =
-                render::render(&shown, self.format, self.render_options).ok_or_else(|| {
-                    let format = self.format.name();
-                    Failure::feature(format!("{format} not supported as output format"))
-                })?;
+            let text = render::render(&shown, self.format, self.render_options)?;
             kv_cli::write(&text)?;
             if !command.is_empty() {
                 for event in &shown.response.events {

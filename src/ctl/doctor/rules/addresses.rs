@@ -8,11 +8,8 @@ use super::each;
 use super::finding;
 use super::list;
 use crate::doctor::cluster::Cluster;
-use crate::doctor::cluster::NO_DATA;
-use crate::doctor::cluster::NOT_SERVING;
 use crate::doctor::cluster::Node;
-use crate::doctor::cluster::OTHER_CLUSTER;
-use crate::doctor::cluster::REFUSED;
+use crate::doctor::cluster::Silence;
 use crate::doctor::cluster::without_scheme;
 use kv_api::etcdserverpb::Member;
 use kv_cli::advice;
@@ -67,11 +64,9 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
 pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
     let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
-    let mut by_cause: BTreeMap<Option<&str>, Vec<&Node>> = BTreeMap::new();
+    let mut by_cause: BTreeMap<Option<Silence>, Vec<&Node>> = BTreeMap::new();
     for node in silent {
-        let known = [REFUSED, NO_DATA, OTHER_CLUSTER, NOT_SERVING];
-        let cause = known.into_iter().find(|it| *it == node.problem);
-        by_cause.entry(cause).or_default().push(node);
+        by_cause.entry(node.silence).or_default().push(node);
     }
     let report = |nodes: Vec<&Node>| {
         let fix = fix_of_silence(nodes[0]);
@@ -88,17 +83,17 @@ pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
 fn fix_of_silence(node: &Node) -> String {
     const LOG: &str =
         "Find the last error of its log here:  docs/guides/members.md#if-a-member-does-not-start";
-    match &node.problem[..] {
-        REFUSED => "Start the server there. If it runs, check its --listen-client-urls.".into(),
-        NO_DATA => format!(
+    match node.silence {
+        Some(Silence::Refused) => "Start the server there. If it runs, check its --listen-client-urls.".into(),
+        Some(Silence::NoData) => format!(
             "If its disk is not mounted, mount it. Otherwise wait: it gets the data from the other members.\n{LOG}"
         ),
-        OTHER_CLUSTER => "Check that the members that answer have the data that you want. Then stop this one, move its \
+        Some(Silence::OtherCluster) => "Check that the members that answer have the data that you want. Then stop this one, move its \
                           data directory away, and start it with --initial-cluster-state=existing. The writes that only \
                           it has are lost, so keep that directory."
             .into(),
-        NOT_SERVING => format!("A member that starts waits for a quorum, and for space on its disk.\n{LOG}"),
-        _ => format!(
+        Some(Silence::NotServing) => format!("A member that starts waits for a quorum, and for space on its disk.\n{LOG}"),
+        None => format!(
             "Check that its machine runs, and the network:  nc -vz {}\n{LOG}",
             without_scheme(&node.endpoint).replacen(':', " ", 1)
         ),
