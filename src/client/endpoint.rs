@@ -22,6 +22,7 @@ use tokio::io::BufReader;
 use tonic::Status;
 use tonic::body::Body;
 
+use crate::Metrics;
 use crate::outgoing::Outgoing;
 use crate::ranking::Ranking;
 use kv_api::error::Detailed;
@@ -81,6 +82,12 @@ impl Endpoint {
     /// Fetches a plain HTTP page, such as `/metrics`.
     pub async fn http_get(&self, path: &str, timeout: Duration) -> io::Result<Page> {
         self.dialer.get(&self.target, path, timeout).await
+    }
+
+    /// Fetches and parses `/metrics`.
+    pub async fn metrics(&self, timeout: Duration) -> Option<Metrics> {
+        let page = self.http_get("/metrics", timeout).await.ok()?;
+        Some(Metrics::parse(&page.text()))
     }
 
     /// Returns the certificate that the server presents, if it uses TLS.

@@ -10,7 +10,6 @@ pub mod complete;
 pub mod console;
 pub mod context;
 mod decode;
-mod diagnose;
 pub mod doctor;
 mod done;
 pub mod flags;
@@ -192,7 +191,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
             context.known_settings(),
         ) {
             (Err(failure), Some(settings)) if voice == Voice::Own => {
-                Err(diagnose::add_diagnostics(failure, settings.config.clone()).await)
+                Err(doctor::explain(failure, settings.config.clone()).await)
             }
             (outcome, _) => outcome,
         }

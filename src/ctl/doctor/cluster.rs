@@ -436,7 +436,7 @@ impl Cluster {
     }
 
     /// Hashes the data of each member at the newest revision that all of them have.
-    pub async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, String>)> {
+    async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, String>)> {
         let headers = self.comparable().filter_map(|(_, status)| status.header);
         let revision = headers.map(|header| header.revision).min();
         let request = HashKvRequest {

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use crate::doctor::Cluster;
-use crate::doctor::has_full_disk;
-use crate::doctor::own_certificate;
+use super::cluster::Cluster;
+use super::cluster::has_full_disk;
+use super::cluster::own_certificate;
 use kv_api::error::ApiError;
 use kv_api::error::ApiError::*;
 use kv_api::error::Unlisted;
@@ -19,7 +19,6 @@ use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
 use kv_client::Client;
 use kv_client::Config;
-use kv_client::Metrics;
 
 /// Timeout for each diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,116 +26,63 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of existing lease IDs that are listed with the error about an unknown lease.
 const MAX_LISTED_LEASES: usize = 5;
 
-/// What to ask the cluster in order to explain a failed command.
-#[derive(Clone, Copy)]
-enum Query {
-    Members,
-    Load,
-    Space,
-    Hashes,
-    Leases,
-    Revisions,
-    Permissions,
-    Users,
-}
-
-/// Maps an error message to the query that can explain it.
-const QUERIES: &[(Query, &[ApiError])] = &[
-    (
-        Query::Members,
-        &[
-            NoLeader,
-            MemberNotEnoughStarted,
-            Unhealthy,
-            LearnerNotReady,
-            PeerURLExist,
-            MemberNotFound,
-            NotSupportedForLearner,
-        ],
-    ),
-    (Query::Load, &[TooManyRequests]),
-    (Query::Space, &[NoSpace]),
-    (Query::Hashes, &[Corrupt]),
-    (Query::Leases, &[LeaseNotFound]),
-    (Query::Revisions, &[Compacted, FutureRev]),
-    (Query::Permissions, &[PermissionDenied]),
-    (Query::Users, &[RootUserNotExist, RootRoleNotExist]),
-];
-
-/// Timeout messages. They are matched by substring, because there are several variants.
-const TIMEOUT_MESSAGES: &[&str] = &[Unlisted::ContextDeadline.text(), ApiError::Timeout.text()];
-
-fn query(message: &str) -> Option<Query> {
-    if TIMEOUT_MESSAGES.iter().any(|words| message.contains(words)) {
-        return Some(Query::Members);
-    }
-    let raised = QUERIES.iter().find(|(_, refusals)| {
-        let mut refusals = refusals.iter();
-        refusals.any(|refusal| message.contains(refusal.text()))
-    });
-    raised.map(|(query, _)| *query)
-}
-
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
-pub async fn add_diagnostics(failure: Failure, config: Config) -> Failure {
+pub async fn explain(failure: Failure, config: Config) -> Failure {
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
         && let Some((path, certificate)) = own_certificate(&config)
     {
         return failure.with_diagnostics(Diagnostics::new(format!("{path}: {certificate}")));
     }
-    let (Some(query), true) = (query(&message), failure.diagnostics.text.is_empty()) else {
+    if !failure.diagnostics.text.is_empty() {
         return failure;
-    };
+    }
     let config = Config {
         request_timeout: Some(TIMEOUT),
         refused_limit: Some(TIMEOUT / 10),
         ..config
     };
-    let asked = tokio::time::timeout(TIMEOUT * 3, ask(query, &config)).await;
-    match asked {
-        Ok(Ok(diagnostics)) => Failure {
-            diagnostics,
-            ..failure
-        },
+    match tokio::time::timeout(TIMEOUT * 3, ask(&message, &config)).await {
+        Ok(Some(diagnostics)) => failure.with_diagnostics(diagnostics),
         _ => failure,
     }
 }
 
-async fn ask(query: Query, config: &Config) -> kv_client::Result<Diagnostics> {
+/// Asks the cluster for what can explain the server's error in `message`.
+///
+/// Overload and corruption need more than a short query. Their advice names `kv top` and `kv doctor`.
+async fn ask(message: &str, config: &Config) -> Option<Diagnostics> {
+    let is = |errors: &[ApiError]| errors.iter().any(|error| message.contains(error.text()));
+    let is_late = is(&[Timeout]) || message.contains(Unlisted::ContextDeadline.text());
+    let is_down = is(&[NoLeader, MemberNotEnoughStarted, Unhealthy, LearnerNotReady]);
     let client = Client::connect(config.clone());
-    Ok(match query {
-        Query::Members => Diagnostics::new(members(&Cluster::fetch_status(config).await)),
-        Query::Load => load(&Cluster::fetch_status(config).await),
-        Query::Space => space(&Cluster::fetch_status(config).await),
-        Query::Hashes => hashes(&Cluster::fetch_status(config).await, config).await,
-        Query::Leases => leases(&client.await?).await?,
-        Query::Revisions => revisions(config).await,
-        Query::Permissions => permissions(&client.await?, config).await?,
-        Query::Users => users(&client.await?).await?,
-    })
-}
-
-/// Reports each member's apply backlog.
-fn load(cluster: &Cluster) -> Diagnostics {
-    let waiting = |status: &StatusResponse| {
-        let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
-        format!("has {waiting} log entries to apply")
-    };
-    Diagnostics::new(each(cluster, waiting))
+    if is_late || is_down || is(&[PeerURLExist, MemberNotFound, NotSupportedForLearner]) {
+        let cluster = Cluster::fetch_status(config).await;
+        Some(Diagnostics::new(members(&cluster)))
+    } else if is(&[NoSpace]) {
+        Some(space(&Cluster::fetch_status(config).await))
+    } else if is(&[LeaseNotFound]) {
+        leases(&client.await.ok()?).await.ok()
+    } else if is(&[Compacted, FutureRev]) {
+        Some(revisions(config).await)
+    } else if is(&[PermissionDenied]) {
+        permissions(&client.await.ok()?, config).await.ok()
+    } else if is(&[RootUserNotExist, RootRoleNotExist]) {
+        users(&client.await.ok()?).await.ok()
+    } else {
+        None
+    }
 }
 
 /// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Diagnostics {
     let size = |bytes: i64| human_size(bytes.max(0) as u64);
-    let used = |status: &StatusResponse| {
+    let used = cluster.alive().map(|(node, status)| {
         let (used, all) = (size(status.db_size_in_use), size(status.db_size));
-        format!(
-            "uses {used} of its {all} on disk; the quota is {}",
-            size(status.db_size_quota)
-        )
-    };
-    let mut text = each(cluster, used);
+        let (name, quota) = (cluster.name_of(node), size(status.db_size_quota));
+        format!("{name} uses {used} of its {all} on disk; the quota is {quota}")
+    });
+    let mut text = Vec::from_iter(used).join("\n");
     let has_space = |(_, status): (_, &StatusResponse)| {
         status.db_size_quota > 0 && status.db_size < status.db_size_quota / 10 * 9
     };
@@ -169,10 +115,7 @@ async fn leases(client: &Client) -> kv_client::Result<Diagnostics> {
 async fn revisions(config: &Config) -> Diagnostics {
     let newest = Cluster::fetch_status(config).await.revision();
     let endpoint = config.endpoint(&config.endpoints[0]);
-    let page = endpoint.http_get("/metrics", TIMEOUT).await.ok();
-    let metrics = page
-        .map(|page| Metrics::parse(&page.text()))
-        .unwrap_or_default();
+    let metrics = endpoint.metrics(TIMEOUT).await.unwrap_or_default();
     let oldest = metrics.get("etcd_debugging_mvcc_compact_revision");
     Diagnostics::new(match oldest.filter(|oldest| *oldest > 0.0) {
         Some(oldest) => format!("Available revisions: {oldest} to {newest}"),
@@ -186,15 +129,6 @@ async fn users(client: &Client) -> kv_client::Result<Diagnostics> {
         true => "There are no users".into(),
         false => format!("Existing users: {}", users.join(", ")),
     }))
-}
-
-/// Formats one line per member that responds.
-fn each(cluster: &Cluster, describe: impl Fn(&StatusResponse) -> String) -> String {
-    let lines = cluster.alive().map(|(node, status)| {
-        let name = cluster.name_of(node);
-        format!("{name} {}", describe(status))
-    });
-    Vec::from_iter(lines).join("\n")
 }
 
 /// Reports which members respond, and their roles.
@@ -227,21 +161,6 @@ fn members(cluster: &Cluster) -> String {
     let silent = silent.filter(|_| cluster.members.is_empty());
     let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
     Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")
-}
-
-async fn hashes(cluster: &Cluster, config: &Config) -> Diagnostics {
-    let hashes = cluster.hashes(config).await;
-    let lines = hashes.iter().map(|(id, hash)| {
-        let name = cluster.name(*id);
-        match hash {
-            Ok(it) => format!(
-                "{name} has the hash {:08x} at revision {}",
-                it.hash, it.hash_revision
-            ),
-            Err(error) => format!("{name} did not return a hash: {error}"),
-        }
-    });
-    Diagnostics::new(Vec::from_iter(lines).join("\n"))
 }
 
 /// Reports the roles and permissions of the current user.
