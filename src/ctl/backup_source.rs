@@ -9,8 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::context::Context;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::RangeRequest;
+use crate::doctor;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_cli::failure::Exit;
@@ -88,18 +87,8 @@ async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> 
     };
     let client = Client::connect(config).await?;
     let status = client.maintenance().status(StatusRequest {}).await?;
-    let request = RangeRequest {
-        key: b"health".to_vec(),
-        count_only: true,
-        ..Default::default()
-    };
     // Skip the linearizable read if there is no leader: it would only wait for its timeout.
-    let is_current = status.leader != 0
-        && match client.kv().range(request).await {
-            Ok(_) => true,
-            // A permission error does not mean that the member lags behind. The snapshot request will report the error.
-            Err(error) => error.is(ApiError::PermissionDenied),
-        };
+    let is_current = status.leader != 0 && doctor::probe(&client, false).await.is_ok();
     Ok(Candidate {
         endpoint: endpoint.to_string(),
         status,

@@ -454,15 +454,8 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the server's resident memory in bytes from `/metrics`.
 async fn resident_memory(endpoint: &Endpoint) -> Option<f64> {
-    let text = endpoint
-        .http_get("/metrics", METRICS_TIMEOUT)
-        .await
-        .ok()?
-        .text();
-    let line = text
-        .lines()
-        .find(|line| line.starts_with("process_resident_memory_bytes "))?;
-    line.split(' ').nth(1)?.parse().ok()
+    let metrics = endpoint.metrics(METRICS_TIMEOUT).await?;
+    metrics.get("process_resident_memory_bytes")
 }
 
 #[cfg(test)]

@@ -9,17 +9,16 @@ use clap::Args;
 use clap::Subcommand;
 
 use crate::context::Context;
+use crate::doctor;
 use crate::long_call::Series;
 use crate::render::Page;
 use crate::render::Render;
-use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmRequest;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::etcdserverpb::HashKvRequest;
 use kv_api::etcdserverpb::HashKvResponse;
 use kv_api::etcdserverpb::Member;
 use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_api::json::Json;
@@ -32,7 +31,6 @@ use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::progress;
 use kv_client::Client;
-use kv_client::Metrics;
 use kv_runtime::task;
 
 /// Timeout for reading kv's version from the metrics. After it, the table shows the version of etcd's API.
@@ -148,15 +146,7 @@ async fn probe(endpoint: String, config: kv_client::Config) -> Report {
 /// Does a linearizable read, then lists the alarms. Returns a description of the problem, or an empty string.
 async fn ask(config: kv_client::Config) -> kv_client::Result<String> {
     let client = Client::connect(config).await?;
-    let request = RangeRequest {
-        key: b"health".to_vec(),
-        ..Default::default()
-    };
-    match client.kv().range(request).await {
-        // "Permission denied" shows that the server works.
-        Err(error) if !error.is(ApiError::PermissionDenied) => return Err(error),
-        _ => {}
-    }
+    doctor::probe(&client, false).await?;
     let Ok(response) = client.maintenance().alarm(AlarmRequest::default()).await else {
         return Ok("Unable to fetch the alarm list".into());
     };
@@ -189,8 +179,10 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         }
         if wants_names {
             let server = context.config_of(&endpoint)?.endpoint(&endpoint);
-            let page = server.http_get("/metrics", METRICS_TIMEOUT).await.ok();
-            let version = page.and_then(|page| Metrics::parse(&page.text()).kv_version());
+            let version = server
+                .metrics(METRICS_TIMEOUT)
+                .await
+                .and_then(|metrics| metrics.kv_version());
             status.kv_versions.extend(version.map(|it| (endpoint, it)));
         }
         if wants_names && status.members.is_empty() {

@@ -18,7 +18,6 @@ use kv_api::etcdserverpb::HashKvResponse;
 use kv_api::etcdserverpb::Member;
 use kv_api::etcdserverpb::MemberListRequest;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_base::disk_space;
@@ -237,9 +236,7 @@ impl Node {
             self.clock = date.and_then(ahead);
         }
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
-            self.metrics = Metrics::parse(&page.text());
-        }
+        self.metrics = endpoint.metrics(REQUEST_TIMEOUT).await.unwrap_or_default();
         if !self.is_kv() {
             self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
         }
@@ -365,7 +362,7 @@ impl Cluster {
             auth_enabled(config),
             heaviest(config),
         );
-        cluster.read = Some(read);
+        cluster.read = Some(read.map_err(|error| error.to_string()));
         (cluster.auth_enabled, cluster.heaviest) =
             (auth_enabled.ok(), heaviest.unwrap_or_default());
         cluster
@@ -681,24 +678,26 @@ pub fn own_certificate(config: &Config) -> Option<(String, Summary)> {
     Some((path, summary))
 }
 
-async fn read(config: &Config) -> Result<Duration, String> {
+/// Checks that the server answers a read. "Permission denied" also shows that it works.
+pub async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
     let request = RangeRequest {
         key: b"health".to_vec(),
+        serializable,
         ..Default::default()
     };
-    let is_answered = |read: kv_client::Result<RangeResponse>| match read {
-        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error.to_string()),
+    match client.kv().range(request).await {
+        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error),
         _ => Ok(()),
-    };
-    let client = connect(config).await.map_err(|error| error.to_string())?;
-    let local = RangeRequest {
-        serializable: true,
-        ..request.clone()
-    };
+    }
+}
+
+/// Returns the latency of a linearizable read.
+async fn read(config: &Config) -> kv_client::Result<Duration> {
+    let client = connect(config).await?;
     // Do not time the first read, because it also connects and logs in.
-    is_answered(client.kv().range(local).await)?;
+    probe(&client, true).await?;
     let start = Instant::now();
-    is_answered(client.kv().range(request).await)?;
+    probe(&client, false).await?;
     Ok(start.elapsed())
 }
 

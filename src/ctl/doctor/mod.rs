@@ -11,6 +11,7 @@ pub use cluster::Cluster;
 pub use cluster::Node;
 pub use cluster::logged_in;
 pub use cluster::peer_objection;
+pub use cluster::probe;
 pub use explain::explain;
 pub use rules::Finding;
 pub use rules::Level;

@@ -22,7 +22,6 @@ use kv_cli::table;
 use kv_cli::terminal::Terminal;
 use kv_client::Client;
 use kv_client::Config;
-use kv_client::Metrics;
 
 /// Timeout for a status or metrics request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -135,8 +134,7 @@ fn role(status: &StatusResponse) -> Option<&'static str> {
 /// Reads the member's role from `/metrics`, which needs no credentials.
 async fn shown_role(member: &Member) -> Option<&'static str> {
     let endpoint = Config::new([member.endpoint()]).endpoint(&member.endpoint());
-    let page = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await.ok()?;
-    let metrics = Metrics::parse(&page.text());
+    let metrics = endpoint.metrics(REQUEST_TIMEOUT).await?;
     let is = |name| metrics.get(name) == Some(1.0);
     match is("etcd_server_has_leader") {
         false => None,

@@ -17,7 +17,6 @@ use kv_api::fence::Fence;
 use kv_client::Client;
 use kv_client::Config;
 use kv_client::Endpoint;
-use kv_client::Metrics;
 
 /// The timeout of calls that take longer the more data the cluster has.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -138,10 +137,7 @@ impl Side {
             return Ok(Some((status.enabled, status.auth_revision)));
         }
         // etcd 3.4 has the revision only as a metric.
-        let page = self.http.http_get("/metrics", METRICS_TIMEOUT).await;
-        let metrics = page
-            .map(|it| Metrics::parse(&it.text()))
-            .unwrap_or_default();
+        let metrics = self.http.metrics(METRICS_TIMEOUT).await.unwrap_or_default();
         let Some(revision) = metrics.get("etcd_debugging_auth_revision") else {
             return Ok(None);
         };
