@@ -1,11 +1,11 @@
 //! `alarm`: lists and disarms the alarms of members.
 
-use std::ffi::OsString;
-
 use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -29,16 +29,10 @@ pub struct Alarm {
 enum Command {
     /// Disarms all alarms
     #[command(override_usage = "disarm")]
-    Disarm(Words),
+    Disarm(Arguments),
     /// Lists all alarms
     #[command(override_usage = "list")]
-    List(Words),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(hide = true)]
-    words: Vec<OsString>,
+    List(Arguments),
 }
 
 impl Alarm {
@@ -47,11 +41,10 @@ impl Alarm {
             Command::Disarm(words) => ("disarm", words, AlarmAction::Deactivate),
             Command::List(words) => ("list", words, AlarmAction::Get),
         };
-        if !words.words.is_empty() {
-            return Err(Failure::args(format!(
-                "alarm {name} command accepts no arguments"
-            )));
-        }
+        let [] = exactly(
+            &words.words,
+            &format!("alarm {name} command accepts no arguments"),
+        )?;
         let maintenance = context.client().await?.maintenance();
         let request = |action: AlarmAction, member: AlarmMember| AlarmRequest {
             action: action.into(),

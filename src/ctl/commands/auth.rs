@@ -1,11 +1,11 @@
 //! `auth`: enables or disables authentication, and shows its status.
 
-use std::ffi::OsString;
-
 use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -31,51 +31,35 @@ pub struct Auth {
 enum Command {
     /// Disables authentication
     #[command(override_usage = "disable")]
-    Disable(Words),
+    Disable(Arguments),
     /// Enables authentication
     #[command(override_usage = "enable")]
-    Enable(Words),
+    Enable(Arguments),
     /// Returns authentication status
     #[command(override_usage = "status")]
-    Status(Words),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(hide = true)]
-    words: Vec<OsString>,
+    Status(Arguments),
 }
 
 impl Auth {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let (name, Arguments { words }) = match &self.command {
+            Command::Enable(arguments) => ("enable", arguments),
+            Command::Disable(arguments) => ("disable", arguments),
+            Command::Status(arguments) => ("status", arguments),
+        };
+        let message = format!("auth {name} command does not accept any arguments");
+        let [] = exactly(words, &message)?;
+        let auth = context.client().await?.auth();
         match self.command {
-            Command::Enable(words) => {
-                words.none("enable")?;
-                enable(&context.client().await?.auth()).await?;
+            Command::Enable(_) => {
+                enable(&auth).await?;
                 context.line("Authentication Enabled")
             }
-            Command::Disable(words) => {
-                words.none("disable")?;
-                let auth = context.client().await?.auth();
+            Command::Disable(_) => {
                 auth.disable(AuthDisableRequest {}).await?;
                 context.line("Authentication Disabled")
             }
-            Command::Status(words) => {
-                words.none("status")?;
-                let auth = context.client().await?.auth();
-                context.print(&auth.status(AuthStatusRequest {}).await?)
-            }
-        }
-    }
-}
-
-impl Words {
-    fn none(&self, name: &str) -> Result<(), Failure> {
-        match self.words.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::args(format!(
-                "auth {name} command does not accept any arguments"
-            ))),
+            Command::Status(_) => context.print(&auth.status(AuthStatusRequest {}).await?),
         }
     }
 }

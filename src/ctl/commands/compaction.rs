@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::ProgressBar;
 
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::long_call;
 use kv_api::etcdserverpb::CompactionRequest;
@@ -35,10 +36,8 @@ pub struct Compaction {
 
 impl Compaction {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [revision] = &self.words[..] else {
-            return Err(Failure::args("compaction command needs 1 argument"));
-        };
-        let revision = go::parse_int(&revision.to_string_lossy(), 10).map_err(Failure::error)?;
+        let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
+        let revision = go::parse_int(&revision, 10).map_err(Failure::error)?;
         let request = CompactionRequest {
             revision,
             physical: self.physical,

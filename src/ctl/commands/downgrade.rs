@@ -6,6 +6,7 @@ use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -27,28 +28,22 @@ pub struct Downgrade {
 enum Command {
     /// Validate downgrade capability before starting downgrade
     #[command(override_usage = "validate <TARGET_VERSION>")]
-    Validate(Words),
+    Validate(Arguments),
     /// Start a downgrade action to cluster
     #[command(override_usage = "enable <TARGET_VERSION>")]
-    Enable(Words),
+    Enable(Arguments),
     /// Cancel the ongoing downgrade action to cluster
     #[command(override_usage = "cancel")]
-    Cancel(Words),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(value_name = "TARGET_VERSION")]
-    words: Vec<OsString>,
+    Cancel(Arguments),
 }
 
 impl Downgrade {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (name, action, version) = match self.command {
-            Command::Validate(Words { words }) => {
+            Command::Validate(Arguments { words }) => {
                 ("validate", DowngradeAction::Validate, target(&words)?)
             }
-            Command::Enable(Words { words }) => {
+            Command::Enable(Arguments { words }) => {
                 ("enable", DowngradeAction::Enable, target(&words)?)
             }
             Command::Cancel(_) => ("cancel", DowngradeAction::Cancel, String::new()),

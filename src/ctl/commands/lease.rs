@@ -8,6 +8,8 @@ use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -41,25 +43,19 @@ pub struct Lease {
 enum Command {
     /// Creates leases
     #[command(override_usage = "grant <ttl>")]
-    Grant(Words),
+    Grant(Arguments),
     /// Revokes leases
     #[command(override_usage = "revoke <leaseID>")]
-    Revoke(Words),
+    Revoke(Arguments),
     /// Get lease information
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(TimeToLive),
     /// List all active leases
     #[command(override_usage = "list")]
-    List(Words),
+    List(Arguments),
     /// Keeps leases alive (renew)
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(KeepAlive),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(value_name = "argument")]
-    words: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
@@ -85,8 +81,8 @@ struct KeepAlive {
 impl Lease {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
-            Command::Grant(Words { words }) => grant(words, context).await,
-            Command::Revoke(Words { words }) => revoke(words, context).await,
+            Command::Grant(Arguments { words }) => grant(words, context).await,
+            Command::Revoke(Arguments { words }) => revoke(words, context).await,
             Command::Timetolive(command) => time_to_live(command, context).await,
             Command::List(_) => {
                 let lease = context.client_without_timeout().await?.lease();
@@ -99,10 +95,8 @@ impl Lease {
 }
 
 async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
-    let [ttl] = &words[..] else {
-        return Err(Failure::args("lease grant command needs TTL argument"));
-    };
-    let ttl = go::parse_int(&ttl.to_string_lossy(), 10)
+    let [ttl] = exactly(&words, "lease grant command needs TTL argument")?;
+    let ttl = go::parse_int(&ttl, 10)
         .map_err(|why| Failure::args(format!("bad TTL ({why})")).with_hint(TTL_HINT))?;
     let lease = context.client().await?.lease();
     let response = lease.grant(LeaseGrantRequest { ttl, id: 0 }).await;

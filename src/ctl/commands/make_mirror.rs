@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::input;
 use kv_api::error::ApiError;
@@ -90,15 +91,13 @@ pub struct MakeMirror {
 
 impl MakeMirror {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let [destination] = &self.words[..] else {
-            return Err(Failure::args("make-mirror takes one destination argument"));
-        };
+        let [destination] = exactly(&self.words, "make-mirror takes one destination argument")?;
         if !self.dest_prefix.is_empty() && self.no_dest_prefix {
             return Err(Failure::args(
                 "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
             ));
         }
-        let destination = self.destination(&destination.to_string_lossy(), context)?;
+        let destination = self.destination(&destination, context)?;
         let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
         let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;

@@ -7,6 +7,7 @@ use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -41,7 +42,7 @@ enum Command {
     Add(Add),
     /// Removes a member from the cluster
     #[command(override_usage = "remove <memberID>")]
-    Remove(Words),
+    Remove(Arguments),
     /// Updates a member in the cluster
     #[command(override_usage = "update <memberID> [options]")]
     Update(Update),
@@ -53,13 +54,7 @@ enum Command {
     List(List),
     /// Promotes a non-voting member in the cluster
     #[command(override_usage = "promote <memberID>")]
-    Promote(Words),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(value_name = "memberID")]
-    words: Vec<OsString>,
+    Promote(Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -97,7 +92,7 @@ impl Member {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
-            Command::Remove(Words { words }) => {
+            Command::Remove(Arguments { words }) => {
                 let id = one_member(context, &words).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.remove(MemberRemoveRequest { id }).await?;
@@ -109,7 +104,7 @@ impl Member {
             }
             Command::Update(command) => command.run(context).await,
             Command::List(command) => command.run(context).await,
-            Command::Promote(Words { words }) => {
+            Command::Promote(Arguments { words }) => {
                 let id = one_member(context, &words).await?;
                 let cluster = context.client().await?.cluster();
                 let response = cluster.promote(MemberPromoteRequest { id }).await?;

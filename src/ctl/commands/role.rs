@@ -6,6 +6,8 @@ use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
+use crate::arguments::exactly;
 use crate::context::Context;
 use crate::done::Done;
 use crate::render::Page;
@@ -37,16 +39,16 @@ pub struct Role {
 enum Command {
     /// Adds a new role
     #[command(override_usage = "add <role name>")]
-    Add(Words),
+    Add(Arguments),
     /// Deletes a role
     #[command(override_usage = "delete <role name>")]
-    Delete(Words),
+    Delete(Arguments),
     /// Gets detailed information of a role
     #[command(override_usage = "get <role name>")]
-    Get(Words),
+    Get(Arguments),
     /// Lists all roles
     #[command(override_usage = "list")]
-    List(Words),
+    List(Arguments),
     /// Grants a key to a role
     #[command(
         override_usage = "grant-permission [options] <role name> <permission type> <key> [endkey]"
@@ -55,12 +57,6 @@ enum Command {
     /// Revokes a key from a role
     #[command(override_usage = "revoke-permission <role name> <key> [endkey]")]
     RevokePermission(Range),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(value_name = "role name")]
-    words: Vec<OsString>,
 }
 
 #[derive(Debug, Args)]
@@ -80,7 +76,7 @@ struct Range {
 impl Role {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
-            Command::Add(Words { words }) => {
+            Command::Add(Arguments { words }) => {
                 let name = one(&words, "add")?;
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
@@ -88,14 +84,14 @@ impl Role {
                     .await?;
                 context.print(&Done::new(format!("Role {name} created"), response.header))
             }
-            Command::Delete(Words { words }) => {
+            Command::Delete(Arguments { words }) => {
                 let role = one(&words, "delete")?;
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthRoleDeleteRequest { role: role.clone() };
                 let response = auth.role_delete(request).await?;
                 context.print(&Done::new(format!("Role {role} deleted"), response.header))
             }
-            Command::Get(Words { words }) => {
+            Command::Get(Arguments { words }) => {
                 let role = one(&words, "get")?;
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
@@ -103,10 +99,8 @@ impl Role {
                     .await?;
                 context.print(&Granted { role, response })
             }
-            Command::List(Words { words }) => {
-                if !words.is_empty() {
-                    return Err(Failure::args("role list command requires no arguments"));
-                }
+            Command::List(Arguments { words }) => {
+                let [] = exactly(&words, "role list command requires no arguments")?;
                 let auth = context.client_without_timeout().await?.auth();
                 context.print(&auth.role_list(AuthRoleListRequest {}).await?)
             }
@@ -209,12 +203,8 @@ fn stored(key: Vec<u8>) -> Vec<u8> {
 }
 
 fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
-    match words {
-        [word] => Ok(word.to_string_lossy().into_owned()),
-        _ => Err(Failure::args(format!(
-            "role {command} command requires role name as its argument"
-        ))),
-    }
+    let message = format!("role {command} command requires role name as its argument");
+    exactly(words, &message).map(|[name]| name)
 }
 
 /// A role and its permissions.

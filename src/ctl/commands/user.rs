@@ -7,6 +7,8 @@ use clap::Args;
 use clap::Subcommand;
 use prost::Message;
 
+use crate::arguments::Arguments;
+use crate::arguments::exactly;
 use crate::commands::role::Granted;
 use crate::context::Context;
 use crate::done::Done;
@@ -33,28 +35,22 @@ enum Command {
     Add(Add),
     /// Deletes a user
     #[command(override_usage = "delete <user name>")]
-    Delete(Words),
+    Delete(Arguments),
     /// Gets detailed information of a user
     #[command(override_usage = "get <user name> [options]")]
     Get(Get),
     /// Lists all users
     #[command(override_usage = "list")]
-    List(Words),
+    List(Arguments),
     /// Changes password of user
     #[command(override_usage = "passwd <user name> [options]")]
     Passwd(Passwd),
     /// Grants a role to a user
     #[command(override_usage = "grant-role <user name> <role name>")]
-    GrantRole(Words),
+    GrantRole(Arguments),
     /// Revokes a role from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
-    RevokeRole(Words),
-}
-
-#[derive(Debug, Args)]
-struct Words {
-    #[arg(value_name = "user name")]
-    words: Vec<OsString>,
+    RevokeRole(Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -99,11 +95,8 @@ impl User {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
-            Command::Delete(Words { words }) => {
-                let name = one(
-                    &words,
-                    "user delete command requires user name as its argument",
-                )?;
+            Command::Delete(Arguments { words }) => {
+                let name = one(&words, "delete")?;
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserDeleteRequest { name: name.clone() };
                 let response = auth.user_delete(request).await?;
@@ -111,17 +104,15 @@ impl User {
                 context.print(&Done::new(sentence, response.header))
             }
             Command::Get(command) => command.run(context).await,
-            Command::List(Words { words }) => {
-                if !words.is_empty() {
-                    return Err(Failure::args("user list command requires no arguments"));
-                }
+            Command::List(Arguments { words }) => {
+                let [] = exactly(&words, "user list command requires no arguments")?;
                 let auth = context.client_without_timeout().await?.auth();
                 context.print(&auth.user_list(AuthUserListRequest {}).await?)
             }
             Command::Passwd(command) => command.run(context).await,
-            Command::GrantRole(Words { words }) => {
+            Command::GrantRole(Arguments { words }) => {
                 let missing = "user grant command requires user name and role name as its argument";
-                let (user, role) = two(&words, missing)?;
+                let [user, role] = exactly(&words, missing)?;
                 let sentence = format!("Role {role} is granted to user {user}");
                 let auth = context.client_without_timeout().await?.auth();
                 let response = auth
@@ -129,9 +120,9 @@ impl User {
                     .await?;
                 context.print(&Done::new(sentence, response.header))
             }
-            Command::RevokeRole(Words { words }) => {
+            Command::RevokeRole(Arguments { words }) => {
                 let missing = "user revoke-role requires user name and role name as its argument";
-                let (name, role) = two(&words, missing)?;
+                let [name, role] = exactly(&words, missing)?;
                 let sentence = format!("Role {role} is revoked from user {name}");
                 let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserRevokeRoleRequest { name, role };
@@ -144,23 +135,12 @@ impl User {
 
 impl Add {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let word = one(
-            &self.words,
-            "user add command requires user name as its argument",
-        )?;
-        let split = || {
-            word.split_once(':')
-                .map(|(n, p)| (n.to_string(), p.to_string()))
-        };
-        let (name, given) = if self.no_password {
-            (word.clone(), Some(String::new()))
-        } else if !self.new_user_password.is_empty() {
-            (word.clone(), Some(self.new_user_password))
-        } else {
-            match split() {
-                Some((name, password)) => (name, Some(password)),
-                None => (word.clone(), None),
-            }
+        let word = one(&self.words, "add")?;
+        let (name, given) = match word.split_once(':') {
+            _ if self.no_password => (&word[..], Some(String::new())),
+            _ if !self.new_user_password.is_empty() => (&word[..], Some(self.new_user_password)),
+            Some((name, password)) => (name, Some(password.into())),
+            None => (&word[..], None),
         };
         // Reject an empty user name here only in the form `:password`. The server rejects it in all other forms.
         if name.is_empty() && word.starts_with(':') {
@@ -169,10 +149,10 @@ impl Add {
         let auth = context.client_without_timeout().await?.auth();
         let password = match given {
             Some(password) => password,
-            None => new_password(&name, self.interactive, context)?,
+            None => new_password(name, self.interactive, context)?,
         };
         let request = AuthUserAddRequest {
-            name: name.clone(),
+            name: name.into(),
             password,
             options: Some(UserAddOptions {
                 no_password: self.no_password,
@@ -186,10 +166,7 @@ impl Add {
 
 impl Get {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let name = one(
-            &self.words,
-            "user get command requires user name as its argument",
-        )?;
+        let name = one(&self.words, "get")?;
         let auth = context.client_without_timeout().await?.auth();
         let response = auth
             .user_get(AuthUserGetRequest { name: name.clone() })
@@ -211,10 +188,7 @@ impl Get {
 
 impl Passwd {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let name = one(
-            &self.words,
-            "user passwd command requires user name as its argument",
-        )?;
+        let name = one(&self.words, "passwd")?;
         let auth = context.client_without_timeout().await?.auth();
         let request = AuthUserChangePasswordRequest {
             password: new_password(&name, self.interactive, context)?,
@@ -226,19 +200,9 @@ impl Passwd {
     }
 }
 
-fn one(words: &[OsString], missing: &str) -> Result<String, Failure> {
-    match words {
-        [word] => Ok(word.to_string_lossy().into_owned()),
-        _ => Err(Failure::args(missing)),
-    }
-}
-
-fn two(words: &[OsString], missing: &str) -> Result<(String, String), Failure> {
-    let text = |word: &OsString| word.to_string_lossy().into_owned();
-    match words {
-        [first, second] => Ok((text(first), text(second))),
-        _ => Err(Failure::args(missing)),
-    }
+fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
+    let message = format!("user {command} command requires user name as its argument");
+    exactly(words, &message).map(|[name]| name)
 }
 
 /// Prompts for a password twice. If `ask` is false, reads the first word of standard input instead.
