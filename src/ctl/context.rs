@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use crate::flags::GivenFlags;
 use crate::flags::Globals;
+use crate::flags::variable_name;
 use crate::input;
 use crate::render;
 use crate::render::Render;
@@ -116,7 +117,7 @@ impl Context {
         };
         tool::start(level, telemetry::Format::Json, self.logger);
         if globals.debug {
-            for line in globals.variables() {
+            for line in &globals.variables {
                 kv_cli::remark(line);
             }
         }
@@ -331,10 +332,6 @@ impl Context {
 /// Returns buffered standard input. The v2 commands have no [`Context`], and get it as an argument.
 pub fn standard_input() -> io::BufReader<io::Stdin> {
     io::BufReader::new(io::stdin())
-}
-
-fn variable_name(flag: &str) -> String {
-    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
 async fn connect(config: Config) -> Result<Client, Failure> {

@@ -1,9 +1,11 @@
 //! The global flags, their `ETCDCTL_` environment variables, and the resulting client configuration.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::ffi::OsString;
 use std::time::Duration;
 
+use clap::Arg;
 use clap::Args;
 use clap::Command;
 
@@ -11,6 +13,7 @@ use kv_base::text::format_duration;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
+use kv_cli::parse;
 use kv_cli::parse::Kind;
 use kv_cli::parse::Line;
 use kv_cli::voice::OWN;
@@ -132,6 +135,10 @@ pub struct Globals {
     /// Suffix of the service name in SRV records
     #[arg(long, global = true, value_name = "string", default_value = "")]
     pub discovery_srv_name: String,
+
+    /// Each of etcdctl's settings as an environment variable, in alphabetical order.
+    #[arg(skip)]
+    pub variables: Vec<String>,
 }
 
 /// The flags from the command line, by long name, with values normalised for clap.
@@ -164,6 +171,9 @@ impl Globals {
             // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
         }
+        let mut flags = parse::flags(&line.path);
+        flags.sort_by_key(|flag| flag.get_long());
+        globals.variables = Vec::from_iter(flags.iter().map(|flag| assignment(flag, &line.flags)));
         Ok(globals)
     }
 
@@ -171,7 +181,7 @@ impl Globals {
     pub fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
         let (dialer, tls) = self.tls(typed)?;
         let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
-        let (user, password) = self.login();
+        let (user, password) = login(&self.user, &self.password);
         let endpoints = self
             .endpoints
             .iter()
@@ -195,18 +205,6 @@ impl Globals {
             token: Some(self.auth_jwt_token.clone()).filter(|token| !token.is_empty()),
             ..kv_client::Config::new(Vec::<String>::new())
         })
-    }
-
-    /// Returns the user name and the password.
-    fn login(&self) -> (Option<String>, Option<String>) {
-        let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
-        if !self.password.is_empty() {
-            return (some(&self.user), some(&self.password));
-        }
-        match self.user.split_once(':') {
-            Some((name, password)) => (some(name), some(password)),
-            None => (some(&self.user), None),
-        }
     }
 
     /// Returns true if a user name was given without a password, so that a prompt is needed.
@@ -244,39 +242,34 @@ impl Globals {
         let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
         Ok((dialer, asks || !self.insecure_transport))
     }
+}
 
-    /// Formats every setting as an environment variable, in alphabetical order.
-    pub fn variables(&self) -> Vec<String> {
-        let duration = |value: Duration| format_duration(value);
-        let values = [
-            ("AUTH_JWT_TOKEN", self.auth_jwt_token.clone()),
-            ("CACERT", self.cacert.clone()),
-            ("CERT", self.cert.clone()),
-            ("COMMAND_TIMEOUT", duration(self.command_timeout)),
-            ("DEBUG", self.debug.to_string()),
-            ("DIAL_TIMEOUT", duration(self.dial_timeout)),
-            ("DISCOVERY_SRV", self.discovery_srv.clone()),
-            ("DISCOVERY_SRV_NAME", self.discovery_srv_name.clone()),
-            ("ENDPOINTS", format!("[{}]", self.endpoints.join(","))),
-            ("HEX", self.hex.to_string()),
-            ("INSECURE_DISCOVERY", self.insecure_discovery.to_string()),
-            (
-                "INSECURE_SKIP_TLS_VERIFY",
-                self.insecure_skip_tls_verify.to_string(),
-            ),
-            ("INSECURE_TRANSPORT", self.insecure_transport.to_string()),
-            ("KEEPALIVE_TIME", duration(self.keepalive_time)),
-            ("KEEPALIVE_TIMEOUT", duration(self.keepalive_timeout)),
-            ("KEY", self.key.clone()),
-            ("MAX_RECV_BYTES", self.max_recv_bytes.to_string()),
-            ("MAX_REQUEST_BYTES", self.max_request_bytes.to_string()),
-            ("PASSWORD", self.password.clone()),
-            ("USER", self.user.clone()),
-            ("WRITE_OUT", self.write_out.clone()),
-        ];
-        let line = |(name, value)| format!("ETCDCTL_{name}={value}");
-        values.into_iter().map(line).collect()
-    }
+/// Returns the user name and the password from the values of their flags. The first may also hold both.
+pub fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
+    let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
+    let both = user.split_once(':').filter(|_| password.is_empty());
+    let (user, password) = both.unwrap_or((user, password));
+    (some(user), some(password))
+}
+
+/// Returns the name of a flag's environment variable.
+pub fn variable_name(flag: &str) -> String {
+    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+/// Formats the value of a flag as an environment variable.
+fn assignment(flag: &Arg, given: &GivenFlags) -> String {
+    let name = flag.get_long().unwrap_or_default();
+    let defaults = Vec::from_iter(flag.get_default_values().iter().map(OsString::from));
+    let value = given.get(name).unwrap_or(&defaults).join(OsStr::new(","));
+    let value = value.to_string_lossy();
+    let value = match Kind::of(flag) {
+        Kind::Bool => (value == "true").to_string(),
+        Kind::Duration => format_duration(go::parse_duration(&value).unwrap_or_default()),
+        Kind::List => format!("[{value}]"),
+        _ => value.into(),
+    };
+    format!("{}={value}", variable_name(name))
 }
 
 /// Adds the values of environment variables to the typed flags. If both are set, `kv` uses the flag and `etcdctl` fails.
@@ -290,7 +283,7 @@ fn merge(
     merged.retain(|name, _| known.contains_key(name));
     let mut variables = BTreeMap::new();
     for (name, kind) in known {
-        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
+        let variable = variable_name(name);
         if let Some(value) = env.get(&variable) {
             if typed.contains_key(name) {
                 if voice == Voice::Etcd {
@@ -371,6 +364,16 @@ mod tests {
     }
 
     #[test]
+    fn settings_are_listed_as_variables() {
+        let globals = read(&[("hex", "true")], &[("ETCDCTL_DIAL_TIMEOUT", "90s")]).unwrap();
+        let wanted = "AUTH_JWT_TOKEN= CACERT= CERT= COMMAND_TIMEOUT=5s DEBUG=false DIAL_TIMEOUT=1m30s DISCOVERY_SRV= \
+            DISCOVERY_SRV_NAME= ENDPOINTS=[127.0.0.1:2379] HEX=true INSECURE_DISCOVERY=true \
+            INSECURE_SKIP_TLS_VERIFY=false INSECURE_TRANSPORT=true KEEPALIVE_TIME=2s KEEPALIVE_TIMEOUT=6s KEY= \
+            MAX_RECV_BYTES=0 MAX_REQUEST_BYTES=0 PASSWORD= USER= WRITE_OUT=simple";
+        assert_eq!(globals.variables.join(" ").replace("ETCDCTL_", ""), wanted);
+    }
+
+    #[test]
     fn a_flag_and_its_variable_together_are_fatal() {
         let failure = read(&[("hex", "true")], &[("ETCDCTL_HEX", "1")]).unwrap_err();
         assert_eq!(failure, Failure::reported(Exit::Error));
@@ -387,7 +390,11 @@ mod tests {
         for (user, password, name, secret) in cases {
             let globals = read(&[("user", user), ("password", password)], &[]).unwrap();
             let (name, secret) = (name.map(String::from), secret.map(String::from));
-            assert_eq!(globals.login(), (name, secret), "{user}");
+            assert_eq!(
+                login(&globals.user, &globals.password),
+                (name, secret),
+                "{user}"
+            );
         }
     }
 }

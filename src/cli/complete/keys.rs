@@ -3,6 +3,7 @@
 use super::Candidate;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_client::Client;
+use kv_client::history::Keys;
 use kv_client::prefix_end;
 
 /// Completion stops fetching keys or leases from the cluster once it has this many candidates.
@@ -16,20 +17,14 @@ pub async fn keys(
     client: &Client,
     found: &mut Vec<Candidate>,
 ) -> kv_client::Result<()> {
-    let (mut key, range_end) = match prefix.is_empty() {
-        true => (vec![0], vec![0]),
-        false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),
+    let mut request = RangeRequest {
+        limit: MAX_CANDIDATES as i64,
+        keys_only: true,
+        serializable: true,
+        ..Keys::prefix(prefix.as_bytes()).at(0)
     };
     loop {
-        let request = RangeRequest {
-            key,
-            range_end: range_end.clone(),
-            limit: MAX_CANDIDATES as i64,
-            keys_only: true,
-            serializable: true,
-            ..Default::default()
-        };
-        let page = client.kv().range(request).await?;
+        let page = client.kv().range(request.clone()).await?;
         let mut last = Vec::new();
         for kv in &page.kvs {
             last = segment(&kv.key, prefix.len()).to_vec();
@@ -42,7 +37,7 @@ pub async fn keys(
         if !page.more || found.len() >= MAX_CANDIDATES {
             return Ok(());
         }
-        key = match last.ends_with(b"/") {
+        request.key = match last.ends_with(b"/") {
             true => prefix_end(&last),
             false => [&last[..], &[0]].concat(),
         };

@@ -69,13 +69,8 @@ struct Perf {
     #[arg(long, value_name = "string", default_value = "/etcdctl-check-perf/")]
     prefix: String,
 
-    /// Compact storage with last revision after test is finished.
-    #[arg(long, verbatim_doc_comment)]
-    auto_compact: bool,
-
-    /// Defragment storage after test is finished.
-    #[arg(long, verbatim_doc_comment)]
-    auto_defrag: bool,
+    #[command(flatten)]
+    cleanup: Cleanup,
 }
 
 #[derive(Debug, Args)]
@@ -92,6 +87,12 @@ struct DataScale {
     )]
     prefix: String,
 
+    #[command(flatten)]
+    cleanup: Cleanup,
+}
+
+#[derive(Debug, Args)]
+struct Cleanup {
     /// Compact storage with last revision after test is finished.
     #[arg(long, verbatim_doc_comment)]
     auto_compact: bool,
@@ -129,16 +130,10 @@ impl Perf {
         let clients = [50, 200, 500, 1000][size];
         let delete = format!("'etcdctl del --prefix {}'", self.prefix);
         let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
-        let outcome = target.write_for(PERF_TIME, rate, clients).await;
-        let revision = target.clean().await?;
-        compact_and_defrag(
-            self.auto_compact,
-            self.auto_defrag,
-            revision,
-            &target.client,
-            context,
-        )
-        .await?;
+        let outcome = target
+            .write(rate * PERF_TIME.as_secs(), Some(rate), clients)
+            .await;
+        clean_up(&target, &self.cleanup, context).await?;
         verdict(&outcome, rate, context)
     }
 }
@@ -149,19 +144,24 @@ const FAIL: &str = "FAIL: ";
 /// `FAIL: `.
 const TOO_SLOW: &str = "";
 
+/// Prints the errors of the writes. Returns true if there are none.
+fn print_errors(outcome: &Outcome, context: &mut Context) -> Result<bool, Failure> {
+    if !outcome.errors.is_empty() {
+        context.line("FAIL: too many errors")?;
+    }
+    for (error, count) in &outcome.errors {
+        context.line(format_args!("FAIL: ERROR({error}) -> {count}"))?;
+    }
+    Ok(outcome.errors.is_empty())
+}
+
 /// Compares the measurements with the thresholds, and prints PASS or FAIL for each.
 fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Failure> {
-    let mut good = true;
+    let mut good = print_errors(outcome, context)?;
     let mut line = |mark: &str, text: String| {
         good &= mark == PASS;
         context.line(format_args!("{mark}{text}"))
     };
-    if !outcome.errors.is_empty() {
-        line(FAIL, "too many errors".into())?;
-        for (error, count) in &outcome.errors {
-            line(FAIL, format!("ERROR({error}) -> {count}"))?;
-        }
-    }
     let throughput = outcome.rate() as u64 + 1;
     match outcome.rate() / rate as f64 > 0.9 {
         true => line(PASS, format!("Throughput is {throughput} writes/s"))?,
@@ -196,33 +196,19 @@ impl DataScale {
         let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
         let config = &context.settings()?.config;
         let endpoint = config.endpoint(&config.endpoints[0]);
-        let before = resident_memory(&endpoint).await;
-        let before = match before {
-            Some(bytes) => bytes,
-            None => return unreadable("before", context),
+        let Some(before) = resident_memory(&endpoint).await else {
+            return unreadable("before", context);
         };
         context.line(format_args!(
             "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {clients} concurrent clients]."
         ))?;
-        let outcome = target.write(keys, clients).await;
+        let outcome = target.write(keys, None, clients).await;
         let after = resident_memory(&endpoint).await;
-        let revision = target.clean().await?;
-        compact_and_defrag(
-            self.auto_compact,
-            self.auto_defrag,
-            revision,
-            &target.client,
-            context,
-        )
-        .await?;
+        clean_up(&target, &self.cleanup, context).await?;
         let Some(after) = after else {
             return unreadable("after", context);
         };
-        if !outcome.errors.is_empty() {
-            context.line("FAIL: too many errors")?;
-            for (error, count) in &outcome.errors {
-                context.line(format_args!("FAIL: ERROR({error}) -> {count}"))?;
-            }
+        if !print_errors(&outcome, context)? {
             return Err(Failure::reported(Exit::Error));
         }
         let used = (after - before).max(0.0) / (1024.0 * 1024.0);
@@ -239,24 +225,29 @@ fn unreadable(when: &str, context: &mut Context) -> Result<(), Failure> {
     Err(Failure::reported(Exit::Error))
 }
 
-/// Compacts and defragments after a check, if requested.
-async fn compact_and_defrag(
-    compact: bool,
-    defrag: bool,
-    revision: i64,
-    client: &Client,
+/// Deletes the written keys. Then compacts and defragments, if requested.
+async fn clean_up(
+    target: &TestPrefix,
+    flags: &Cleanup,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    if compact {
+    let request = DeleteRangeRequest {
+        key: target.prefix.clone(),
+        range_end: prefix_end(&target.prefix),
+        ..Default::default()
+    };
+    let deleted = target.client.kv().delete(request).await?;
+    let revision = deleted.header.unwrap_or_default().revision;
+    if flags.auto_compact {
         context.line(format_args!("Compacting with revision {revision}"))?;
         let request = CompactionRequest {
             revision,
             physical: true,
         };
-        client.kv().compact(request).await?;
+        target.client.kv().compact(request).await?;
         context.line(format_args!("Compacted with revision {revision}"))?;
     }
-    if defrag {
+    if flags.auto_defrag {
         for endpoint in context.settings()?.config.endpoints.clone() {
             let quoted = go::quote(endpoint.as_bytes());
             context.line(format_args!("Defragmenting {quoted}"))?;
@@ -341,60 +332,15 @@ impl TestPrefix {
         }
     }
 
-    /// Deletes the written keys. Returns the revision of the deletion.
-    async fn clean(&self) -> Result<i64, Failure> {
-        let request = DeleteRangeRequest {
-            key: self.prefix.clone(),
-            range_end: prefix_end(&self.prefix),
-            ..Default::default()
-        };
-        let response = self.client.kv().delete(request).await?;
-        Ok(response.header.unwrap_or_default().revision)
-    }
-
-    /// Writes `rate` keys per second for `time`, on a fixed schedule.
-    async fn write_for(&self, time: Duration, rate: u64, clients: usize) -> Outcome {
-        let (bar, step) = bar(self.voice, time.as_secs(), rate);
-        let (total, start) = (rate * time.as_secs(), Instant::now());
-        let due = move |number: u64| start + Duration::from_secs_f64(number as f64 / rate as f64);
-        let tick = bar.clone();
-        let outcome = self
-            .run(total, clients, move |number| {
-                tick.set_position(number * step / rate);
-                Some(due(number))
-            })
-            .await;
-        bar.finish();
-        outcome
-    }
-
-    /// Writes `total` keys as fast as the cluster accepts them.
-    async fn write(&self, total: u64, clients: usize) -> Outcome {
-        let (bar, _) = bar(self.voice, total, 1);
-        let tick = bar.clone();
-        let outcome = self
-            .run(total, clients, move |number| {
-                tick.set_position(number);
-                None
-            })
-            .await;
-        bar.finish();
-        outcome
-    }
-
-    /// Distributes `total` writes among `clients` tasks. `due` returns the start time of each write.
-    async fn run(
-        &self,
-        total: u64,
-        clients: usize,
-        due: impl Fn(u64) -> Option<Instant> + Send + Sync + 'static,
-    ) -> Outcome {
-        let start = Instant::now();
-        let (due, next) = (Arc::new(due), Arc::new(AtomicU64::new(0)));
+    /// Distributes `total` writes among `clients` tasks. With a `rate` per second, they follow a fixed schedule.
+    /// Otherwise they are sent as fast as the cluster accepts them.
+    async fn write(&self, total: u64, rate: Option<u64>, clients: usize) -> Outcome {
+        let (bar, keys_per_step) = bar(self.voice, total, rate.unwrap_or(1));
+        let (start, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
         let mut workers = task::Set::default();
         for _ in 0..clients {
             let (kv, prefix) = (self.client.kv(), self.prefix.clone());
-            let (due, next) = (due.clone(), next.clone());
+            let (bar, next) = (bar.clone(), next.clone());
             workers.spawn("write load", async move {
                 let mut outcome = Outcome::default();
                 loop {
@@ -402,8 +348,10 @@ impl TestPrefix {
                     if number >= total {
                         return outcome;
                     }
-                    if let Some(moment) = due(number) {
-                        tokio::time::sleep_until(moment.into()).await;
+                    bar.set_position(number / keys_per_step);
+                    if let Some(rate) = rate {
+                        let due = start + Duration::from_secs_f64(number as f64 / rate as f64);
+                        tokio::time::sleep_until(due.into()).await;
                     }
                     let begun = Instant::now();
                     let result = kv.put(put(&prefix)).await.map(drop);
@@ -419,6 +367,7 @@ impl TestPrefix {
             }
         }
         whole.took = start.elapsed();
+        bar.finish();
         whole
     }
 }
@@ -432,13 +381,13 @@ fn put(prefix: &[u8]) -> PutRequest {
     }
 }
 
-/// Returns a progress bar for `length` steps that write `keys` keys each, and the amount to add to the bar per step.
-/// The bar of `kv` counts keys, and that of etcdctl counts steps.
-fn bar(voice: Voice, length: u64, keys: u64) -> (ProgressBar, u64) {
+/// Returns a progress bar for `total` keys, and the number of keys in each of its steps. The bar of `kv` counts keys.
+/// That of etcdctl has `keys_per_step`, so that it can count seconds.
+fn bar(voice: Voice, total: u64, keys_per_step: u64) -> (ProgressBar, u64) {
     if voice == Voice::Own {
-        return (progress::keys(voice, "writing", length * keys), keys);
+        return (progress::keys(voice, "writing", total), 1);
     }
-    let bar = ProgressBar::new(length);
+    let bar = ProgressBar::new(total / keys_per_step);
     let style =
         ProgressStyle::with_template(" {pos} / {len} [{bar:40}] {percent}% {per_sec}, {eta} left");
     let bar = bar.with_style(
@@ -446,7 +395,7 @@ fn bar(voice: Voice, length: u64, keys: u64) -> (ProgressBar, u64) {
             .unwrap_or(ProgressStyle::default_bar())
             .progress_chars("->_"),
     );
-    (bar, 1)
+    (bar, keys_per_step)
 }
 
 /// Timeout for fetching `/metrics`.

@@ -11,6 +11,7 @@ use clap::Subcommand;
 use crate::context::Context;
 use crate::doctor;
 use crate::long_call::Series;
+use crate::long_call::size;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::AlarmRequest;
@@ -24,7 +25,6 @@ use kv_api::etcdserverpb::StatusResponse;
 use kv_api::json::Json;
 use kv_base::text::format_duration;
 use kv_base::text::go;
-use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
@@ -337,7 +337,6 @@ impl Status {
 /// Returns the columns of an endpoint's status for the `simple` and `table` formats.
 fn cells(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     let header = status.header.unwrap_or_default();
-    let size = |bytes: i64| human_size(bytes.max(0) as u64);
     let in_use = match status.db_size {
         0 => 0,
         size => status.db_size_in_use * 100 / size,
@@ -443,7 +442,6 @@ impl Render for Status {
             let errors = status.errors.iter();
             let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
             let errors = BTreeSet::from_iter(errors.map(str::trim));
-            let size = |bytes: i64| human_size(bytes.max(0) as u64);
             vec![
                 self.name(|member| member.id == id),
                 endpoint.clone(),

@@ -19,8 +19,8 @@ use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
 use kv_cli::voice::OWN;
+use kv_client::history::Keys;
 use kv_client::history::revision_at;
-use kv_client::prefix_end;
 
 /// Gets the key or a range of keys
 #[derive(Debug, Args)]
@@ -144,16 +144,7 @@ impl Get {
                 "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
             ));
         }
-        let serializable = match self.consistency.as_str() {
-            "s" => true,
-            "l" => false,
-            other => {
-                let other = go::quote(other.as_bytes());
-                return Err(Failure::feature(format!(
-                    "unknown consistency flag {other}"
-                )));
-            }
-        };
+        let serializable = is_serializable(&self.consistency)?;
         let (key, range_end) = key_range(parse::bytes(self.words), self.prefix, self.from_key)?;
         let (sort_order, sort_target) = sort(&self.order, &self.sort_by)?;
         let revisions = [
@@ -185,6 +176,17 @@ impl Get {
     }
 }
 
+/// Parses the value of `--consistency`.
+pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
+    if !matches!(consistency, "l" | "s") {
+        let shown = go::quote(consistency.as_bytes());
+        return Err(Failure::feature(format!(
+            "unknown consistency flag {shown}"
+        )));
+    }
+    Ok(consistency == "s")
+}
+
 /// Fails if both `--prefix` and `--from-key` are set.
 pub fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
     if prefix && from_key {
@@ -211,15 +213,11 @@ pub fn key_range(
         }
         return Ok((key, end));
     }
-    Ok(match (prefix || from_key, key.is_empty()) {
-        // An empty key selects the whole key space.
-        (true, true) => (vec![0], vec![0]),
-        (true, false) if prefix => {
-            let end = prefix_end(&key);
-            (key, end)
-        }
-        (true, false) => (key, vec![0]),
-        (false, _) => (key, Vec::new()),
+    Ok(if prefix || (from_key && key.is_empty()) {
+        let Keys { key, end } = Keys::prefix(&key);
+        (key, end)
+    } else {
+        (key, if from_key { vec![0] } else { Vec::new() })
     })
 }
 

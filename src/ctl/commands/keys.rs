@@ -4,7 +4,6 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-use crate::commands::get::key_range;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -14,6 +13,7 @@ use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
+use kv_client::history;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 10_000;
@@ -32,13 +32,10 @@ impl Keys {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut prefix = parse::bytes(self.words).pop().unwrap_or_default();
         prefix.pop_if(|last| *last == b'*');
-        let (key, range_end) = key_range(vec![prefix], true, false)?;
         let mut request = RangeRequest {
-            key,
-            range_end,
             limit: PAGE,
             keys_only: true,
-            ..Default::default()
+            ..history::Keys::prefix(&prefix).at(0)
         };
         let kv = context.client().await?.kv();
         loop {

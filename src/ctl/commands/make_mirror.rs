@@ -9,7 +9,9 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::arguments::exactly;
+use crate::commands::keys::next_page;
 use crate::context::Context;
+use crate::flags::login;
 use crate::input;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::DeleteRangeRequest;
@@ -27,7 +29,7 @@ use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::Client;
 use kv_client::Kv;
-use kv_client::prefix_end;
+use kv_client::history::Keys;
 use kv_net::Dialer;
 use kv_net::tls;
 
@@ -138,18 +140,10 @@ impl MakeMirror {
             ..tls::Options::default()
         };
         let (dialer, asks) = Dialer::of_user(options).map_err(Failure::args)?;
-        let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
-        let (user, password) = match self.dest_user.split_once(':') {
-            _ if !self.dest_password.is_empty() => {
-                (some(&self.dest_user), some(&self.dest_password))
-            }
-            Some((user, password)) => (some(user), some(password)),
-            None if self.dest_user.is_empty() => (None, None),
-            None => {
-                let password = input::ask_password("Destination Password: ")?;
-                (some(&self.dest_user), Some(password))
-            }
-        };
+        let (user, mut password) = login(&self.dest_user, &self.dest_password);
+        if user.is_some() && password.is_none() && !self.dest_user.contains(':') {
+            password = Some(input::ask_password("Destination Password: ")?);
+        }
         Ok(kv_client::Config {
             endpoints: vec![endpoint.to_string()],
             dialer,
@@ -196,29 +190,16 @@ impl Mirror {
         self.follow(revision + 1).await
     }
 
-    fn range(&self) -> (Vec<u8>, Vec<u8>) {
-        match self.prefix.is_empty() {
-            true => (vec![0], vec![0]),
-            false => (self.prefix.clone(), prefix_end(&self.prefix)),
-        }
-    }
-
     /// Copies all keys at one revision, and returns that revision.
     async fn copy(&self) -> kv_client::Result<i64> {
-        let (mut key, range_end) = self.range();
-        let mut revision = 0;
+        let mut request = RangeRequest {
+            limit: PAGE,
+            ..Keys::prefix(&self.prefix).at(0)
+        };
         let bar = progress::keys(self.voice, "copying", 0);
         loop {
-            let request = RangeRequest {
-                key: key.clone(),
-                range_end: range_end.clone(),
-                limit: PAGE,
-                revision,
-                ..Default::default()
-            };
-            let page = self.source.kv().range(request).await?;
-            if revision == 0 {
-                revision = page.header.unwrap_or_default().revision;
+            let page = self.source.kv().range(request.clone()).await?;
+            if request.revision == 0 {
                 bar.set_length(page.count.max(0) as u64);
             }
             for kv in &page.kvs {
@@ -231,12 +212,9 @@ impl Mirror {
                 self.copied.fetch_add(1, Ordering::Relaxed);
                 bar.inc(1);
             }
-            match page.kvs.last().filter(|_| page.more) {
-                Some(last) => key = [&last.key[..], &[0]].concat(),
-                None => {
-                    bar.finish_and_clear();
-                    return Ok(revision);
-                }
+            if !next_page(&mut request, &page) {
+                bar.finish_and_clear();
+                return Ok(request.revision);
             }
         }
     }
@@ -244,10 +222,10 @@ impl Mirror {
     /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several if it has more than
     /// `max_ops` events.
     async fn follow(&self, start_revision: i64) -> kv_client::Result<()> {
-        let (key, range_end) = self.range();
+        let Keys { key, end } = Keys::prefix(&self.prefix);
         let mut watcher = self.source.watch().start(WatchCreateRequest {
             key,
-            range_end,
+            range_end: end,
             start_revision,
             ..Default::default()
         })?;

@@ -8,6 +8,7 @@ use clap::Subcommand;
 use prost::Message;
 
 use crate::arguments::Arguments;
+use crate::commands::get::is_serializable;
 use crate::context::Context;
 use crate::render::Page;
 use crate::render::Render;
@@ -164,16 +165,7 @@ impl Update {
 
 impl List {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let linearizable = match self.consistency.as_str() {
-            "l" => true,
-            "s" => false,
-            other => {
-                let other = go::quote(other.as_bytes());
-                return Err(Failure::feature(format!(
-                    "unknown consistency flag {other}"
-                )));
-            }
-        };
+        let linearizable = !is_serializable(&self.consistency)?;
         let cluster = context.client().await?.cluster();
         let response = cluster.list(MemberListRequest { linearizable }).await?;
         context.print(&response)

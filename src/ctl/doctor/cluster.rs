@@ -27,7 +27,7 @@ use kv_client::Client;
 use kv_client::Config;
 use kv_client::Endpoint;
 use kv_client::Metrics;
-use kv_client::prefix_end;
+use kv_client::history::Keys;
 use kv_net::Address;
 use kv_net::Dialer;
 use kv_net::Target;
@@ -727,16 +727,10 @@ const MAX_PREFIXES_PER_LEVEL: usize = 30;
 async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64)>> {
     let client = connect(config).await?;
     let count = async |prefix: &str| {
-        let (key, range_end) = match prefix.is_empty() {
-            true => (vec![0], vec![0]),
-            false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),
-        };
         let request = RangeRequest {
-            key,
-            range_end,
             count_only: true,
             serializable: true,
-            ..Default::default()
+            ..Keys::prefix(prefix.as_bytes()).at(0)
         };
         client.kv().range(request).await.map(|answer| answer.count)
     };

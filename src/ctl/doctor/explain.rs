@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::cluster::Cluster;
 use super::cluster::has_full_disk;
 use super::cluster::own_certificate;
+use crate::long_call::size;
 use kv_api::error::ApiError;
 use kv_api::error::ApiError::*;
 use kv_api::error::Unlisted;
@@ -14,7 +15,6 @@ use kv_api::etcdserverpb::AuthRoleGetRequest;
 use kv_api::etcdserverpb::AuthUserGetRequest;
 use kv_api::etcdserverpb::AuthUserListRequest;
 use kv_api::etcdserverpb::StatusResponse;
-use kv_base::text::human_size;
 use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
 use kv_client::Client;
@@ -76,7 +76,6 @@ async fn ask(message: &str, config: &Config) -> Option<Diagnostics> {
 
 /// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Diagnostics {
-    let size = |bytes: i64| human_size(bytes.max(0) as u64);
     let used = cluster.alive().map(|(node, status)| {
         let (used, all) = (size(status.db_size_in_use), size(status.db_size));
         let (name, quota) = (cluster.name_of(node), size(status.db_size_quota));

@@ -10,9 +10,9 @@ use clap::Args;
 use jiff::SignedDuration;
 
 use self::history::Retention;
-use crate::commands::get::key_range;
 use crate::commands::keys::next_page;
 use crate::context::Context;
+use crate::long_call::size;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::RangeRequest;
@@ -76,18 +76,16 @@ impl Du {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let prefix = parse::bytes(self.words).pop().unwrap_or_default();
         let client = context.client_without_timeout().await?;
-        let (first, range_end) = key_range(vec![prefix.clone()], true, false)?;
+        let keys = Keys::prefix(&prefix);
         let request = RangeRequest {
-            key: first.clone(),
-            range_end,
             limit: PAGE,
-            ..Default::default()
+            ..keys.at(0)
         };
         let (mut usage, revision) = Usage::read(&client, request, prefix.len()).await?;
         let client = client.with_timeout(Some(context.command_timeout()?));
         // Ignore an error, because etcd returns the status only to root.
         let status = client.maintenance().status(StatusRequest {}).await.ok();
-        let oldest = bounds(&client, &Keys::one(&first))
+        let oldest = bounds(&client, &Keys::one(&keys.key))
             .await?
             .oldest
             .min(revision);
@@ -250,7 +248,6 @@ struct Report {
 impl Report {
     /// Returns the lines below the table: the size of the database, and how to reduce it.
     fn summary(&self) -> String {
-        let size = |bytes: i64| human_size(bytes.max(0) as u64);
         let mut text = "\n".to_string();
         if let Some(status) = &self.status {
             let (all, used) = (size(status.db_size), size(status.db_size_in_use));
