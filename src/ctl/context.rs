@@ -320,18 +320,13 @@ impl Context {
 
     /// Returns buffered standard input.
     pub fn input(&mut self) -> impl BufRead + use<> {
-        standard_input()
+        io::BufReader::new(io::stdin())
     }
 
     /// Returns true if the input is a terminal, so that a user can answer questions.
     pub fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
     }
-}
-
-/// Returns buffered standard input. The v2 commands have no [`Context`], and get it as an argument.
-pub fn standard_input() -> io::BufReader<io::Stdin> {
-    io::BufReader::new(io::stdin())
 }
 
 async fn connect(config: Config) -> Result<Client, Failure> {

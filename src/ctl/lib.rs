@@ -172,7 +172,7 @@ fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
 
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     if v2::is_selected(std::env::var("ETCDCTL_API").ok().as_deref())? {
-        return v2::run(args, &mut context::standard_input());
+        return v2::run(args);
     }
     let root = program(voice);
     let line = parse::parse(&root, &expand_alias(&root, args)).map_err(|failure| {

@@ -2,6 +2,7 @@
 
 use http::Method;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::json;
 
@@ -71,6 +72,7 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
     match (group, action) {
         ("user", "grant" | "revoke") => user_roles(line, name, action).await,
         ("role", "grant" | "revoke") => role_access(line, name, action).await,
+        (_, "remove") => remove(&Client::connect(line).await?, group, name).await,
         ("user", _) => user(&Client::connect(line).await?, name, action).await,
         ("role", _) => role(&Client::connect(line).await?, name, action).await,
         _ => switch(&Client::connect(line).await?, action).await,
@@ -97,32 +99,47 @@ async fn put(client: &Client, group: &str, name: &str, value: Value) -> Result<(
     client.ask(ask).await.map_err(Error::report).map(drop)
 }
 
-async fn get_user(client: &Client, name: &str) -> Result<User, Failure> {
-    let user = client.ask_json(HttpRequest::get(page("users", name)));
-    user.await.map_err(Error::report)
+async fn get<T: DeserializeOwned>(client: &Client, path: String) -> Result<T, Failure> {
+    let found = client.ask_json(HttpRequest::get(path));
+    found.await.map_err(Error::report)
+}
+
+/// Returns `user` or `role` as the first word of a sentence.
+fn title(group: &str) -> String {
+    group[..1].to_uppercase() + &group[1..]
+}
+
+async fn remove(client: &Client, group: &str, name: &str) -> Result<(), Failure> {
+    let ask = HttpRequest::new(Method::DELETE, page(&format!("{group}s"), name));
+    client.ask(ask).await.map_err(Error::report)?;
+    say(format!("{} {name} removed", title(group)));
+    Ok(())
+}
+
+/// Fails if the user or role exists.
+async fn check_new(client: &Client, group: &str, name: &str) -> Result<(), Failure> {
+    match client
+        .ask(HttpRequest::get(page(&format!("{group}s"), name)))
+        .await
+    {
+        Ok(_) => Err(fail(format!("{} {name} already exists", title(group)))),
+        Err(_) => Ok(()),
+    }
 }
 
 async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
     match action {
         "list" => {
-            let users: Users = client
-                .ask_json(HttpRequest::get("/v2/auth/users"))
-                .await
-                .map_err(Error::report)?;
+            let users: Users = get(client, "/v2/auth/users".into()).await?;
             users.users.iter().flatten().for_each(|it| say(&it.user));
         }
         "get" => {
-            let user = get_user(client, name).await?;
+            let user: User = get(client, page("users", name)).await?;
             let roles: Vec<&str> = user.roles.iter().map(|role| role.role.as_str()).collect();
             say(format!("User: {}\nRoles:  {}", user.user, roles.join(" ")));
         }
-        "remove" => {
-            let ask = HttpRequest::new(Method::DELETE, page("users", name));
-            client.ask(ask).await.map_err(Error::report)?;
-            say(format!("User {name} removed"));
-        }
         "passwd" => {
-            get_user(client, name).await?;
+            get::<User>(client, page("users", name)).await?;
             let password = input::ask_password("New password: ")?;
             let value = json!({ "user": name, "password": password });
             put(client, "users", name, value).await?;
@@ -130,13 +147,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
         }
         _ => {
             let user = name.split(':').next().unwrap_or_default();
-            if client
-                .ask(HttpRequest::get(page("users", user)))
-                .await
-                .is_ok()
-            {
-                return Err(fail(format!("User {user} already exists")));
-            }
+            check_new(client, "user", user).await?;
             let (user, password) = name_and_password(name, "New password: ")?;
             let value = json!({ "user": user, "password": password });
             put(client, "users", &user, value).await?;
@@ -152,7 +163,7 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
         return Err(fail("No roles specified; please use `--roles`"));
     }
     let client = Client::connect(line).await?;
-    get_user(&client, name).await?;
+    get::<User>(&client, page("users", name)).await?;
     put(
         &client,
         "users",
@@ -164,22 +175,14 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
     Ok(())
 }
 
-async fn get_role(client: &Client, name: &str) -> Result<Role, Failure> {
-    let role = client.ask_json(HttpRequest::get(page("roles", name)));
-    role.await.map_err(Error::report)
-}
-
 async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
     match action {
         "list" => {
-            let roles: Roles = client
-                .ask_json(HttpRequest::get("/v2/auth/roles"))
-                .await
-                .map_err(Error::report)?;
+            let roles: Roles = get(client, "/v2/auth/roles".into()).await?;
             roles.roles.iter().flatten().for_each(|it| say(&it.role));
         }
         "get" => {
-            let role = get_role(client, name).await?;
+            let role: Role = get(client, page("roles", name)).await?;
             let list = |patterns: &Option<Vec<String>>| {
                 let patterns = patterns.iter().flatten();
                 patterns.map(|it| format!("\t{it}\n")).collect::<String>()
@@ -188,19 +191,8 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
             let (read, write) = (list(&kv.read), list(&kv.write));
             say(format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.role).trim_end());
         }
-        "remove" => {
-            let ask = HttpRequest::new(Method::DELETE, page("roles", name));
-            client.ask(ask).await.map_err(Error::report)?;
-            say(format!("Role {name} removed"));
-        }
         _ => {
-            if client
-                .ask(HttpRequest::get(page("roles", name)))
-                .await
-                .is_ok()
-            {
-                return Err(fail(format!("Role {name} already exists")));
-            }
+            check_new(client, "role", name).await?;
             put(client, "roles", name, json!({ "role": name })).await?;
             say(format!("Role {name} created"));
         }
@@ -228,7 +220,7 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
         }
     };
     let client = Client::connect(line).await?;
-    get_role(&client, name).await?;
+    get::<Role>(&client, page("roles", name)).await?;
     let access = json!({ "kv": { "read": read, "write": write } });
     put(
         &client,

@@ -296,39 +296,35 @@ impl Client {
 }
 
 impl Error {
+    fn text(&self) -> String {
+        match self {
+            Error::Refused(text) => text.clone(),
+            Error::Unreachable(reasons) => {
+                let list = numbered(reasons, "; ");
+                format!("client: etcd cluster is unavailable or misconfigured{list}")
+            }
+        }
+    }
+
     /// Converts the error of a command about keys, such as `get` or `set`, into a failure with the exit code `code`.
     pub fn end(self, code: u8) -> Failure {
-        let exit = Exit::Child(code);
+        let failure = Failure::new(Exit::Child(code), format!(" {}", self.text()));
         match self {
-            Error::Refused(text) => Failure::new(exit, format!(" {text}")),
-            Error::Unreachable(reasons) => {
-                let lines: String = reasons
-                    .iter()
-                    .enumerate()
-                    .map(|(at, reason)| format!("error #{at}: {reason}\n"))
-                    .collect();
-                let text = " client: etcd cluster is unavailable or misconfigured";
-                let list = lines.replace("error #", "; error #");
-                Failure::new(exit, format!("{text}{list}")).with_advice(lines + "\n")
-            }
+            Error::Refused(_) => failure,
+            Error::Unreachable(reasons) => failure.with_advice(numbered(&reasons, "") + "\n"),
         }
     }
 
     /// Prints the error of a command that is not about keys, and returns a failure with exit code 1.
     pub fn report(self) -> Failure {
-        match self {
-            Error::Refused(text) => fail(text),
-            Error::Unreachable(reasons) => {
-                let reasons = reasons.iter().enumerate();
-                let list: String = reasons
-                    .map(|(at, reason)| format!("; error #{at}: {reason}\n"))
-                    .collect();
-                fail(format!(
-                    "client: etcd cluster is unavailable or misconfigured{list}"
-                ))
-            }
-        }
+        fail(self.text())
     }
+}
+
+/// Formats one line for each reason, after `prefix` and its number.
+fn numbered(reasons: &[String], prefix: &str) -> String {
+    let line = |(at, reason)| format!("{prefix}error #{at}: {reason}\n");
+    reasons.iter().enumerate().map(line).collect()
 }
 
 /// Extracts the error message from a response.

@@ -11,6 +11,7 @@ use super::bad_args;
 use super::client::Client;
 use super::client::Error;
 use super::client::HttpRequest;
+use super::client::Reply;
 use super::client::escape;
 use super::fail;
 use super::line::Line;
@@ -53,6 +54,11 @@ pub struct Answer {
 }
 
 impl Answer {
+    pub fn of(reply: &Reply) -> serde_json::Result<Answer> {
+        let index = reply.index;
+        serde_json::from_slice(&reply.body).map(|answer| Answer { index, ..answer })
+    }
+
     /// Prints the answer in the format of `--output`.
     pub fn print(&self, format: &str) -> Result<(), Failure> {
         let previous = self.prev_node.as_ref().map(|node| node.value.as_str());
@@ -111,38 +117,31 @@ pub fn key(line: &Line) -> Result<&str, Failure> {
     key.ok_or_else(|| bad_args("key required"))
 }
 
-fn value(line: &Line, input: &mut impl Read) -> Result<String, Failure> {
+fn value(line: &Line) -> Result<String, Failure> {
     if let Some(value) = line.args.get(1) {
         return Ok(value.clone());
     }
     let mut text = Vec::new();
-    match input.read_to_end(&mut text) {
+    match std::io::stdin().read_to_end(&mut text) {
         Ok(length) if length > 0 => Ok(String::from_utf8_lossy(&text).into_owned()),
         _ => Err(bad_args("value required")),
     }
 }
 
-pub async fn answer(client: &Client, ask: HttpRequest) -> Result<Answer, Error> {
-    let reply = client.ask(ask).await?;
-    let answer = serde_json::from_slice::<Answer>(&reply.body);
-    let mut answer = answer.map_err(|error| Error::Refused(error.to_string()))?;
-    answer.index = reply.index;
-    Ok(answer)
-}
-
 async fn ask(client: &Client, ask: HttpRequest) -> Result<Answer, Failure> {
-    let answered = answer(client, ask).await;
-    answered.map_err(|error| error.end(SERVER_ERROR))
+    let reply = client.ask(ask).await;
+    let reply = reply.map_err(|error| error.end(SERVER_ERROR))?;
+    Answer::of(&reply).map_err(|error| Error::Refused(error.to_string()).end(SERVER_ERROR))
 }
 
-pub async fn run(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
+pub async fn run(line: &Line) -> Result<(), Failure> {
     let client = Client::connect(line).await?;
     match line.command {
         "get" => get(line, &client).await,
         "ls" => list(line, &client).await,
         "rm" | "rmdir" => remove(line, &client).await,
         "mkdir" | "setdir" | "updatedir" => make_directory(line, &client).await,
-        _ => write(line, &client, input).await,
+        _ => write(line, &client).await,
     }
 }
 
@@ -241,9 +240,9 @@ async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
 }
 
 /// Runs `set`, `mk` or `update`.
-async fn write(line: &Line, client: &Client, input: &mut impl Read) -> Result<(), Failure> {
+async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
     let path = path(key(line)?);
-    let form = format!("value={}{}", escape(&value(line, input)?, ""), ttl(line)?);
+    let form = format!("value={}{}", escape(&value(line)?, ""), ttl(line)?);
     let mut query = match line.command {
         "mk" if !line.is_on("in-order") => "prevExist=false".to_string(),
         "update" => "prevExist=true".to_string(),

@@ -18,7 +18,6 @@ mod watch;
 
 use std::ffi::OsString;
 use std::fmt::Display;
-use std::io::Read;
 
 use self::line::Action;
 use self::line::Line;
@@ -82,7 +81,7 @@ fn bad_args(text: &str) -> Failure {
 }
 
 /// Runs the program; the first argument is its name.
-pub fn run(args: &[OsString], input: &mut impl Read) -> Result<(), Failure> {
+pub fn run(args: &[OsString]) -> Result<(), Failure> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
         Ok(Action::Run(line)) => line,
@@ -97,10 +96,10 @@ pub fn run(args: &[OsString], input: &mut impl Read) -> Result<(), Failure> {
             return Err(say(Exit::Child(BAD_COMMAND), &text));
         }
     };
-    driver::block_on(dispatch(&line, input))
+    driver::block_on(dispatch(&line))
 }
 
-async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
+async fn dispatch(line: &Line) -> Result<(), Failure> {
     let (group, _) = line.command.split_once(' ').unwrap_or((line.command, ""));
     match group {
         "member" | "cluster-health" => members::run(line).await,
@@ -109,6 +108,6 @@ async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
         "backup" => Err(fail(
             "to save the data of this server, including its v2 keys, run 'ETCDCTL_API=3 etcdctl snapshot save FILE'",
         )),
-        _ => keys::run(line, input).await,
+        _ => keys::run(line).await,
     }
 }

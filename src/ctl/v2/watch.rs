@@ -65,9 +65,7 @@ impl<'a> Changes<'a> {
                 }
                 continue;
             }
-            let answer = serde_json::from_slice::<Answer>(&reply.body);
-            let mut answer = answer.map_err(|error| bad_args(&error.to_string()))?;
-            answer.index = reply.index;
+            let answer = Answer::of(&reply).map_err(|error| bad_args(&error.to_string()))?;
             self.next = answer.node.modified_index + 1;
             return Ok(answer);
         }
