@@ -253,7 +253,8 @@ const TABLE: &[Row] = &[
     ),
     Row(
         "is in use by another process",
-        "A server runs on this data already. Stop it first, or choose another --data-dir.",
+        "A server runs on this data already. Stop it first, or choose another --data-dir.\n\
+         To find its process:  lsof +D DIRECTORY",
     ),
     Row(
         "the flags describe member",

@@ -6,7 +6,7 @@
 //! | [`help`] | help and usage in the layout of etcd's tools |
 //! | [`examples`] | the examples in the help of `kv` |
 //! | [`render`] | output formats |
-//! | [`diagnostics`] | local diagnostics for a failure |
+//! | [`diagnostics`] | details of a failure |
 //! | [`failure`] | exit codes and error messages |
 //! | [`headers`] | debug output of request headers |
 //! | [`about`] | the `version`, `help` and `completion` commands |
@@ -41,7 +41,6 @@ use std::io;
 use std::io::Write;
 use std::process::ExitCode;
 
-use diagnostics::Diagnostics;
 use failure::Exit;
 use failure::Failure;
 use terminal::Colour;
@@ -64,11 +63,7 @@ pub fn print_error(voice: Voice, failure: &Failure) {
     };
     let mut text = format!("Error: {message}\n{}", failure.advice);
     if voice == Voice::Own {
-        let diagnostics = match failure.diagnostics == Diagnostics::default() {
-            true => diagnostics::of(message).unwrap_or_default(),
-            false => failure.diagnostics.clone(),
-        };
-        text.push_str(&advice::paragraph(message, &diagnostics));
+        text.push_str(&advice::paragraph(message, &failure.diagnostics));
         let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
         text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);
     }

@@ -207,7 +207,7 @@ fn timeouts_name_the_unreachable_members() {
 }
 
 #[test]
-fn port_in_use_error_names_the_other_process() {
+fn port_in_use_error_says_how_to_find_the_other_process() {
     let fixture = Fixture::new("taken");
     let server = Server::start(&fixture.server_dir(), &[]);
     let line = format!(
@@ -218,12 +218,7 @@ fn port_in_use_error_names_the_other_process() {
         url = server.client_url()
     );
     let shown = text(&run(&line, true));
-    let holder = format!(
-        "Port {} is used by process {}: ",
-        server.client_port(),
-        server.pid()
-    );
-    for part in ["address already in use", &holder, "--listen-client-urls"] {
+    for part in ["address already in use", "ss -ltnp", "--listen-client-urls"] {
         assert!(shown.contains(part), "no {part:?} in\n{shown}");
     }
 }

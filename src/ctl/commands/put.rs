@@ -19,7 +19,6 @@ use kv_api::json::Json;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_base::text::parse_duration;
-use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_cli::progress;
@@ -92,10 +91,9 @@ impl Put {
         let size = request.encoded_len() as u64;
         let response = client.kv().put(request).await;
         let response = response.map_err(|error| match error.is(ApiError::RequestTooLarge) {
-            true => Failure::from(error).with_diagnostics(Diagnostics::new(format!(
-                "This request has {}",
-                human_size(size)
-            ))),
+            true => {
+                Failure::from(error).with_hint(&format!("This request has {}", human_size(size)))
+            }
             false => error.into(),
         })?;
         context.print(&response)

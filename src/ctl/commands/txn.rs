@@ -33,7 +33,6 @@ use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
 use kv_api::json::Json;
 use kv_base::text::go;
-use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
 use kv_cli::help;
 use kv_cli::parse;
@@ -102,8 +101,7 @@ impl Txn {
         let written = written_keys(&request);
         let response = client.kv().txn(request).await;
         let response = response.map_err(|error| match error.is(ApiError::TooManyOps) {
-            true => Failure::from(error)
-                .with_diagnostics(Diagnostics::new(format!("This transaction has {most}"))),
+            true => Failure::from(error).with_hint(&format!("This transaction has {most}")),
             false => error.into(),
         })?;
         let printed = context.print(&response);
