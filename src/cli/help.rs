@@ -15,6 +15,7 @@ use crate::examples;
 use crate::failure::Failure;
 use crate::parse::Kind;
 use crate::parse::flags;
+use crate::parse::synopsis;
 use crate::terminal;
 use crate::terminal::Colour;
 use crate::terminal::Terminal;
@@ -236,12 +237,12 @@ fn usage_line(names: &[&str], command: &Command) -> String {
         return format!("{} [command]", names.join(" "));
     }
     let parents = names[..names.len() - 1].join(" ");
+    if parents.starts_with("kv ") {
+        let own = synopsis(command).replace(" [options]", "");
+        return format!("{parents} {own} [flags]");
+    }
     let own = command.clone().render_usage().to_string();
     let own = own.strip_prefix("Usage: ").unwrap_or(&own);
-    if parents.starts_with("kv ") {
-        let own = own.split(" (").next().unwrap_or_default();
-        return format!("{parents} {} [flags]", own.replace(" [options]", ""));
-    }
     // The usage line of `completion` has no `[flags]` suffix.
     let flags = if command.get_name() == about::COMPLETION {
         ""

@@ -75,11 +75,7 @@ impl<'a> Line<'a> {
                 line.extend((values[0] == "true").then(|| format!("--{name}").into()));
                 continue;
             }
-            for value in values {
-                let mut flag = OsString::from(format!("--{name}="));
-                flag.push(value);
-                line.push(flag);
-            }
+            line.extend(values.iter().map(|value| long_flag(name, value)));
         }
         line.push("--".into());
         // Cobra ignores positional arguments if the command takes none.
@@ -99,6 +95,11 @@ impl<'a> Line<'a> {
     pub fn command(&self) -> &Command {
         self.path[self.path.len() - 1]
     }
+}
+
+/// Returns the argument `--name=value`.
+pub fn long_flag(name: &str, value: &OsStr) -> OsString {
+    OsString::from_iter([format!("--{name}=").as_ref(), value])
 }
 
 /// The types a flag can have, as its help names them.
@@ -304,13 +305,11 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
         return Ok(());
     }
-    let usage = line.command().clone().render_usage().to_string();
-    // In a usage line, parentheses contain a remark, and another program's command line follows `[--]`. Neither counts
-    // as an argument.
-    let usage = usage.split(" (").next().unwrap_or_default();
+    let usage = synopsis(line.command());
+    // Another program's command line follows `[--]`, and does not count as arguments.
     let (usage, words) = match usage.split_once("[--]") {
         Some((own, _)) => (own, &line.words[..line.dash.unwrap_or(line.words.len())]),
-        None => (usage, &line.words[..]),
+        None => (&usage[..], &line.words[..]),
     };
     // If the command has no positional arguments, the placeholders in its usage line are values of flags.
     let positional = line.command().get_positionals().next();
@@ -339,9 +338,14 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
 
 /// Returns true if the line has fewer arguments than the usage line has in angle brackets.
 pub fn lacks_words(line: &Line<'_>) -> bool {
-    let usage = line.command().clone().render_usage().to_string();
-    let usage = usage.split(" (").next().unwrap_or_default();
-    line.words.len() < usage.matches('<').count()
+    line.words.len() < synopsis(line.command()).matches('<').count()
+}
+
+/// Returns a command's usage line without its label, and without a remark in parentheses.
+pub fn synopsis(command: &Command) -> String {
+    let usage = command.clone().render_usage().to_string();
+    let usage = usage.trim_start_matches("Usage: ");
+    usage.split(" (").next().unwrap_or_default().into()
 }
 
 /// Returns the placeholders in a usage line: `key` and `range_end` for `get [options] <key> [range_end]`.

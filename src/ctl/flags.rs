@@ -281,7 +281,7 @@ fn merge(
 ) -> Result<GivenFlags, Failure> {
     let mut merged: GivenFlags = typed.clone();
     merged.retain(|name, _| known.contains_key(name));
-    let mut variables = BTreeMap::new();
+    let mut variables = Vec::new();
     for (name, kind) in known {
         let variable = variable_name(name);
         if let Some(value) = env.get(&variable) {
@@ -289,7 +289,7 @@ fn merge(
                 if voice == Voice::Etcd {
                     return Err(conflict(&variable));
                 }
-                variables.insert(variable, ());
+                variables.push(variable);
                 continue;
             }
             if value.is_empty() {
@@ -304,11 +304,11 @@ fn merge(
                 }
             }
         }
-        variables.insert(variable, ());
+        variables.push(variable);
     }
     let unknown = env.iter().filter(|(name, _)| {
         name.starts_with("ETCDCTL_")
-            && !variables.contains_key(*name)
+            && !variables.contains(name)
             && !OTHER_VARIABLES.contains(&name.as_str())
     });
     for (name, value) in unknown {

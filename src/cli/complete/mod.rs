@@ -236,7 +236,7 @@ impl<'a> Cursor<'a> {
 
     /// Returns true if the command's last positional argument may be given more than once.
     fn repeats(&self) -> bool {
-        usage(self.command()).trim_end().ends_with("...")
+        parse::synopsis(self.command()).trim_end().ends_with("...")
     }
 
     /// Returns the candidates for the flag or placeholder `name`.
@@ -264,12 +264,8 @@ fn first_line(text: Option<&clap::builder::StyledStr>) -> String {
     text.lines().next().unwrap_or_default().to_string()
 }
 
-fn usage(command: &Command) -> String {
-    command.clone().render_usage().to_string()
-}
-
 fn arguments(command: &Command) -> Vec<String> {
-    parse::placeholders(&usage(command))
+    parse::placeholders(&parse::synopsis(command))
 }
 
 /// The files, or only the directories, whose path begins with `typed`.

@@ -24,6 +24,7 @@ use crate::input;
 use complete::Completer;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
+use kv_cli::parse;
 use kv_cli::parse::Line;
 
 const PROMPT: &str = "kv> ";
@@ -139,11 +140,9 @@ impl Commands {
         )
         .map_err(Failure::error)?;
         let flags = line.flags.iter().flat_map(|(name, values)| {
-            values.iter().map(move |value| {
-                let mut flag = OsString::from(format!("--{name}="));
-                flag.push(value);
-                flag
-            })
+            values
+                .iter()
+                .map(move |value| parse::long_flag(name, value))
         });
         Ok(Commands {
             program: std::env::current_exe().map_err(Failure::error)?,
