@@ -182,17 +182,17 @@ links: build
 # Copies the files of `make build`, and compiles nothing. KV can name another binary.
 install upgrade recording: KV ?= $(RELEASE)
 install:
-	DESTDIR="$(DESTDIR)" ./install.sh --prefix="$(PREFIX)" --binary="$(KV)"
+	DESTDIR="$(DESTDIR)" packaging/install.sh --files=. --prefix="$(PREFIX)" --binary="$(KV)"
 
 uninstall:
-	DESTDIR="$(DESTDIR)" ./install.sh --prefix="$(PREFIX)" --uninstall
+	DESTDIR="$(DESTDIR)" packaging/install.sh --prefix="$(PREFIX)" --uninstall
 
 # Builds a release in DIST. KV_amd64 and KV_arm64 can name binaries that are already built. See docs/releases.md.
 DIST    ?= target/dist
 ARCHS   ?= amd64 arm64
 FORMATS ?= tar deb rpm oci
 dist:
-	CARGO="$(CARGO)" .ci/release/dist.py $(foreach arch,$(ARCHS),$(arch)=$(KV_$(arch))) --out "$(DIST)" \
+	CARGO="$(CARGO)" packaging/release/dist.py $(foreach arch,$(ARCHS),$(arch)=$(KV_$(arch))) --out "$(DIST)" \
 		--formats $(FORMATS) $(if $(MAINTAINER),--maintainer "$(MAINTAINER)")
 
 # Verifies the checksums in DIST, and starts a server from each archive, package and image.
@@ -219,14 +219,14 @@ upgrade: $(if $(KV),,build)
 # pass: under QEMU, posix_spawn does not report a missing program.
 ARM = target/compile/aarch64-unknown-linux-gnu/release/kv
 emulate:
-	.ci/release/compile aarch64
+	packaging/release/compile aarch64
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc KV_BIN=$(CURDIR)/$(ARM) \
 		$(CARGO) test --target aarch64-unknown-linux-gnu --no-fail-fast -- --test-threads=2 $(ONLY)
 	GOLDEN_SETTLE=6 $(MAKE) --assume-old=build golden RELEASE=$(ARM) JOBS=2 EXCEPT=watch/exec_failure
 
 # Records docs/local.svg, the animation in the README. In its own network namespace, the default ports are free.
 recording: $(if $(KV),,build)
-	unshare -rn sh -c 'ip link set lo up && .ci/release/record.py "$(KV)" docs/local.svg'
+	unshare -rn sh -c 'ip link set lo up && packaging/release/record.py "$(KV)" docs/local.svg'
 
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
@@ -248,7 +248,7 @@ console: $(if $(KV),,build)
 	KV_BIN=$(abspath $(or $(KV),$(RELEASE))) KV_REAL_ETCD=$(ETCD_DIR) \
 		node --test-reporter=spec $(if $(ONLY),--test-name-pattern='$(ONLY)') tests/console/main.js
 
-# Renders the Helm chart, validates it against the Kubernetes schemas, and updates the rendered files in docs/deploy/.
+# Renders the Helm chart, validates it against the Kubernetes schemas, and updates the rendered files in packaging/.
 chart:
 	python3 -m venv target/chart
 	target/chart/bin/python -m pip install -q --disable-pip-version-check --no-deps -r tests/chart.txt

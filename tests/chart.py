@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Renders the chart and holds what comes out against the schemas of Kubernetes; needs what is in tests/chart.txt.
 
-Writes what is kept of that: docs/deploy/statefulset.yaml, the chart with its own values, and tests/golden/kubernetes.txt,
+Writes what is kept of that: packaging/statefulset.yaml, the chart with its own values, and tests/golden/kubernetes.txt,
 the fields that its objects may have, with which `cargo test` looks at it without a network.
 """
 
@@ -14,8 +14,8 @@ import kubernetes_validate
 import yaml
 
 ROOT = pathlib.Path(__file__).resolve().parent.parent
-CHART = ROOT / "docs/deploy/chart"
-PLAIN = ROOT / "docs/deploy/statefulset.yaml"
+CHART = ROOT / "packaging/chart"
+PLAIN = ROOT / "packaging/statefulset.yaml"
 FIELDS = ROOT / "tests/golden/kubernetes.txt"
 VERSIONS = ["1.25", "1.37"]
 HEAD = """\

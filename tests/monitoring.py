@@ -19,7 +19,7 @@ import time
 import urllib.parse
 import urllib.request
 
-DEPLOY = pathlib.Path(__file__).resolve().parent.parent / "docs/deploy"
+DEPLOY = pathlib.Path(__file__).resolve().parent.parent / "packaging"
 ALERTS = DEPLOY / "alerts.yaml"
 # In our alerts, a comment behind an expression says that its series is not always there.
 ALERT = re.compile(r"^ *expr: (.*?)(  #.*)?$", re.MULTILINE)

@@ -347,7 +347,7 @@ mod tests {
     /// in the cluster.
     #[test]
     fn the_dashboard_uses_only_existing_metrics() {
-        let board = include_str!("../../docs/deploy/grafana.json");
+        let board = include_str!("../../packaging/grafana.json");
         let text = text();
         let words = board.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let asked = words.filter(|word| {

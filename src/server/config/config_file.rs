@@ -581,7 +581,7 @@ discovery-config: {client: {max-request-bytes: 5}}
 
     #[test]
     fn the_example_starts_a_member() {
-        let typed = read(include_str!("../../../docs/deploy/kv.yaml")).expect("a good file");
+        let typed = read(include_str!("../../../packaging/kv.yaml")).expect("a good file");
         let config = Config::check(&typed).expect("a good configuration");
         assert_eq!(config.name, "kv-1");
         assert!(config.bootstrap_members(&|_| None).is_ok());

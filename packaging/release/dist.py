@@ -21,7 +21,12 @@ from archives import compress, file, tar
 ARCHITECTURES = {"amd64": ("x86_64", 62), "arm64": ("aarch64", 183)}
 # Each format, and the program that it needs.
 FORMATS = {"tar": None, "deb": "dpkg-deb", "rpm": "rpmbuild", "oci": None}
-DOCUMENTS = ["*.md", "LICENSE", "docs", ":!docs/performance/raw", ":!tests", ":!src"]
+INSTALLER = Path("packaging/install.sh")
+# The guides link to the unit, the chart and the dashboards in packaging/.
+DOCUMENTS = [
+    "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "docs", ":!docs/performance/raw",
+    "packaging/chart", ":(glob)packaging/*.yaml", "packaging/grafana.json", "packaging/kv.service",
+]
 
 
 def output(*command, input=None):
@@ -42,7 +47,7 @@ def release_notes(version, etcd_version):
 
 def compile_binary(cpu):
     """Returns the path of the binary, and the version of the glibc in it."""
-    subprocess.run([".ci/release/compile", cpu], check=True)
+    subprocess.run(["packaging/release/compile", cpu], check=True)
     macros = output(f"{cpu}-linux-gnu-gcc", "-E", "-P", "-include", "features.h", "-", input="__GLIBC__ __GLIBC_MINOR__")
     return Path(f"target/compile/{cpu}-unknown-linux-gnu/release/kv"), ".".join(macros.split()[-2:])
 
@@ -60,7 +65,7 @@ def build(options, out):
     version = tomllib.loads(Path("Cargo.toml").read_text())["package"]["version"]
     etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/release.rs").read_text())[1]
     (out / "RELEASE-NOTES.md").write_text(release_notes(version, etcd_version))
-    shutil.copy("install.sh", out)
+    shutil.copy(INSTALLER, out)
     # glibc's license requires that users can link kv again.
     source = ["git", "archive", "--format=tar.gz", f"--prefix=kv-{version}/", "HEAD"]
     output(*source, f"--output={out}/kv-{version}-source.tar.gz")
@@ -80,7 +85,7 @@ def build(options, out):
 
         if "tar" in options.formats:
             entries = {path: file(content) for path, content in (documents | tracked("man/*.1", "completions")).items()}
-            entries |= {"kv": file(binary, 0o755), "install.sh": file(Path("install.sh").read_bytes(), 0o755)}
+            entries |= {"kv": file(binary, 0o755), "install.sh": file(INSTALLER.read_bytes(), 0o755)}
             (out / f"{name}.tar.gz").write_bytes(compress(tar({f"{name}/{key}": entries[key] for key in entries})))
         for kind, package, machine in [("deb", packages.deb, architecture), ("rpm", packages.rpm, cpu)]:
             if kind in options.formats:

@@ -18,6 +18,7 @@ Flags:
   --prefix=DIR     Where to install [default: /usr/local for root, or ~/.local]
   --sha256=HEX     Checksum of the archive, instead of SHA256SUMS
   --binary=FILE    Install this binary, for example your own build
+  --files=DIR      Take man/ and completions/ from DIR, such as the source code
   --no-etcd-names  Do not link etcd, etcdctl, etcdutl and benchmark to kv.
                    This is automatic if one of those programs is installed.
 
@@ -177,12 +178,13 @@ uninstall_all() {
 
 main() {
     if [ "$(id -u)" = 0 ]; then prefix=/usr/local; else prefix=$HOME/.local; fi
-    action=install_all source='' sha256='' binary='' links=yes version='' new=''
+    action=install_all source='' sha256='' binary='' links=yes version='' new='' files=$(dirname "$0")
     for argument; do
         case $argument in
         --prefix=?*) prefix=${argument#*=} ;;
         --sha256=?*) sha256=${argument#*=} ;;
         --binary=?*) binary=${argument#*=} ;;
+        --files=?*) files=${argument#*=} ;;
         --no-etcd-names) links=no ;;
         --uninstall) action=uninstall_all ;;
         -h | --help) usage && exit ;;
@@ -202,7 +204,7 @@ main() {
     esac
 
     umask 022
-    root=${DESTDIR:-}${prefix%/} files=$(dirname "$0") scratch=$(mktemp -d)
+    root=${DESTDIR:-}${prefix%/} scratch=$(mktemp -d)
     trap 'rm -rf "$scratch" ${new:+"$new"}' EXIT
     trap 'exit 1' HUP INT TERM
     [ -z "$source" ] || unpack "$source"

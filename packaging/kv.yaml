@@ -1,4 +1,4 @@
-# /etc/kv/kv.yaml for docs/deploy/kv.service: the first of three members. Every flag of `kv server --help` can be set
+# /etc/kv/kv.yaml for packaging/kv.service: the first of three members. Every flag of `kv server --help` can be set
 # here, without its dashes. Durations are in nanoseconds, as in etcd.
 name: kv-1
 data-dir: /var/lib/kv/data

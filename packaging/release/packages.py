@@ -117,12 +117,12 @@ def files(root):
 
 def stage(root, binary, documents):
     """Creates the files of a package under `root`."""
-    install = ["env", f"DESTDIR={root}", "./install.sh", "--prefix=/usr", "--no-etcd-names", f"--binary={binary}"]
-    subprocess.run(install, check=True, stdout=subprocess.DEVNULL)
+    flags = ["--files=.", "--prefix=/usr", "--no-etcd-names", f"--binary={binary}"]
+    subprocess.run(["env", f"DESTDIR={root}", "packaging/install.sh", *flags], check=True, stdout=subprocess.DEVNULL)
     page = root / "usr/share/man/man1/kv.1"
     write(page.with_name("kv.1.gz"), gzip.compress(page.read_bytes(), mtime=0))
     page.unlink()
-    write(root / "usr/lib/systemd/system/kv.service", Path("docs/deploy/kv.service").read_bytes())
+    write(root / "usr/lib/systemd/system/kv.service", Path("packaging/kv.service").read_bytes())
     write(root / CONFIG[1:], Path(__file__).with_name("kv.yaml").read_bytes())
     for name, content in documents.items():
         write(root / "usr/share/doc/kv" / name, content)
