@@ -24,7 +24,7 @@ FORMATS = {"tar": None, "deb": "dpkg-deb", "rpm": "rpmbuild", "oci": None}
 INSTALLER = Path("packaging/install.sh")
 # The guides link to the unit, the chart and the dashboards in packaging/.
 DOCUMENTS = [
-    "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE", "docs", ":!docs/performance/raw",
+    "README.md", "CHANGELOG.md", "LICENSE", "docs", ":!docs/performance/raw",
     "packaging/chart", ":(glob)packaging/*.yaml", "packaging/grafana.json", "packaging/kv.service",
 ]
 
@@ -81,7 +81,7 @@ def build(options, out):
         (out / f"{name}.cdx.json").write_bytes(sbom.document(version, libraries))
         licenses = tracked("LICENSE") | {"THIRD-PARTY-LICENSES": sbom.licenses(crates, libraries)}
         documents = tracked(*DOCUMENTS) | licenses
-        documents["SECURITY.md"] += f"\n## Maintainer of this release\n\n{options.maintainer}\n".encode()
+        documents["docs/SECURITY.md"] += f"\n## Maintainer of this release\n\n{options.maintainer}\n".encode()
 
         if "tar" in options.formats:
             entries = {path: file(content) for path, content in (documents | tracked("man/*.1", "completions")).items()}
