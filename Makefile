@@ -17,7 +17,7 @@ build:
 	$(CARGO) build --release
 
 test:
-	tests/tools.sh
+	tests/harness/tools.sh
 	$(CARGO) test --no-fail-fast
 
 # Starts one member, with its data in ./default.etcd.
@@ -29,30 +29,30 @@ run: build
 # Benchmarks kv against a real etcd: ETCD=path [BENCHMARK=path] [PAIRS=5] [QUICK=1] [ONLY=S1,S4] [ENGINE=redb]
 # [KEYS=1000000].
 bench: build
-	python3 tests/bench/suite.py run $(BENCH)
+	python3 tests/perf/suite.py run $(BENCH)
 
 bench-growth: build
-	python3 tests/bench/suite.py run --growth $(BENCH)
+	python3 tests/perf/suite.py run --growth $(BENCH)
 
 # Expensive requests against three members, while another client writes: [ETCD=path] [ONLY=delete,compare].
 bench-stalls: build
-	cd tests/bench && python3 stalls.py --kv $(CURDIR)/$(RELEASE) --out $(CURDIR)/target
+	cd tests/perf && python3 stalls.py --kv $(CURDIR)/$(RELEASE) --out $(CURDIR)/target
 
 bench-engines: build
-	python3 tests/bench/suite.py run --engines $(BENCH)
+	python3 tests/perf/suite.py run --engines $(BENCH)
 
 # Benchmarks our proxy and etcd's alternately, in front of the same member: ETCD=path. Needs h2load.
 bench-proxy: build
-	cd tests/bench && python3 proxies.py --kv $(CURDIR)/$(RELEASE) --etcd $(ETCD) --out $(CURDIR)/target
+	cd tests/perf && python3 proxies.py --kv $(CURDIR)/$(RELEASE) --etcd $(ETCD) --out $(CURDIR)/target
 
 # Writes docs/performance.md from RESULTS, the results.json of one or more runs. The default is the committed results.
 bench-report:
-	python3 tests/bench/suite.py report $${RESULTS:-docs/performance/raw/*.json}
+	python3 tests/perf/suite.py report $${RESULTS:-docs/performance/raw/*.json}
 
 # Checks that log syncs, memory, instructions and allocations have not grown. No check depends on timing.
 guards: build
-	cd tests/bench && python3 -m unittest -q test_suite
-	python3 tests/bench/guards.py $(RELEASE)
+	cd tests/perf && python3 -m unittest -q test_suite
+	python3 tests/perf/guards.py $(RELEASE)
 
 # For each engine: 200 kills and 200 power cuts of a server under load, and 200 power cuts at the steps of a commit.
 crash: build
@@ -120,25 +120,25 @@ lint: format
 deny:
 	$(CARGO) deny check $(CHECKS)
 
-# Compares our output with transcripts recorded from the real etcd. Skips the scenarios in tests/left-out.txt.
+# Compares our output with transcripts recorded from the real etcd. Skips the scenarios in tests/compat/left-out.txt.
 golden golden-proxy: JOBS = 8
 golden: build links
-	python3 tests/compat/golden/replay.py -j $(JOBS) \
+	python3 tests/compat/transcripts/replay.py -j $(JOBS) \
 		--etcd "$(CURDIR)/target/links/etcd" --etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
-		$(SCENARIOS:%=--only '%') $(EXCEPT:%=--skip '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
+		$(SCENARIOS:%=--only '%') $(EXCEPT:%=--skip '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/compat/left-out.txt)
 
-# Runs etcd's own Go client against clusters of one to five members. Skips the tests in tests/left-out.txt.
+# Runs etcd's own Go client against clusters of one to five members. Skips the tests in tests/compat/left-out.txt.
 conformance: export KV_SERVER = $(CURDIR)/$(RELEASE) server
 conformance: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance: build links
-	cd tests/compat/conformance && go test -count=1 -parallel $(JOBS) ./kv ./watch ./lease ./maintenance ./cluster ./auth ./tls ./gateway ./concurrency \
-		-skip "$$(awk '$$1 == "conformance" { print "^" $$2 "$$" }' $(CURDIR)/tests/left-out.txt | paste -sd '|')"
+	cd tests/compat/go-client && go test -count=1 -parallel $(JOBS) ./kv ./watch ./lease ./maintenance ./cluster ./auth ./tls ./gateway ./concurrency \
+		-skip "$$(awk '$$1 == "conformance" { print "^" $$2 "$$" }' $(CURDIR)/tests/compat/left-out.txt | paste -sd '|')"
 
 # Runs real Kubernetes API servers with OBJECTS=3000 objects on three members, while members are killed and replaced.
 # The first run compiles Kubernetes, which takes half an hour of CPU time.
 kubernetes: links
 	mkdir -p target/kubernetes
-	cd tests/kubernetes && go build -ldflags '-X k8s.io/component-base/version.gitVersion=v1.37.3' \
+	cd tests/compat/kubernetes && go build -ldflags '-X k8s.io/component-base/version.gitVersion=v1.37.3' \
 		-o $(CURDIR)/target/kubernetes/ . k8s.io/kubernetes/cmd/kube-apiserver
 	target/kubernetes/kubernetes -etcd $(CURDIR)/target/links/etcd -apiserver target/kubernetes/kube-apiserver \
 		-objects $${OBJECTS:-3000}
@@ -146,31 +146,31 @@ kubernetes: links
 # Moves data between kv and the real etcd 3.4 to 3.7, and runs kv's tools against it. KEYS=20000 and MEGABYTES=80 set
 # the size, KILLS=6 how often an import is killed, and DAMAGED=200 the number of damaged files. The first run builds etcd
 # with Go, which takes several minutes, unless REAL_ETCD names a directory that has the programs: see
-# tests/migration/build.sh. If KUBE_APISERVER names that program, it is moved there and back with OBJECTS=10000.
+# tests/compat/migration/build.sh. If KUBE_APISERVER names that program, it is moved there and back with OBJECTS=10000.
 REAL_ETCD ?= target/etcd
 migration: export KV_BIN = $(abspath $(RELEASE))
 migration: export KV_REAL_ETCD = $(abspath $(REAL_ETCD))
 migration: build
-	tests/migration/build.sh $(REAL_ETCD)
+	tests/compat/migration/build.sh $(REAL_ETCD)
 	$(CARGO) test --test it -- --ignored real_etcd --nocapture --test-threads=1
 	$(CARGO) test --test it etcd_import
-	python3 -m unittest discover -v tests/migration
+	python3 -m unittest discover -v tests/compat/migration
 
 # Replays the transcripts about keys, watches, leases and users, with a proxy in front of each member.
 THROUGH = kv txn watch lease lock_elect auth_user_role formats
 golden-proxy: build links
-	python3 tests/compat/golden/replay.py -j $(JOBS) $(THROUGH:%=--only '%/*') \
-		--etcd "python3 $(CURDIR)/tests/behind_proxy.py $(CURDIR)/$(RELEASE)" \
+	python3 tests/compat/transcripts/replay.py -j $(JOBS) $(THROUGH:%=--only '%/*') \
+		--etcd "python3 $(CURDIR)/tests/compat/behind_proxy.py $(CURDIR)/$(RELEASE)" \
 		--etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
-		$$(awk '$$1 == "golden-proxy" { print "--skip " $$2 }' tests/left-out.txt)
+		$$(awk '$$1 == "golden-proxy" { print "--skip " $$2 }' tests/compat/left-out.txt)
 
 # Runs the conformance tests with a proxy in front of each member. SHORT=1 skips slow packages that hardly test proxies.
-conformance-proxy: export KV_SERVER = python3 $(CURDIR)/tests/behind_proxy.py $(CURDIR)/$(RELEASE)
+conformance-proxy: export KV_SERVER = python3 $(CURDIR)/tests/compat/behind_proxy.py $(CURDIR)/$(RELEASE)
 conformance-proxy: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance-proxy: build links
-	cd tests/compat/conformance && go test -count=1 -parallel $$((2 * $(JOBS))) ./kv ./lease ./auth ./concurrency \
+	cd tests/compat/go-client && go test -count=1 -parallel $$((2 * $(JOBS))) ./kv ./lease ./auth ./concurrency \
 		$(if $(SHORT),,./watch ./maintenance ./cluster ./gateway ./tls) \
-		-skip "$$(awk '$$1 == "conformance" || $$1 == "proxy" { print "^" $$2 "$$" }' $(CURDIR)/tests/left-out.txt | paste -sd '|')"
+		-skip "$$(awk '$$1 == "conformance" || $$1 == "proxy" { print "^" $$2 "$$" }' $(CURDIR)/tests/compat/left-out.txt | paste -sd '|')"
 
 .PHONY: links
 links: build
@@ -197,7 +197,7 @@ dist:
 
 # Verifies the checksums in DIST, and starts a server from each archive, package and image.
 dist-check:
-	python3 tests/release.py "$(DIST)"
+	python3 tests/packaging/release.py "$(DIST)"
 
 # Writes the container image for this machine to target/image and starts it once; no daemon is needed.
 image: NATIVE = $(if $(filter aarch64-%,$(TARGET)),arm64,amd64)
@@ -211,7 +211,7 @@ upgrade: $(if $(KV),,build)
 	@test -n "$(PREVIOUS)" || { echo "there is no earlier release; set PREVIOUS to a binary or a commit" >&2; exit 1; }
 	test -f "$(PREVIOUS)" || { rm -rf target/previous && mkdir -p target/previous \
 		&& git archive "$(PREVIOUS)" | tar -x -C target/previous && $(MAKE) -C target/previous build; }
-	python3 tests/upgrade.py "$(or $(wildcard $(PREVIOUS)),target/previous/$(RELEASE))" "$(KV)"
+	python3 tests/cluster/upgrade.py "$(or $(wildcard $(PREVIOUS)),target/previous/$(RELEASE))" "$(KV)"
 
 # Runs the short tests and the golden transcripts for 64-bit ARM on another machine. The kernel must start ARM programs
 # with QEMU; on Debian, install qemu-user-static. ONLY="wal:: mvcc::" selects tests, and SCENARIOS='kv/*' transcripts.
@@ -230,12 +230,12 @@ recording: $(if $(KV),,build)
 
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
-	python3 tests/clients/run.py $(RELEASE) target/clients
+	python3 tests/compat/clients/run.py $(RELEASE) target/clients
 
 # Runs the same programs with a proxy in front of the member.
 clients-proxy: export KV_PROGRAM = $(CURDIR)/$(RELEASE)
 clients-proxy: build
-	python3 tests/clients/run.py tests/clients/behind_proxy.sh target/clients
+	python3 tests/compat/clients/run.py tests/compat/clients/behind_proxy.sh target/clients
 
 # Tests the web console in Chromium, which must be in PATH. KV can name a binary that is already built. If REAL_ETCD is
 # given, the tests also run against etcd 3.4 to 3.7: see `make migration`. ONLY='phone|keyboard' selects tests by name,
@@ -243,7 +243,7 @@ clients-proxy: build
 .PHONY: console
 console: ETCD_DIR = $(if $(filter file,$(origin REAL_ETCD)),,$(abspath $(REAL_ETCD)))
 console: $(if $(KV),,build)
-	$(if $(ETCD_DIR),tests/migration/build.sh $(ETCD_DIR))
+	$(if $(ETCD_DIR),tests/compat/migration/build.sh $(ETCD_DIR))
 	cd tests/console && npm ci --ignore-scripts --no-audit --no-fund
 	KV_BIN=$(abspath $(or $(KV),$(RELEASE))) KV_REAL_ETCD=$(ETCD_DIR) \
 		node --test-reporter=spec $(if $(ONLY),--test-name-pattern='$(ONLY)') tests/console/main.js
@@ -251,12 +251,12 @@ console: $(if $(KV),,build)
 # Renders the Helm chart, validates it against the Kubernetes schemas, and updates the rendered files in packaging/.
 chart:
 	python3 -m venv target/chart
-	target/chart/bin/python -m pip install -q --disable-pip-version-check --no-deps -r tests/chart.txt
-	target/chart/bin/python tests/chart.py
+	target/chart/bin/python -m pip install -q --disable-pip-version-check --no-deps -r tests/packaging/chart.txt
+	target/chart/bin/python tests/packaging/chart.py
 
 # Checks that the series used by dashboards and alerts exist: those in the JSON FILES, or our own. Needs Prometheus.
 monitoring: build
-	python3 tests/monitoring.py $(RELEASE) $(FILES)
+	python3 tests/packaging/monitoring.py $(RELEASE) $(FILES)
 
 # Regenerates completions/ and man/, which tests compare with the program. KV can name a binary that is already built.
 completions man: KV ?= $(RELEASE)
