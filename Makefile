@@ -217,7 +217,7 @@ upgrade: $(if $(KV),,build)
 # with QEMU; on Debian, install qemu-user-static. ONLY="wal:: mvcc::" selects tests, and SCENARIOS='kv/*' transcripts.
 # Emulated programs start slowly, so the transcripts pause longer, and need an idle machine. watch/exec_failure cannot
 # pass: under QEMU, posix_spawn does not report a missing program.
-ARM = target/compile/aarch64-unknown-linux-gnu/release/kv
+ARM = target/compile/aarch64-unknown-linux-gnu/dist/kv
 emulate:
 	packaging/release/compile aarch64
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc KV_BIN=$(CURDIR)/$(ARM) \

@@ -49,7 +49,7 @@ def compile_binary(cpu):
     """Returns the path of the binary, and the version of the glibc in it."""
     subprocess.run(["packaging/release/compile", cpu], check=True)
     macros = output(f"{cpu}-linux-gnu-gcc", "-E", "-P", "-include", "features.h", "-", input="__GLIBC__ __GLIBC_MINOR__")
-    return Path(f"target/compile/{cpu}-unknown-linux-gnu/release/kv"), ".".join(macros.split()[-2:])
+    return Path(f"target/compile/{cpu}-unknown-linux-gnu/dist/kv"), ".".join(macros.split()[-2:])
 
 
 def read_binary(path, architecture, title):
@@ -62,8 +62,8 @@ def read_binary(path, architecture, title):
 
 
 def build(options, out):
-    version = tomllib.loads(Path("Cargo.toml").read_text())["package"]["version"]
-    etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/release.rs").read_text())[1]
+    version = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["package"]["version"]
+    etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/base/release.rs").read_text())[1]
     (out / "RELEASE-NOTES.md").write_text(release_notes(version, etcd_version))
     shutil.copy(INSTALLER, out)
     # glibc's license requires that users can link kv again.

@@ -37,8 +37,8 @@ def cargo(*words):
 
 
 def crates(target):
-    """Returns the metadata of the linked crates. Unlike Cargo.lock, this omits tests, macros and build scripts."""
-    tree = cargo("tree", "--edges=normal,no-proc-macro", "--prefix=none", f"--target={target}")
+    """Returns the metadata of the linked third-party crates. Unlike Cargo.lock, this omits tests, macros and build scripts."""
+    tree = cargo("tree", "--package=kv", "--edges=normal,no-proc-macro", "--prefix=none", f"--target={target}")
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
     packages = json.loads(cargo("metadata", "--format-version=1", f"--filter-platform={target}"))["packages"]
     found = [crate for crate in packages if crate["source"] and (crate["name"], crate["version"]) in linked]
