@@ -11,12 +11,14 @@ import re
 import select
 import signal
 import struct
-import subprocess
 import sys
 import tempfile
 import termios
 import time
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/harness"))
+from launcher import launch
 
 COLUMNS = 80
 # Each command, and the seconds that the viewer gets to read its output.
@@ -101,7 +103,7 @@ def record(directory, environment):
         if export := re.fullmatch(r"export (\w+)=(.*)", command):
             environment[export[1]] = export[2]
         streams = dict.fromkeys(["stdin", "stdout", "stderr"], terminal.slave)
-        return subprocess.Popen(["bash", "-c", command], cwd=directory, env=environment, **streams)
+        return launch(["bash", "-c", command], cwd=directory, env=environment, **streams)
 
     up = start(cluster, "kv local up")
     try:

@@ -19,6 +19,9 @@ import time
 import urllib.parse
 import urllib.request
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "harness"))
+from launcher import ISOLATED, launch, run
+
 DEPLOY = pathlib.Path(__file__).resolve().parents[2] / "packaging"
 ALERTS = DEPLOY / "alerts.yaml"
 # In our alerts, a comment behind an expression says that its series is not always there.
@@ -64,7 +67,7 @@ def use(kv):
         call("put", "a", str(number))
     call("get", "a")
     call("get", "a", "--rev=999999")
-    lease = subprocess.run([kv, "lease", "grant", "1"], capture_output=True, text=True, check=True).stdout.split()[1]
+    lease = run(kv, "lease", "grant", "1").split()[1]
     call("put", "b", "c", f"--lease={lease}")
 
 
@@ -75,8 +78,7 @@ def check(kv, files):
     started = []
 
     def start(*words):
-        with open(f"{len(started)}.log", "w") as log:
-            started.append(subprocess.Popen(words, stdout=log, stderr=log))
+        started.append(launch(words, f"{len(started)}.log"))
 
     start(kv, "local", "up", "--members", "3", "--", "--metrics=extensive")
     start("prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series")
@@ -120,9 +122,8 @@ def check(kv, files):
 if __name__ == "__main__":
     program, *rest = sys.argv[1:]
     if os.environ.get("KV_INSIDE"):
-        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+        run("ip", "link", "set", "lo", "up")
         check(program, rest)
     words = [str(pathlib.Path(word).resolve()) for word in [__file__, program, *(rest or [DEPLOY / "grafana.json", ALERTS])]]
     inside = os.environ | {"KV_INSIDE": "1"}
-    shell = ["unshare", "-rn", "--pid", "--fork", "--kill-child", "--mount-proc", "python3", *words]
-    sys.exit(subprocess.run(shell, env=inside, check=False).returncode)
+    sys.exit(subprocess.run([*ISOLATED, "python3", *words], env=inside, check=False).returncode)

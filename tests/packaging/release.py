@@ -10,46 +10,36 @@ import io
 import json
 import platform
 import shutil
-import socket
 import subprocess
 import sys
 import tarfile
 import tempfile
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+from launcher import Member, run
+
 NATIVE = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
 PATH = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 
 
-def run(*command, **options):
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=120, **options).stdout
-
-
-def free_urls():
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        return [f"http://127.0.0.1:{held.getsockname()[1]}" for held in (first, second)]
-
-
-def check_server(server_command, client_command):
+def check_server(root, server_command, client_command, data=None):
     """Starts a server with the flags from etcd's documentation, and writes and reads a key."""
-    client, peer = free_urls()
-    flags = {
-        "name": "s1", "listen-client-urls": client, "advertise-client-urls": client,
-        "listen-peer-urls": peer, "initial-advertise-peer-urls": peer, "initial-cluster": f"s1={peer}",
-        "initial-cluster-token": "tkn", "initial-cluster-state": "new", "log-level": "info",
-    }
-    words = [word for name, value in flags.items() for word in (f"--{name}", value)]
-    server = subprocess.Popen([*server_command, *words], env=PATH, stderr=subprocess.PIPE)
+    member = Member(root, "s1")
+    member.data = data or member.data
+    flags = [
+        "--initial-cluster", f"s1={member.peer_url}", "--initial-cluster-token", "tkn",
+        "--initial-cluster-state", "new", "--log-level", "info",
+    ]
     try:
-        if not any(b"ready to serve client requests" in line for line in server.stderr):
-            sys.exit(f"the server exited with {server.wait()}")
-        ctl = [*client_command, "--endpoints", client]
+        member.spawn(server_command, flags, env=PATH)
+        member.wait_until(lambda: "ready to serve client requests" in member.log.read_text())
+        ctl = [*client_command, "--endpoints", member.url]
         assert run(*ctl, "put", "foo", "bar", env=PATH) == "OK\n"
         assert run(*ctl, "get", "foo", env=PATH) == "foo\nbar\n"
         assert run(*ctl, "endpoint", "health", "-w", "json", env=PATH).startswith('[{"endpoint"')
     finally:
-        server.kill()
-        server.wait()
+        member.close()
 
 
 def check_licenses(directory):
@@ -61,7 +51,7 @@ def check_archive(path, root):
     run("tar", "-xzf", path, "--strip-components=1", "--wildcards", "*/THIRD-PARTY-LICENSES", cwd=root)
     check_licenses(root)
     run("sh", path.with_name("install.sh"), f"--prefix={root}", path)
-    check_server([root / "bin/kv", "server", f"--data-dir={root}/data"], [root / "bin/kv", "ctl"])
+    check_server(root, [root / "bin/kv", "server"], [root / "bin/kv", "ctl"])
 
 
 def check_package(root):
@@ -69,7 +59,7 @@ def check_package(root):
     for path in ["usr/lib/systemd/system/kv.service", "etc/kv/kv.yaml", "usr/share/man/man1/kv.1.gz"]:
         assert (root / path).is_file(), path
     check_licenses(root / "usr/share/doc/kv")
-    check_server([root / "usr/bin/kv", "server", f"--data-dir={root}/data"], [root / "usr/bin/kv", "ctl"])
+    check_server(root, [root / "usr/bin/kv", "server"], [root / "usr/bin/kv", "ctl"])
 
 
 def check_deb(path, root):
@@ -103,7 +93,7 @@ def check_image(path, root):
     check_licenses(root / "usr/share/doc/kv")
     # In its own process namespace, the server has PID 1, as in a container.
     inside = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "chroot", root]
-    check_server([*inside, *config["config"]["Cmd"], "--data-dir", "/etcd-data"], [*inside, "/usr/local/bin/etcdctl"])
+    check_server(root, [*inside, *config["config"]["Cmd"]], [*inside, "/usr/local/bin/etcdctl"], data="/etcd-data")
 
 
 def main(dist):

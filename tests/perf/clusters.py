@@ -24,10 +24,10 @@ class Cluster(Settling):
 
     def __init__(self, spec, directory, size, pin=False):
         self.directory = Path(directory)
-        self.members = [Server(spec, self.directory / f"m{number}", pin) for number in range(1, size + 1)]
-        peers = [f"m{number}=http://127.0.0.1:{it.peer_port}" for number, it in enumerate(self.members, 1)]
-        for number, member in enumerate(self.members, 1):
-            member.extra = [f"--name=m{number}", f"--initial-cluster={','.join(peers)}"]
+        names = [f"m{number}" for number in range(1, size + 1)]
+        self.members = [Server(spec, self.directory / name, pin, name=name) for name in names]
+        for member in self.members:
+            member.cluster = self.members
         self.asked = self.members
 
     def start(self):

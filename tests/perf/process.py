@@ -1,4 +1,4 @@
-"""Starts and stops servers and tools, and reads their resource usage from the kernel."""
+"""The servers and proxies that are measured, and their resource usage as the kernel reports it."""
 
 import contextlib
 import os
@@ -7,14 +7,17 @@ import re
 import resource
 import shutil
 import signal
-import socket
 import statistics
 import subprocess
+import sys
 import time
 import urllib.request
 from pathlib import Path
 
 import wire
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "harness"))
+from launcher import Member, initial_cluster, launch, log_tail
 
 NOT_A_DISK = {"tmpfs", "ramfs", "devtmpfs", "overlay", "squashfs"}
 READY_WITHIN = 300
@@ -25,14 +28,6 @@ FLAGS = ["--quota-backend-bytes=8589934592", "--snapshot-count=10000", "--log-le
 
 class Failed(Exception):
     """A scenario could not be carried out."""
-
-
-def free_ports(count):
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [held.getsockname()[1] for held in sockets]
-    for held in sockets:
-        held.close()
-    return ports
 
 
 # The machine ---------------------------------------------------------------------------------------------
@@ -126,51 +121,39 @@ class Settling:
                 return
 
 
-class Server(Settling):
+class Server(Member, Settling):
     """A running server with data of its own."""
 
-    def __init__(self, spec, directory, pin=False, flags=()):
+    def __init__(self, spec, directory, pin=False, flags=(), name="default"):
         self.spec, self.directory, self.pin = spec, Path(directory), pin
+        super().__init__(self.directory, name)
+        self.data = self.directory / "data"
         self.extra = list(flags)
-        self.client_port, self.peer_port = free_ports(2)
-        self.process = None
+        # The members of its cluster, including itself.
+        self.cluster = [self]
         # Where the tools go, if not to the plain address.
         self.address = None
         self.directory.mkdir(parents=True, exist_ok=True)
 
     def command(self):
-        client, peer = (f"http://127.0.0.1:{port}" for port in (self.client_port, self.peer_port))
-        return [
-            *(["taskset", "-c", "0"] if self.pin else []),
-            *self.spec.words,
-            f"--data-dir={self.directory / 'data'}",
-            f"--listen-client-urls={client}",
-            f"--advertise-client-urls={client}",
-            f"--listen-peer-urls={peer}",
-            f"--initial-advertise-peer-urls={peer}",
-            f"--initial-cluster=default={peer}",
-            *FLAGS,
-            *self.extra,
-        ]
+        return [*(["taskset", "-c", "0"] if self.pin else []), *self.spec.words]
 
     def start(self):
         """Starts the process; returns the seconds from exec until it serves."""
         return self.wait(self.launch())
 
     def launch(self):
-        log = open(self.directory / "server.log", "ab")
         begun = time.perf_counter()
-        self.process = subprocess.Popen(self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        log.close()
+        self.spawn(self.command(), [initial_cluster(self.cluster), *FLAGS, *self.extra])
         return begun
 
     def wait(self, begun):
         """Waits until it says it is ready and a linearizable get succeeds; returns the seconds since `begun`."""
         while True:
             if self.process.poll() is not None:
-                raise Failed(f"{self.spec.name} ended with {self.process.returncode}: {self.log_tail()}")
+                raise Failed(f"{self.spec.name} ended with {self.process.returncode}: {log_tail(self.log)}")
             if time.perf_counter() - begun > READY_WITHIN:
-                raise Failed(f"{self.spec.name} is not ready after {READY_WITHIN} s: {self.log_tail()}")
+                raise Failed(f"{self.spec.name} is not ready after {READY_WITHIN} s: {log_tail(self.log)}")
             try:
                 channel = wire.Channel(self.client_port, timeout=10)
                 channel.call(wire.KV + "Range", wire.get(b"ready"))
@@ -184,10 +167,6 @@ class Server(Settling):
         with urllib.request.urlopen(f"http://127.0.0.1:{self.client_port}{path}", timeout=10) as answer:
             return answer.read()
 
-    def log_tail(self):
-        lines = (self.directory / "server.log").read_text(errors="replace").strip().splitlines()
-        return "\n".join(lines[-5:])
-
     @property
     def pid(self):
         return self.process.pid
@@ -199,20 +178,14 @@ class Server(Settling):
     def channel(self, timeout=120):
         return wire.Channel(self.client_port, timeout=timeout)
 
-    def kill(self):
-        if self.process and self.process.poll() is None:
-            self.process.kill()
-        if self.process:
-            self.process.wait()
-
     def remove(self):
-        self.kill()
+        self.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def forget_cached_pages(self):
         """Asks the kernel to drop the data's pages, so that the next start reads the disk."""
         os.sync()
-        for path in (self.directory / "data").rglob("*"):
+        for path in self.data.rglob("*"):
             if path.is_file():
                 with open(path, "rb") as file:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -252,8 +225,30 @@ class Server(Settling):
         return self.metric("etcd_disk_wal_fsync_duration_seconds_count")
 
     def disk_bytes(self):
-        files = (path.stat() for path in (self.directory / "data").rglob("*") if path.is_file())
+        files = (path.stat() for path in self.data.rglob("*") if path.is_file())
         return sum(file.st_blocks * 512 for file in files)
+
+
+class Proxy(Settling):
+    """A proxy before a member. It looks like a server to the tools."""
+
+    def __init__(self, name, words, member):
+        self.name, self.directory, self.address = name, member.directory, None
+        self.client_port = member.ports.take()
+        log = self.directory / f"{name}.log"
+        self.process = launch([*words, f"--listen-addr={self.endpoint}", f"--endpoints={member.endpoint}"], log)
+        deadline = time.perf_counter() + 30
+        while True:
+            try:
+                self.channel().call(wire.KV + "Range", wire.get(b"ready"))
+                return
+            except (OSError, wire.Refused):
+                if time.perf_counter() > deadline:
+                    raise Failed(f"{name} is not ready: {log_tail(log)}") from None
+                time.sleep(0.01)
+
+    pid, cpu, memory = Server.pid, Server.cpu, Server.memory
+    endpoint, channel, kill = Server.endpoint, Server.channel, Server.kill
 
 
 class Usage:

@@ -10,7 +10,6 @@ import argparse
 import resource
 import shutil
 import statistics
-import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -18,38 +17,14 @@ from pathlib import Path
 import process
 import wire
 from process import Failed
+from process import Proxy
 from process import Server
-from process import Settling
 from process import Spec
 from suite import RELEASE
 from tools import Tools
 
 WATCH = "/etcdserverpb.Watch/Watch"
 TXN_READ = wire.field(2, wire.field(1, wire.get(b"a")))
-
-
-class Proxy(Settling):
-    """A proxy before a member. It looks like a server to the tools."""
-
-    def __init__(self, name, words, member):
-        self.name, self.directory = name, member.directory
-        self.client_port = process.free_ports(1)[0]
-        flags = [f"--listen-addr={self.endpoint}", f"--endpoints={member.endpoint}"]
-        log = open(self.directory / f"{name}.log", "ab")
-        self.process = subprocess.Popen([*words, *flags], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        log.close()
-        deadline = time.perf_counter() + 30
-        while True:
-            try:
-                self.channel().call(wire.KV + "Range", wire.get(b"ready"))
-                return
-            except (OSError, wire.Refused):
-                if time.perf_counter() > deadline:
-                    raise Failed(f"{name} is not ready: {log.name}") from None
-                time.sleep(0.01)
-
-    pid, cpu, memory = Server.pid, Server.cpu, Server.memory
-    endpoint, channel, kill = Server.endpoint, Server.channel, Server.kill
 
 
 def load(tools, proxy, path, message, total):

@@ -18,7 +18,6 @@ import wire
 from process import Failed
 from process import Server
 from process import Usage
-from process import free_ports
 from process import median
 from process import syscalls_counted
 
@@ -576,18 +575,17 @@ def s13(trial):
     """point reads over TLS, and with signed tokens beside none at all"""
     key, public, cert = certificate(trial.directory / "pki")
     read = ["range", "benchmark-key", f"--total={trial.options(4000, 300_000)}"]
-    secure = free_ports(1)[0]
 
     def secured(directory):
         server = Server(trial.spec, directory, trial.pin)
+        server.address = f"https://127.0.0.1:{server.ports.take()}"
         server.extra = [
-            f"--listen-client-urls=http://127.0.0.1:{server.client_port},https://127.0.0.1:{secure}", f"--cert-file={cert}",
+            f"--listen-client-urls={server.url},{server.address}", f"--cert-file={cert}",
             f"--key-file={key}", f"--trusted-ca-file={cert}", "--client-cert-auth",
         ]
         return server
 
     with trial.running(secured) as server:
-        server.address = f"https://127.0.0.1:{secure}"
         trial.both(server, "get_tls", 10, 100, f"--cacert={cert}", f"--cert={cert}", f"--key={key}", *read)
     with trial.server([f"--auth-token=jwt,sign-method=ES256,priv-key={key},pub-key={public}"]) as server:
         trial.both(server, "get_open", 10, 100, *read)

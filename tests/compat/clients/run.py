@@ -18,19 +18,15 @@ import sys
 import tempfile
 import time
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "harness"))
+from launcher import ISOLATED, launch, log_tail, run
+
 HERE = pathlib.Path(__file__).resolve().parent
 PAGE = HERE.parents[2] / "docs/guides/clients.md"
 LANGUAGES = ["go", "java", "node", "python", "rust"]
 TOOLS = {"go": ["go"], "java": ["java", "mvn"], "node": ["node", "npm"], "python": ["python3"], "rust": ["cargo", "cc"]}
 PIP = ["-m", "pip", "install", "-q", "--disable-pip-version-check", "--require-hashes"]
 PATIENCE = 60
-
-
-def run(*command, **options):
-    command = [str(word) for word in command]
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **options)
-    if done.returncode:
-        sys.exit(f"{' '.join(command)}\n{done.stdout}")
 
 
 def prepare(language, out):
@@ -62,7 +58,7 @@ def prepare(language, out):
         if not protoc.exists():
             run("python3", *PIP, "--target", out, "-r", source / "protoc.txt")
     settings = os.environ | {"PROTOC": str(protoc), "CARGO_TARGET_DIR": str(out)}
-    run("cargo", "build", "--locked", cwd=source, env=settings)
+    run("cargo", "build", "--locked", cwd=source, env=settings, timeout=None)
     return [next(out.glob("*-linux-*/debug/client"))]
 
 
@@ -111,17 +107,13 @@ def main():
             os.symlink(program, f"{place}/kv")
             words = " ".join(f"'{word}'" for word in commands[name])
             script = "\n".join(["ip link set lo up", *typed, f"{words} >printed"])
-            shell = ["unshare", "-rn", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", script]
-            path = f"{place}:{os.environ['PATH']}"
-            with open(f"{place}/log", "w+") as log:
-                child = subprocess.Popen(shell, cwd=place, env=os.environ | {"PATH": path}, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-                try:
-                    ended = child.wait(PATIENCE)
-                except subprocess.TimeoutExpired:
-                    child.kill()
-                    ended = f"still running after {PATIENCE} s"
-                log.seek(0)
-                said = log.read()
+            path, log = f"{place}:{os.environ['PATH']}", f"{place}/log"
+            child = launch([*ISOLATED, "bash", "-c", script], log, cwd=place, env=os.environ | {"PATH": path})
+            try:
+                ended = child.wait(PATIENCE)
+            except subprocess.TimeoutExpired:
+                child.kill()
+                ended = f"still running after {PATIENCE} s"
             printed = pathlib.Path(place, "printed")
             printed = printed.read_text().splitlines() if printed.exists() else []
             good = ended == 0 and len(printed) == len(wanted) and all(map(fits, printed, wanted))
@@ -129,8 +121,8 @@ def main():
             print(f"{name}: {'ok' if good else 'FAILED'}")
             if not good:
                 server = pathlib.Path(place, "server.log")
-                server = server.read_text()[-3000:] if server.exists() else ""
-                print(f"ended: {ended}", *printed, said[-3000:], server, sep="\n")
+                server = log_tail(server) if server.exists() else ""
+                print(f"ended: {ended}", *printed, log_tail(log, 50), server, sep="\n")
     print(f"clients: {len(languages) - failed} passed, {failed} failed")
     sys.exit(failed > 0)
 

@@ -1,18 +1,17 @@
 """Runs clusters of kv and of the real etcd on loopback. KV_BIN names kv, and KV_REAL_ETCD the output of build.sh."""
 
-import base64
 import json
 import os
-import random
 import shutil
 import signal
-import socket
-import subprocess
+import sys
 import tempfile
-import time
 import unittest
-import urllib.request
 from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "harness"))
+# The tests import some of these names from here.
+from launcher import TIMEOUT, Member, Ports, initial_cluster, launch, log_tail, post, run, until
 
 KV = os.path.abspath(os.environ["KV_BIN"])
 REAL = Path(os.environ["KV_REAL_ETCD"]).absolute()
@@ -21,84 +20,32 @@ REAL = Path(os.environ["KV_REAL_ETCD"]).absolute()
 TARGETS = ["3.5", "3.6", "3.7"]
 SOURCES = ["3.4", *TARGETS]
 
-# Seconds to wait for a condition. Only a failing test waits this long.
-TIMEOUT = 120
-
 ROOT = "--user=root:secret"
 
-# Below the kernel's ephemeral range and above the ports of `cargo test`. Each port is used only once.
-PORTS = iter(random.sample(range(22_400, 32_300), 9000))
+# For servers other than members. These ports stay claimed until the tests end.
+free_port = Ports().take
 
 
-def free_port():
-    for port in PORTS:
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
-
-
-def run(*words, input="", codes=(0,), env=None):
-    """Returns the standard output of a program, and fails if its exit code is not in `codes`."""
-    words = [str(word) for word in words]
-    done = subprocess.run(words, input=input, capture_output=True, text=True, errors="replace", env=env, timeout=10 * TIMEOUT)
-    assert done.returncode in codes, f"{words} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
-    return done.stdout
-
-
-def until(check, timeout=None):
-    """Retries `check` until it returns a true value without an exception, and returns that value."""
-    deadline = time.monotonic() + (timeout or TIMEOUT)
-    while True:
-        try:
-            result = check()
-            assert result, "the condition is still false"
-            return result
-        except (AssertionError, OSError):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.05)
-
-
-def post(url, path, timeout=TIMEOUT, **request):
-    """Calls the JSON gateway, which is faster than starting a client."""
-    text = json.dumps(request, default=lambda data: base64.b64encode(data).decode())
-    with urllib.request.urlopen(f"{url}/v3/{path}", text.encode(), timeout) as response:
-        return json.load(response)
-
-
-class Member:
-    """The flags and the process of one member. kv and etcd get the same flags."""
-
-    def __init__(self, top, name, scheme):
-        self.name, self.data, self.log = name, top / name, top / f"{name}.log"
-        self.url = f"{scheme}://127.0.0.1:{free_port()}"
-        self.peer_url = f"http://127.0.0.1:{free_port()}"
-        self.process = None
-
+class Server(Member):
     def start(self, program, flags):
         """`program` is `kv` or a version of etcd."""
-        words = [KV, "server"] if program == "kv" else [REAL / program / "etcd"]
-        words += [f"--name={self.name}", f"--data-dir={self.data}", "--bcrypt-cost=4"]
-        words += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
-        words += [f"--listen-peer-urls={self.peer_url}", f"--initial-advertise-peer-urls={self.peer_url}"]
-        # etcd then checks its database against its log when it stops.
-        env = os.environ if program == "kv" else {**os.environ, "ETCD_VERIFY": "all"}
-        with open(self.log, "a") as log:
-            self.process = subprocess.Popen(words + flags, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)
+        flags = ["--bcrypt-cost=4", *flags]
+        if program == "kv":
+            self.spawn([KV, "server"], flags)
+        else:
+            # etcd then checks its database against its log when it stops.
+            self.spawn([REAL / program / "etcd"], flags, env={**os.environ, "ETCD_VERIFY": "all"})
 
 
 class Cluster:
     def __init__(self, top, size, scheme="http"):
         self.top, self.program = top, None
-        self.members = [Member(top, name, scheme) for name in "abc"[:size]]
+        self.members = [Server(top, name, scheme) for name in "abc"[:size]]
         # Further flags of the servers, and of the client.
         self.flags, self.client = [], []
 
     def initial(self):
-        return "--initial-cluster=" + ",".join(f"{it.name}={it.peer_url}" for it in self.members)
+        return initial_cluster(self.members)
 
     def endpoints(self):
         return "--endpoints=" + ",".join(it.url for it in self.members)
@@ -109,11 +56,10 @@ class Cluster:
         for member in self.members:
             member.start(program, [self.initial(), *self.flags])
         for member in self.members:
-            until(lambda: member.process.poll() is not None or self.kv("get", "ready", "-w=json", at=member))
-            assert member.process.poll() is None, member.log.read_text()[-4000:]
+            member.wait_until(lambda: self.kv("get", "ready", "-w=json", at=member))
 
     def stop(self, how=signal.SIGTERM):
-        running = [it for it in self.members if it.process and it.process.poll() is None]
+        running = [it for it in self.members if it.is_running()]
         # A leader of etcd that stops first waits seven seconds for a successor.
         in_order = how == signal.SIGTERM and len(running) > 1 and self.program != "kv"
         leaders = [it for it in running if in_order and self.leads(it)]
@@ -121,7 +67,7 @@ class Cluster:
             for member in group:
                 member.process.send_signal(how)
             for member in group:
-                assert member.process.wait(TIMEOUT) in (0, -how), member.log.read_text()[-4000:]
+                assert member.process.wait(TIMEOUT) in (0, -how), log_tail(member.log)
 
     def leads(self, member):
         status = self.json("endpoint", "status", at=member)[0]["Status"]
@@ -162,6 +108,8 @@ class Test(unittest.TestCase):
         """Returns a cluster that is not started."""
         cluster = Cluster(top := Path(tempfile.mkdtemp(prefix="kv-migration-")), size, scheme)
         self.addCleanup(shutil.rmtree, top)
+        for member in cluster.members:
+            self.addCleanup(member.close)
         self.addCleanup(cluster.stop, signal.SIGKILL)
         return cluster
 

@@ -3,9 +3,8 @@
 import json
 import os
 import signal
-import subprocess
 
-from support import KV, REAL, SOURCES, TARGETS, Test, free_port, post, run, until
+from support import KV, REAL, SOURCES, TARGETS, Test, free_port, launch, post, run, until
 
 KEYS = int(os.environ.get("KEYS", 20_000))
 PUTS_PER_TXN = 125
@@ -121,7 +120,7 @@ class Export(Test):
         cluster.start("kv")
         fill(cluster)
         before = data(cluster)
-        proxy = subprocess.Popen([KV, "proxy", cluster.endpoints(), f"--listen-addr={address}"], stderr=subprocess.DEVNULL)
+        proxy = launch([KV, "proxy", cluster.endpoints(), f"--listen-addr={address}"], cluster.top / "proxy.log")
         self.addCleanup(proxy.wait)
         self.addCleanup(proxy.kill)
         until(lambda: run(KV, "get", "again", f"--endpoints={address}", *cluster.client))

@@ -11,7 +11,6 @@ import signal
 import socket
 import socketserver
 import ssl
-import subprocess
 import threading
 import time
 import unittest
@@ -19,7 +18,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from support import KV, REAL, ROOT, TIMEOUT, Test, free_port, post, run, until
+from support import KV, REAL, ROOT, TIMEOUT, Test, free_port, launch, post, run, until
 
 APISERVER = os.environ.get("KUBE_APISERVER")
 OBJECTS = int(os.environ.get("OBJECTS", 10_000))
@@ -75,8 +74,7 @@ class ApiServer:
         flags += [f"--cert-dir={top}/certificates", f"--token-auth-file={top}/tokens", "--service-cluster-ip-range=10.0.0.0/24"]
         flags += ["--service-account-issuer=https://kubernetes.default.svc", f"--service-account-key-file={key}"]
         flags += [f"--service-account-signing-key-file={key}"]
-        with open(top / "apiserver.log", "w") as log:
-            self.process = subprocess.Popen([APISERVER, *flags], stdout=log, stderr=log)
+        self.process = launch([APISERVER, *flags], top / "apiserver.log")
 
     def send(self, method, path, body=None):
         """Each thread has one connection."""
@@ -120,8 +118,8 @@ class Follow:
         self.log = source.top / "follow.log"
         words = [KV, "adopt", "follow", f"--from={urls[0]}", f"--to={urls[1]}", *source.client]
         env = {**os.environ, "TMPDIR": str(source.top)}
-        with open(self.log, "w") as log:
-            self.process = subprocess.Popen(words, stdout=log, stderr=log, env=env)
+        self.log.unlink(missing_ok=True)
+        self.process = launch(words, self.log, env=env)
         test.addCleanup(self.process.wait)
         test.addCleanup(self.process.kill)
 

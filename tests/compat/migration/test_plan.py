@@ -9,7 +9,7 @@ import threading
 import time
 from pathlib import Path
 
-from support import KV, SOURCES, Test, post, run, secure_cluster, until
+from support import KV, SOURCES, Test, launch, post, run, secure_cluster, until
 
 KEYS = int(os.environ.get("KEYS", 20_000))
 
@@ -88,8 +88,7 @@ class Plan(Test):
                 cluster.program = "kv"
                 for member in cluster.members:
                     unit = (execute(start, member) / "etcd.service.d/kv.conf").read_text()
-                    with open(member.log, "a") as log:
-                        member.process = subprocess.Popen([KV, *shlex.split(unit.splitlines()[-1])[1:]], stderr=log)
+                    member.process = launch([KV, *shlex.split(unit.splitlines()[-1])[1:]], member.log)
 
             def to_etcd():
                 cluster.stop()

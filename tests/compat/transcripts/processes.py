@@ -1,18 +1,19 @@
-"""Processes, ports and background steps for replay.py."""
+"""Process groups and background steps for replay.py."""
 import http.client
 import os
-import random
 import re
 import signal
 import socket
-import subprocess
 import threading
+
+from launcher import launch
 
 STARTED = []                                                # every process this run started
 
 
-def launch(words, **options):
-    process = subprocess.Popen(words, start_new_session=True, **options)
+def launch_group(words, log=None, **options):
+    """A recorded command line can start further processes, so signals go to its whole process group."""
+    process = launch(words, log, start_new_session=True, **options)
     STARTED.append(process)
     return process
 
@@ -23,35 +24,6 @@ def abort(signum, _frame):
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
     os._exit(128 + signum)
-
-
-class Ports:
-    """The ports of one scenario.
-
-    An abstract socket claims each port until the scenario ends, so that test runs at the same time do not use it.
-    The Go tests in ../go-client/harness use the same names.
-    """
-
-    def __init__(self):
-        self.claims = []
-
-    def take(self):
-        while True:
-            port = random.randrange(10100, 32000)
-            claim = socket.socket(socket.AF_UNIX)
-            try:
-                claim.bind(f"\0kv-conformance-port-{port}")
-                with socket.socket() as probe:
-                    probe.bind(("127.0.0.1", port))
-            except OSError:
-                claim.close()
-                continue
-            self.claims.append(claim)
-            return port
-
-    def release(self):
-        for claim in self.claims:
-            claim.close()
 
 
 def compact_json(body):
