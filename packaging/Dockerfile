@@ -1,5 +1,6 @@
-# Builds the container image with Docker. `make image` and `make dist` need no Docker. The image contains only the
-# binary, its etcd names and the data directory. See docs/guides/containers.md.
+# Builds the container image with Docker, from the top of the repository: docker build -f packaging/Dockerfile -t kv .
+# `make dist` needs no Docker. The image contains only the binary, its etcd names and the data directory. See
+# docs/guides/containers.md.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .

@@ -1,6 +1,6 @@
 # Three members on Kubernetes: kubectl apply -f statefulset.yaml
 #
-# This is the chart beside it with its own values; `make chart` writes it. Clients in the cluster use http://kv:2379.
+# This is the chart beside it with its own values; `make test-packaging SUITE=chart` writes it. Clients in the cluster use http://kv:2379.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-// The browser tests of the console: `make console`. All tests are in one process, so that they share one browser.
+// The browser tests of the console: `make test-console`. All tests are in one process, so that they share one browser.
 //
 // KV_BIN names the program. KV_REAL_ETCD can name a directory with 3.4/etcd to 3.7/etcd, which are then tested too.
 
@@ -13,7 +13,7 @@ import { memberTests } from "./members.js";
 import { operatorTests } from "./operator.js";
 import "./units.js";
 
-assert(KV, "KV_BIN is not set; run `make console`");
+assert(KV, "KV_BIN is not set; run `make test-console`");
 
 /** Declares `suites` for one way to run the console. Its cluster starts with the first test that is selected. */
 function target(properties, launch, suites) {

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Renders the chart and holds what comes out against the schemas of Kubernetes; needs what is in tests/packaging/chart.txt.
 
-Writes what is kept of that: packaging/statefulset.yaml, the chart with its own values, and tests/golden/kubernetes.txt,
+Writes what is kept of that: packaging/statefulset.yaml, the chart with its own values, and tests/packaging/kubernetes.txt,
 the fields that its objects may have, with which `cargo test` looks at it without a network.
 """
 
@@ -16,12 +16,12 @@ import yaml
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 CHART = ROOT / "packaging/chart"
 PLAIN = ROOT / "packaging/statefulset.yaml"
-FIELDS = ROOT / "tests/golden/kubernetes.txt"
+FIELDS = ROOT / "tests/packaging/kubernetes.txt"
 VERSIONS = ["1.25", "1.37"]
 HEAD = """\
 # Three members on Kubernetes: kubectl apply -f statefulset.yaml
 #
-# This is the chart beside it with its own values; `make chart` writes it. Clients in the cluster use http://kv:2379.
+# This is the chart beside it with its own values; `make test-packaging SUITE=chart` writes it. Clients in the cluster use http://kv:2379.
 """
 CASES = [
     {},

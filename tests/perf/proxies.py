@@ -20,7 +20,7 @@ from process import Failed
 from process import Proxy
 from process import Server
 from process import Spec
-from suite import RELEASE
+from suite import DIST
 from tools import Tools
 
 WATCH = "/etcdserverpb.Watch/Watch"
@@ -130,7 +130,7 @@ def table(results):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kv", default=str(RELEASE))
+    parser.add_argument("--kv", default=str(DIST))
     parser.add_argument("--etcd", required=True)
     parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--quick", action="store_true")

@@ -338,8 +338,8 @@ def by_engine(page, results, servers):
     page.add("## Storage engines")
     page.add(
         "The main scenarios with each storage engine. The write-ahead log makes puts durable, so the engine mainly affects the work",
-        "that happens later. Both engines must pass the same tests with killed processes, power failures and flipped bits (`make crash`,",
-        "`make flips`). The last results are from commit 9dcafcbe4f83. With sled, 60 kills and 200 power failures lost no acknowledged",
+        "that happens later. Both engines must pass the same tests with killed processes, power failures and flipped bits (`make test-long SUITE=crash`,",
+        "`make test-long SUITE=bit-flips`). The last results are from commit 9dcafcbe4f83. With sled, 60 kills and 200 power failures lost no acknowledged",
         "write. With redb, 60 kills and 60 power failures lost none. Of 100 flipped bits with each engine, none reached a client.",
     )
     wanted = {row.figure: (row.title, row.unit) for row in ROWS}
@@ -355,8 +355,8 @@ def by_engine(page, results, servers):
 def how(page, runs):
     page.add("## Method")
     page.add(
-        "`make bench ETCD=/path/to/etcd` repeats the comparison. It needs etcd's `benchmark` in the same directory. `make bench-growth`",
-        "and `make bench-engines` measure the other sections. `make bench-report` creates this page from `docs/performance/raw/`.",
+        "`make bench ETCD=/path/to/etcd` repeats the comparison. It needs etcd's `benchmark` in the same directory. `make bench SUITE=growth`",
+        "and `make bench SUITE=engines` measure the other sections. `make bench SUITE=report` creates this page from `docs/performance/raw/`.",
         "",
         "There are three clients: etcd's own `benchmark` (the Go tool), `kv bench` (own tool), and h2load with a fixed gRPC message,",
         "which uses the least CPU. With a rate, `kv bench` is an open loop: a latency starts when the request was due. Client and",

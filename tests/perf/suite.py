@@ -28,7 +28,7 @@ from scenarios import Trial
 from tools import Tools
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASE = ROOT / "target/x86_64-unknown-linux-gnu/release/kv"
+DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
 ENGINES = ("sled", "redb")
 SCENARIOS = {**scenarios.SCENARIOS, "S14": clusters.s14}
 
@@ -38,7 +38,7 @@ def arguments(words):
     commands = parser.add_subparsers(dest="command", required=True)
     run = commands.add_parser("run", help="measure")
     environment = os.environ.get
-    run.add_argument("--kv", default=environment("KV", str(RELEASE)), help="the kv binary")
+    run.add_argument("--kv", default=environment("KV", str(DIST)), help="the kv binary")
     run.add_argument("--etcd", default=environment("ETCD"), help="a real etcd; without it ours runs alone")
     run.add_argument("--benchmark", default=environment("BENCHMARK"), help="etcd's benchmark tool, if not beside etcd")
     run.add_argument("--pairs", type=int, default=int(environment("PAIRS") or 0), help="how often each scenario runs on each server")
@@ -197,7 +197,7 @@ def main():
             print(report.write(loaded, Path(args.docs)))
         return 0
     if not os.access(args.kv, os.X_OK):
-        raise SystemExit(f"no server at {args.kv}: make build, or --kv PATH")
+        raise SystemExit(f"no server at {args.kv}: cargo build --profile dist, or --kv PATH")
     if args.etcd and not os.access(args.etcd, os.X_OK):
         raise SystemExit(f"no etcd at {args.etcd}")
     return Run(args).all()

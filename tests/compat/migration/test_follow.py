@@ -1,4 +1,4 @@
-"""`kv adopt follow` with failing members, a restored etcd, and Kubernetes. tests/it/follow.rs has the other tests.
+"""`kv adopt follow` with failing members, a restored etcd, and Kubernetes. tests/cluster/follow.rs has the other tests.
 
 KEYS is the size of the interrupted copy. KUBE_APISERVER names the API server, and OBJECTS the number of its objects.
 """

@@ -1,4 +1,4 @@
-"""Starts kv on the directories of the real etcd. tests/it/etcd_import.rs has the cases that need no running etcd.
+"""Starts kv on the directories of the real etcd. tests/cluster/etcd_import.rs has the cases that need no running etcd.
 
 KEYS and MEGABYTES set the size of the large directory, and KILLS how often its import is interrupted.
 """
