@@ -12,6 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
 use kv_server::config::Config;
 use kv_server::config::config_file;
@@ -126,11 +128,7 @@ fn requests() -> Vec<String> {
     ];
     let calls = calls.map(|(path, body)| with_body(&format!("POST {path}"), body));
     let plain = [
-        "GET /v1/kv/a%2Fb?rev=1&raw HTTP/1.1\r\nHost: x\r\nIf-None-Match: \"1\"\r\n\r\n",
-        "GET /v1/kv/?prefix&limit=2 HTTP/1.1\r\nHost: x\r\nAccept: application/json\r\n\r\n",
-        "GET /v1/kv/a?watch HTTP/1.1\r\nHost: x\r\nLast-Event-ID: 1\r\n\r\n",
-        "PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
-        "DELETE /v1/kv/a HTTP/1.1\r\nHost: x\r\nIf-Match: \"3\"\r\n\r\n",
+        "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\ne\r\n{\"key\":\"YQ==\"}\r\n0\r\n\r\n",
         "GET /readyz?verbose&exclude=non_learner HTTP/1.1\r\nHost: x\r\n\r\n",
         "GET /metrics HTTP/1.1\r\nHost: x\r\nAccept-Encoding: gzip\r\n\r\n",
         "GET /debug/vars HTTP/1.0\r\n\r\n",
@@ -157,7 +155,9 @@ fn connect(server: &Server) -> TcpStream {
 /// Puts a key as a well-behaved client. Panics if that takes over 30 seconds.
 fn put(server: &Server, key: &str, value: &str) {
     let mut stream = connect(server);
-    let request = with_body(&format!("PUT /v1/kv/{key}"), value);
+    let [key, value] = [key, value].map(|text| BASE64_STANDARD.encode(text));
+    let body = format!(r#"{{"key":"{key}","value":"{value}"}}"#);
+    let request = with_body("POST /v3/kv/put", &body);
     stream.write_all(request.as_bytes()).expect("a request");
     let mut head = [0; 15];
     stream.read_exact(&mut head).expect("an answer");
@@ -271,7 +271,10 @@ fn slow_clients_block_no_writes_and_use_bounded_memory() {
     // Two kinds of watchers that never read, and two kinds of requests that are never completed.
     let requests = [
         with_body("POST /v3/watch", r#"{"create_request":{"key":"bGFyZ2U="}}"#),
-        "GET /v1/kv/large?watch HTTP/1.1\r\nHost: x\r\n\r\n".to_string(),
+        with_body(
+            "POST /v3/watch",
+            r#"{"create_request":{"key":"bA==","range_end":"bQ=="}}"#,
+        ),
         "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{".to_string(),
         "GET /health HTT".to_string(),
     ];

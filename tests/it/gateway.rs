@@ -1,4 +1,4 @@
-//! The JSON gateway, WebSockets and the plain HTTP API, including clients that are malicious or disconnect.
+//! The JSON gateway and its WebSockets, including clients that are malicious or disconnect.
 
 use std::io::ErrorKind;
 use std::io::Read;
@@ -60,7 +60,7 @@ fn watch_ends_when_its_client_disconnects() {
     let streams = || metric(&server, "etcd_debugging_mvcc_watch_stream_total");
     let paths = [
         post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#),
-        "GET /v1/kv/a?watch HTTP/1.1\r\nHost: x\r\n\r\n".to_string(),
+        post("/v3/watch", r#"{"create_request":{"key":"Yg=="}}"#),
     ];
     let clients = paths.iter().map(|request| {
         let mut stream = connect(&server);
@@ -185,7 +185,6 @@ fn oversized_bodies_are_rejected_with_bounded_memory() {
     let begins = [
         ("POST /v3/kv/put", r#"{"key":""#, "429"),
         ("POST /v3/watch", r#"{"x":""#, "429"),
-        ("PUT /v1/kv/a", "", "400"),
         ("POST /v3/kv/range", "[[[[", "429"),
     ];
     for (request, begin, status) in begins {
@@ -247,25 +246,32 @@ fn permissions_are_enforced_over_http() {
     let token = login.split(r#""token":""#).nth(1);
     let token = token.and_then(|rest| rest.split('"').next());
     let token = format!("Authorization: Bearer {}\r\n", token.expect("a token"));
-    let request = |line: &str, header: &str| {
-        let request = format!("{line} HTTP/1.1\r\nHost: x\r\n{header}\r\n");
+    let request = |path: &str, body: &str, header: &str| {
+        let request = post(path, body).replacen("\r\n", &format!("\r\n{header}"), 1);
         let mut stream = connect(&server);
         stream.write_all(request.as_bytes()).expect("a request");
-        read_to(&mut stream, "\r\n")[9..12].to_string()
+        stream
     };
+    let (a, b) = (r#"{"key":"YQ=="}"#, r#"{"key":"Yg=="}"#);
+    let all = r#"{"key":"AA==","range_end":"AA=="}"#;
     let cases = [
-        ("GET /v1/kv/a", &token[..], "200"),
-        ("GET /v1/kv/a", "", "400"),
-        ("GET /v1/kv/a", "Authorization: wrong\r\n", "401"),
-        ("GET /v1/kv/b", &token, "403"),
-        ("GET /v1/kv/?prefix", &token, "403"),
-        ("GET /v1/kv/a?watch", &token, "200"),
-        ("GET /v1/kv/b?watch", &token, "403"),
-        ("PUT /v1/kv/a", &token, "403"),
-        ("DELETE /v1/kv/a", &token, "403"),
+        ("/v3/kv/range", a, &token[..], "200"),
+        ("/v3/kv/range", a, "", "400"),
+        ("/v3/kv/range", a, "Authorization: wrong\r\n", "401"),
+        ("/v3/kv/range", b, &token, "403"),
+        ("/v3/kv/range", all, &token, "403"),
+        ("/v3/kv/put", a, &token, "403"),
+        ("/v3/kv/deleterange", a, &token, "403"),
     ];
-    for (line, header, status) in cases {
-        assert_eq!(request(line, header), status, "{line} {header}");
+    for (path, body, header, status) in cases {
+        let line = read_to(&mut request(path, body, header), "\r\n");
+        assert_eq!(&line[9..12], status, "{path} {body} {header}");
+    }
+    for (key, is_denied) in [(a, false), (b, true)] {
+        let create = format!(r#"{{"create_request":{key}}}"#);
+        let answer = read_to(&mut request("/v3/watch", &create, &token), "}\n");
+        assert!(answer.contains(r#""created":true"#), "{answer}");
+        assert_eq!(answer.contains("permission denied"), is_denied, "{answer}");
     }
     // An anonymous client cannot make the member parse thousands of addresses.
     let urls = vec!["http://a:1"; 7000];

@@ -193,10 +193,6 @@ refusals! {
     NotFollowing FailedPrecondition "etcdserver: this cluster does not follow that source any more; its alarm was cleared, or it has taken over",
     OtherRevision Aborted "etcdserver: this cluster is at another revision than the step expects; read the revision again",
     OtherHistory FailedPrecondition "etcdserver: the changes do not continue the history of this cluster; follow again with a new cluster with empty data directories",
-    KeyAbsent NotFound "key not found",
-    ValueForPrefix InvalidArgument "PUT writes a single key: remove ?prefix from the URL",
-    ConditionsForPrefix InvalidArgument "If-Match and If-None-Match apply to a single key: remove them, or ?prefix from the URL",
-    BadEventId InvalidArgument "invalid Last-Event-ID header: expected the id of an earlier event, which is a revision",
     ServerSilent Unavailable "the server does not respond, or it has lost contact with the leader; try another endpoint",
     StreamClosed Unavailable "the server closed the stream; open it again",
 }
@@ -228,13 +224,8 @@ refusals_with_values! {
     AlarmActionOutOfRange { action: i32 } InvalidArgument "etcdserver: unknown alarm action {action}",
     NameTooLong { limit: usize } InvalidArgument "etcdserver: a name has more than {limit} bytes",
     ResponseLost { reason: String } DataLoss "etcdserver: the request was applied, but its response cannot be loaded: {reason}",
-    // Errors of the JSON gateway and of the HTTP API under `/v1/kv/`.
+    // Errors of the JSON gateway.
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
-    InvalidParameter { name: String, value: String, expected: &'static str } InvalidArgument "invalid parameter {name}={value}: expected {expected}",
-    UnknownParameter { name: String } InvalidArgument "unknown parameter {name}: use prefix, watch, lease, limit, after or revision",
-    NotForWrite { name: String } InvalidArgument "a write cannot be restricted by {name}: remove it from the URL; to check a revision, use If-Match",
-    InvalidCondition { header: String, value: String } InvalidArgument "invalid {header} header {value}: expected * or one ETag of an earlier response",
-    InvalidEscape { digits: String } InvalidArgument "invalid escape %{digits} in the URL: expected % and two hexadecimal digits; write % itself as %25",
     // Errors of the proxy and of the load generator.
     ClusterUnreachable { problem: String } Unavailable "no server of the cluster can be reached: {problem}",
     ResponseDropped { reason: String } ResourceExhausted "the proxy dropped this response: {reason}",
@@ -242,7 +233,6 @@ refusals_with_values! {
     WatchEnded { reason: String } Cancelled "the watch was canceled: {reason}",
     // Errors of a library or of another service. Each gets a gRPC code here, and keeps its original text.
     InvalidJson { reason: String } InvalidArgument "{reason}",
-    InvalidWatch { reason: String } InvalidArgument "{reason}",
     WatchNotRecreated { reason: String } Unavailable "{reason}",
     ForwardedBodyFailed { reason: String } Unavailable "{reason}",
     ConsoleOverBudget { reason: ApiError } ResourceExhausted "{reason}",

@@ -93,7 +93,7 @@ pub const FLAGS: &[Flag] = &[
     row("grpc-keepalive-timeout", Duration, "20s", Full, MEMBER, "Time to wait for the reply to a ping before closing the connection. 0 means no timeout."),
     row("socket-reuse-port", Bool, "false", Full, MEMBER, "Set SO_REUSEPORT on listening sockets."),
     row("socket-reuse-address", Bool, "false", Full, MEMBER, "Set SO_REUSEADDR on listening sockets."),
-    row("enable-grpc-gateway", Bool, "true", Full, MEMBER, "Serve the JSON API under /v3/, and keys under /v1/kv/."),
+    row("enable-grpc-gateway", Bool, "true", Full, MEMBER, "Serve the JSON API under /v3/."),
     row("enable-v2", Bool, "true", Full, MEMBER, "Serve the etcd v2 API under /v2/."),
     row("raft-read-timeout", Duration, "5s", Inert, MEMBER, "No effect: --heartbeat-interval and --election-timeout determine when a peer connection times out."),
     row("raft-write-timeout", Duration, "5s", Inert, MEMBER, "No effect: see --raft-read-timeout."),

@@ -5,7 +5,6 @@ mod checks;
 mod console;
 pub mod cors;
 mod gateway;
-mod keys;
 mod monitoring;
 pub mod peer;
 mod v2;
@@ -211,10 +210,6 @@ impl Http {
             Some(rest) => format!("/v3/{rest}"),
             None => request.uri().path().to_string(),
         };
-        // Route `/v1/kv/` before the path is normalized, because a key may contain `//` or `..`.
-        if let (Some(gateway), Some(key)) = (&self.gateway, path.strip_prefix("/v1/kv/")) {
-            return keys::answer_for(gateway, key, request, &remote).await;
-        }
         if let Cow::Owned(clean) = clean_path(&path) {
             return moved(&request, &clean, &remote.memory);
         }

@@ -18,7 +18,6 @@ use http::Request;
 use http::Response;
 use http::StatusCode;
 use http::header;
-use http::request::Parts;
 use http_body_util::BodyExt;
 use http_body_util::Full;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -44,16 +43,12 @@ use kv_net::Remote;
 use kv_net::RequestBody;
 use kv_net::convert;
 use kv_net::memory::Account;
-use kv_net::memory::Charge;
 use kv_net::memory::Kind;
 use kv_net::rpc::Encoding;
-use kv_net::rpc::Method;
 use kv_net::rpc::Shape;
 use kv_net::rpc::message;
 use kv_net::rpc::paths;
 use kv_net::rpc::paths::Route;
-
-pub use self::stream::Answers;
 
 /// A request body, from HTTP or from a WebSocket.
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
@@ -146,61 +141,10 @@ impl Gateway {
         let chunks = Chunks::new(Box::new(pieces), source, Kind::Responses);
         Ok(reply(chunks.body().await?))
     }
-
-    /// Calls a unary method with a protobuf request instead of JSON. Also returns the memory charge for the response.
-    pub async fn ask<Q, A>(
-        &self,
-        method: Method,
-        parts: Parts,
-        request: Q,
-        remote: &Arc<Remote>,
-    ) -> Result<(A, Charge), Status>
-    where
-        Q: prost::Message,
-        A: prost::Message + Default,
-    {
-        let (parts, timeout) = metadata::translate(parts, method)?;
-        let body = Full::new(frame(request, &remote.memory)?);
-        let called = self
-            .grpc
-            .unary(method, parts.headers, body, timeout, remote);
-        let (response, _, charge) = called.await?;
-        let answer = A::decode(response.slice(message::PREFIX..));
-        let answer = answer.map_err(|error| Detailed::Bug {
-            reason: error.to_string(),
-        })?;
-        Ok((answer, charge))
-    }
-
-    /// Like [`Gateway::ask`], for a method with a streaming response.
-    pub async fn open<Q: prost::Message>(
-        &self,
-        method: Method,
-        parts: Parts,
-        request: &Q,
-        remote: &Arc<Remote>,
-    ) -> Result<Answers, Status> {
-        let (parts, timeout) = metadata::translate(parts, method)?;
-        let body = Full::new(message::encode(request, Encoding::Identity)?);
-        let called = self
-            .grpc
-            .stream(method, parts.headers, body, timeout, remote);
-        stream::answers(called.await)
-    }
-
-    /// Returns `--max-request-bytes`.
-    pub fn longest_request(&self) -> usize {
-        self.member.config.max_request_bytes
-    }
-}
-
-/// Replaces a request with its gRPC frame. The frame is charged to `account`, because its call may not read it at once.
-fn frame(request: impl prost::Message, account: &Arc<Account>) -> Result<Bytes, Status> {
-    Ok(account.received(message::encode(&request, Encoding::Identity)?))
 }
 
 /// Waits for data from the client, with the timeout for incomplete requests.
-pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::time::timeout(RECEIVE_TIMEOUT, sent)
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
@@ -310,16 +254,5 @@ mod tests {
         assert!(read(of, objects.as_bytes(), &account).is_err());
         let blanks = format!("{{{}}}", " ".repeat(objects.len()));
         assert!(read(of, blanks.as_bytes(), &account).is_ok());
-    }
-
-    #[test]
-    fn a_value_is_charged_until_its_call_reads_it() {
-        let [account] = kv_net::testing::accounts(10 << 20);
-        let put = kv_api::etcdserverpb::PutRequest {
-            value: vec![7; 100_000],
-            ..Default::default()
-        };
-        let frame = frame(put, &account).expect("a frame");
-        assert_eq!(account.used(Kind::Requests), frame.len());
     }
 }

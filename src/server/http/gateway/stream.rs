@@ -97,7 +97,7 @@ pub async fn call(
 }
 
 /// Returns the messages of a gRPC response, or the error in its headers.
-pub fn answers(response: Response<Body>) -> Result<Answers, Status> {
+fn answers(response: Response<Body>) -> Result<Answers, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
     }
@@ -226,7 +226,7 @@ impl http_body::Body for Messages {
 }
 
 /// Splits a gRPC response body into messages. Each frame of the body must consist of whole messages.
-pub struct Answers {
+struct Answers {
     body: Body,
     /// The messages of the last frame that were not returned yet.
     rest: Data,
@@ -235,7 +235,7 @@ pub struct Answers {
 impl Answers {
     /// Returns the next message, which the caller must charge. Returns the call's status as an error if the call
     /// failed. Cancelling this function loses no message.
-    pub async fn message(&mut self) -> Result<Option<Data>, Status> {
+    async fn message(&mut self) -> Result<Option<Data>, Status> {
         while !self.rest.has_remaining() {
             let Some(frame) = self.body.frame().await else {
                 return Ok(None);
