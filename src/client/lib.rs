@@ -68,7 +68,6 @@ use channel::Method;
 use kv_api::etcdserverpb::AuthenticateRequest;
 use kv_api::etcdserverpb::MemberListRequest;
 use kv_net::Dialer;
-use kv_net::memory::Account;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -162,7 +161,6 @@ pub struct Client {
     require_leader: bool,
     token: Option<MetadataValue<Ascii>>,
     namespace: Namespace,
-    memory: Option<Arc<Account>>,
     meter: Option<Meter>,
 }
 
@@ -182,7 +180,6 @@ impl Client {
             require_leader: false,
             token: None,
             namespace: Namespace::default(),
-            memory: None,
             meter: None,
         })
     }
@@ -258,15 +255,6 @@ impl Client {
     pub fn with_namespace(&self, prefix: impl Into<Vec<u8>>) -> Client {
         Client {
             namespace: self.namespace.inside(&prefix.into()),
-            ..self.clone()
-        }
-    }
-
-    /// Returns a clone whose watch streams reserve memory for their largest response from `account`. A watch fails if
-    /// the memory budget is used up.
-    pub fn with_memory(&self, account: Arc<Account>) -> Client {
-        Client {
-            memory: Some(account),
             ..self.clone()
         }
     }

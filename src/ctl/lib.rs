@@ -8,7 +8,7 @@ mod backup_source;
 mod child;
 pub mod commands;
 pub mod complete;
-pub mod console;
+mod console;
 pub mod context;
 mod decode;
 pub mod doctor;

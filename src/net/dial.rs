@@ -1,6 +1,5 @@
 //! Opens connections to servers, and sends simple HTTP/1.1 requests.
 
-use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +19,6 @@ use http_body_util::Limited;
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::io::DuplexStream;
 
 use super::stream::Stream;
 use super::tls::Connector;
@@ -51,21 +49,6 @@ pub struct Dialer {
     limit: Option<Duration>,
     /// See [`Stream::set_ack_timeout`].
     ack_timeout: Option<Duration>,
-    local: Option<Arc<Local>>,
-}
-
-/// A server in this process, which is reached without a socket.
-struct Local {
-    address: Address,
-    /// Opens an in-memory connection to the server in this process. The argument is true for HTTP/2, and false for
-    /// HTTP/1.1.
-    connect: Box<dyn Fn(bool) -> DuplexStream + Send + Sync>,
-}
-
-impl fmt::Debug for Local {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.address.fmt(f)
-    }
 }
 
 impl Dialer {
@@ -94,17 +77,6 @@ impl Dialer {
             ack_timeout,
             ..self
         }
-    }
-
-    /// Connects to `endpoint` by calling `connect`, without a socket and without TLS.
-    pub fn with_local(
-        self,
-        endpoint: &str,
-        connect: impl Fn(bool) -> DuplexStream + Send + Sync + 'static,
-    ) -> Dialer {
-        let (address, connect) = (Address::read(endpoint).1, Box::new(connect));
-        let local = Some(Arc::new(Local { address, connect }));
-        Dialer { local, ..self }
     }
 
     /// Creates a dialer from a user's TLS flags. Also returns whether they imply TLS for addresses without a scheme.
@@ -142,9 +114,6 @@ impl Dialer {
 
     /// Opens a connection for HTTP/2 or HTTP/1.1.
     pub async fn connect(&self, to: &Target, http2: bool) -> io::Result<Stream> {
-        if let Some(local) = self.local.as_ref().filter(|it| it.address == to.address) {
-            return Ok(Stream::Local((local.connect)(http2)));
-        }
         let connecting = Stream::connect(&to.address, self.from);
         let connected = tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
         let stream = connected.unwrap_or_else(|_| Err(io::ErrorKind::HostUnreachable.into()))?;

@@ -21,7 +21,6 @@ use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
 use tracing::warn;
 
 use super::outgoing;
@@ -124,6 +123,7 @@ impl Settings {
 }
 
 /// Serves an already established stream until it closes: with HTTP/2 if the settings allow it, or else with HTTP/1.
+#[cfg(feature = "testing")]
 pub async fn serve_stream<S: Service>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: Arc<S>,
@@ -140,7 +140,7 @@ pub async fn serve_stream<S: Service>(
         stop,
     };
     if let Err(error) = connection.speak(stream, http2).await {
-        debug!(error = %error, "client connection failed");
+        tracing::debug!(error = %error, "client connection failed");
     }
 }
 

@@ -29,6 +29,7 @@ pub use dial::Page;
 pub use dns::lookup_srv;
 pub use http::Service;
 pub use http::Settings;
+#[cfg(feature = "testing")]
 pub use http::serve_stream;
 pub use listen::Bound;
 pub use listen::UPGRADED_SHARE;

@@ -94,7 +94,8 @@ impl Permits {
         [connection, address, all].map(|it| it.expect("never closed"))
     }
 
-    pub fn try_acquire(&self, account: &Account) -> Option<[OwnedSemaphorePermit; 3]> {
+    #[cfg(test)]
+    fn try_acquire(&self, account: &Account) -> Option<[OwnedSemaphorePermit; 3]> {
         let [connection, address, all] = self.semaphores(account);
         let take = |it: Arc<Semaphore>| it.try_acquire_owned().ok();
         Some([take(connection)?, take(address)?, take(all)?])

@@ -21,7 +21,6 @@ use tokio::io::AsyncBufReadExt;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
-use tokio::io::DuplexStream;
 use tokio::io::Interest;
 use tokio::io::ReadBuf;
 use tokio::net::TcpSocket;
@@ -50,8 +49,6 @@ pub enum Stream {
     Tcp(TcpStream),
     Unix(PeekableUnix),
     Tls(Box<TlsStream<Stream>>),
-    /// The client side of a connection inside this process.
-    Local(DuplexStream),
 }
 
 impl Stream {
@@ -94,7 +91,6 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => stream.peek(first).await,
             Stream::Unix(stream) => stream.peek(first).await,
-            Stream::Local(_) => Err(io::ErrorKind::Unsupported.into()),
             Stream::Tls(stream) => {
                 let bytes = stream.fill_buf().await?;
                 let seen = bytes.len().min(FIRST_BYTES);
@@ -121,7 +117,7 @@ impl Stream {
     pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         match self {
             Stream::Tcp(stream) => Some((stream.peer_addr().ok()?, stream.local_addr().ok()?)),
-            Stream::Unix(_) | Stream::Local(_) => None,
+            Stream::Unix(_) => None,
             Stream::Tls(stream) => stream.get_ref().0.ends(),
         }
     }
@@ -186,7 +182,6 @@ macro_rules! each {
             Stream::Tcp($io) => $work,
             Stream::Unix($io) => $work,
             Stream::Tls($io) => $work,
-            Stream::Local($io) => $work,
         }
     };
 }
@@ -200,7 +195,6 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Stream::Tcp(io) => Pin::new(io).poll_read(cx, buffer),
             Stream::Unix(io) => Pin::new(io).poll_read(cx, buffer),
-            Stream::Local(io) => Pin::new(io).poll_read(cx, buffer),
             Stream::Tls(io) => Pin::new(io).poll_read(cx, buffer).map_err(tls::reworded),
         }
     }
@@ -249,7 +243,6 @@ impl AsyncWrite for Stream {
             Stream::Tcp(io) => io.is_write_vectored(),
             Stream::Unix(io) => io.stream.is_write_vectored(),
             Stream::Tls(io) => io.is_write_vectored(),
-            Stream::Local(io) => io.is_write_vectored(),
         }
     }
 }

@@ -30,7 +30,7 @@ use kv_base::Fault;
 pub enum Group {
     /// Listeners that serve peers and health probes until the Raft node runs.
     Startup,
-    /// Client and metrics listeners, and the sampling of the console's charts.
+    /// Client and metrics listeners.
     Clients,
     /// The watch hub, lease expiry, compaction and the other tasks that client calls depend on.
     Background,

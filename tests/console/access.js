@@ -1,9 +1,9 @@
-// Who may use the page: the token of `kv console`, read-only mode, and the users of a member.
+// Who may use the page: the token of `kv console`, read-only mode, and the roles of its user.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { pageTest, visit } from "./browser.js";
-import { kill } from "./cluster.js";
+import { PASSWORD, kill } from "./cluster.js";
 
 export function tokenTests(target) {
   pageTest(target, "an empty cluster explains each view", async (tab) => {
@@ -55,15 +55,14 @@ export function tokenTests(target) {
 
 export function accessTests(target) {
   test(`${target.name}: a user sees and changes only what the roles allow`, async () => {
-    const { cluster, url } = await target.start();
+    const { cluster } = await target.start();
     await cluster.addUser("dana", "readers", { "/team/": "READ" });
     await cluster.put("/team/plan", "visible");
     await cluster.put("/secret/plan", "hidden");
-    await visit({ url }, async (tab) => {
-      await tab.logIn("dana", "wrong");
-      await tab.page.getByRole("alert").waitFor();
-      await tab.inspect("login");
-      await tab.logIn("dana");
+    await visit(await cluster.console(), async (tab) => {
+      await tab.sees("start kv console with --user");
+    });
+    await visit(await cluster.console("--write", `--user=dana:${PASSWORD}`), async (tab) => {
       await tab.link("plan").click();
       await tab.sees("visible");
       assert.equal(await tab.link("Users").count(), 0);
@@ -74,25 +73,6 @@ export function accessTests(target) {
       await tab.open("keys", { prefix: "/secret/", key: "/secret/plan" });
       await tab.sees(/Permission denied.* You can read: \/team\/.* Permission denied/);
       await tab.screenshot("denied");
-      await tab.button("Log out").click();
-      await tab.field("Password").waitFor();
     });
-  });
-
-  pageTest(target, "an edit survives a login that expires", async (tab, cluster) => {
-    await cluster.put("/expiry/a", "old");
-    await tab.open("keys", { prefix: "/expiry/", key: "/expiry/a" });
-    await tab.button("Edit").click();
-    await tab.field("Value").fill("new");
-    await tab.button("Review change").click();
-    await tab.page.evaluate(() => {
-      sessionStorage.setItem("kv.login", JSON.stringify({ user: "root", token: "expired.1" }));
-      document.querySelector("dialog form").requestSubmit();
-    });
-    await tab.sees("Your login has expired.");
-    await tab.logIn("root");
-    await tab.button("Save").click();
-    await tab.sees("Saved as revision");
-    assert.equal(await cluster.text("/expiry/a"), "new");
   });
 }

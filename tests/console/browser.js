@@ -7,7 +7,7 @@ import { delimiter, join } from "node:path";
 import { test } from "node:test";
 import axe from "axe-core";
 import { chromium } from "playwright-core";
-import { PASSWORD, TIMEOUT_MS, eventually } from "./cluster.js";
+import { TIMEOUT_MS, eventually } from "./cluster.js";
 
 const DESKTOP = { width: 1280, height: 800 };
 export const PHONE = { width: 375, height: 720 };
@@ -75,11 +75,6 @@ class Tab {
     });
   }
 
-  async logIn(user, password = PASSWORD) {
-    await this.field("User").fill(user);
-    await this.enter("Password", password);
-  }
-
   /** Checks the screen with axe in both themes, and that it fits the window. Saves it in SCREENSHOTS, if that is set. */
   async inspect(name) {
     await this.page.locator(".skeleton").first().waitFor({ state: "detached" });
@@ -110,8 +105,8 @@ class Tab {
   }
 }
 
-/** Opens `url` with empty storage, and passes the tab to `steps`. With a `user`, it logs in first. */
-export async function visit({ url, user }, steps) {
+/** Opens `url` with empty storage, and passes the tab to `steps`. */
+export async function visit({ url }, steps) {
   page ??= await launch();
   const problems = [];
   const listeners = Object.entries({
@@ -123,15 +118,13 @@ export async function visit({ url, user }, steps) {
   const tab = new Tab(page, url);
   try {
     await page.goto(url);
-    if (user) await tab.logIn(user);
-    if (user) await page.getByRole("navigation", { name: "Views" }).waitFor();
     await steps(tab);
   } catch (error) {
     await tab.screenshot(`failure-${Date.now()}`);
     throw error;
   } finally {
     for (const [event, listener] of listeners) page.off(event, listener);
-    await page.evaluate(() => [localStorage, sessionStorage].forEach((storage) => storage.clear()));
+    await page.evaluate(() => localStorage.clear());
     await page.goto("about:blank");
     await page.setViewportSize(DESKTOP);
   }
@@ -142,6 +135,9 @@ export async function visit({ url, user }, steps) {
 export function pageTest(target, name, steps) {
   test(`${target.name}: ${name}`, async () => {
     const started = await target.start();
-    await visit(started, (tab) => steps(tab, started.cluster));
+    await visit(started, async (tab) => {
+      await tab.page.getByRole("navigation", { name: "Views" }).waitFor();
+      await steps(tab, started.cluster);
+    });
   });
 }

@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { after, describe } from "node:test";
 import { accessTests, tokenTests } from "./access.js";
 import { closeBrowser } from "./browser.js";
-import { Cluster, KV } from "./cluster.js";
+import { Cluster, KV, PASSWORD } from "./cluster.js";
 import { hostileTests } from "./hostile.js";
 import { keyTests } from "./keys.js";
 import { memberTests } from "./members.js";
@@ -15,7 +15,7 @@ import "./units.js";
 
 assert(KV, "KV_BIN is not set; run `make test-console`");
 
-/** Declares `suites` for one way to run the console. Its cluster starts with the first test that is selected. */
+/** Declares `suites` for one kind of cluster. Its cluster starts with the first test that is selected. */
 function target(properties, launch, suites) {
   describe(properties.name, () => {
     let started;
@@ -24,24 +24,24 @@ function target(properties, launch, suites) {
   });
 }
 
-async function withLocalConsole(command) {
+async function withConsole(command) {
   const cluster = await Cluster.start(command, 3);
   return { cluster, url: (await cluster.console("--write")).url };
 }
 
-async function withMemberConsole() {
-  const cluster = await Cluster.start([KV, "server", "--console", "--console-write"], 3);
+async function withUsers() {
+  const cluster = await Cluster.start([KV, "server"], 3);
   await cluster.enableAuthentication();
-  return { cluster, url: `${cluster.members[0].url}/console/`, user: "root" };
+  return { cluster, url: (await cluster.console("--write", `--user=root:${PASSWORD}`)).url };
 }
 
 const EVERYWHERE = [keyTests, hostileTests, memberTests];
 
-target({ name: "kv", origins: true }, () => withLocalConsole([KV, "server"]), [tokenTests, ...EVERYWHERE]);
-target({ name: "member", origins: true, authenticates: true }, withMemberConsole, [operatorTests, accessTests, ...EVERYWHERE]);
+target({ name: "kv", origins: true }, () => withConsole([KV, "server"]), [tokenTests, ...EVERYWHERE]);
+target({ name: "kv with users", origins: true, authenticates: true }, withUsers, [operatorTests, accessTests, ...EVERYWHERE]);
 
 for (const version of process.env.KV_REAL_ETCD ? ["3.4", "3.5", "3.6", "3.7"] : []) {
-  const launch = () => withLocalConsole([`${process.env.KV_REAL_ETCD}/${version}/etcd`]);
+  const launch = () => withConsole([`${process.env.KV_REAL_ETCD}/${version}/etcd`]);
   target({ name: `etcd ${version}`, origins: false }, launch, EVERYWHERE);
 }
 

@@ -4,18 +4,6 @@ import assert from "node:assert/strict";
 import { pageTest } from "./browser.js";
 import { eventually, kill } from "./cluster.js";
 
-/** A member that has restarted may not know the token of the page, which then asks for a login. */
-function seesAfterRestart(tab, text) {
-  return eventually(async () => {
-    if (await tab.field("Password").isVisible()) {
-      await tab.logIn("root");
-      await tab.field("Password").waitFor({ state: "detached" });
-    }
-    const shown = await tab.scope.innerText();
-    assert(shown.includes(text), `expected ${text} in: ${shown}`);
-  });
-}
-
 export function memberTests(target) {
   const test = (name, steps) => pageTest(target, name, steps);
 
@@ -62,8 +50,8 @@ export function memberTests(target) {
   });
 
   test("the page reports a member that dies, keeps working, and recovers", async (tab, cluster) => {
-    // On a member, the first one serves the page. `kv console` loses the first of its endpoints.
-    const victim = cluster.members[target.authenticates ? 1 : 0];
+    // `kv console` loses the first of its endpoints.
+    const victim = cluster.members[0];
     await tab.open("changes", { prefix: "/failure/" });
     await tab.sees("No changes");
     await kill(victim.process);
@@ -74,7 +62,7 @@ export function memberTests(target) {
     await tab.sees("1 member down");
     if (target.name === "kv") await tab.inspect("member-down");
     victim.start();
-    await seesAfterRestart(tab, "3 of 3 members answer");
+    await tab.sees("3 of 3 members answer");
     await cluster.ready();
   });
 
@@ -90,6 +78,6 @@ export function memberTests(target) {
     await tab.screenshot("no-quorum");
     for (const victim of victims) victim.start();
     await cluster.ready();
-    await seesAfterRestart(tab, "still here");
+    await tab.sees("still here");
   });
 }

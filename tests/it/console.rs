@@ -1,16 +1,12 @@
-//! The API of the web console, under `kv console` and on a member. tests/console/ tests the page in a browser.
+//! The API of `kv console`. tests/console/ tests the page in a browser.
 
-use std::fs;
 use std::io::BufRead;
 use std::io::BufReader;
 use std::process::Child;
 use std::process::Command;
 use std::process::Stdio;
-use std::thread;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
@@ -22,7 +18,6 @@ use kv_api::etcdserverpb::request_op;
 use kv_net::Dialer;
 use kv_net::Page;
 use kv_net::Url;
-use kv_net::tls::Options;
 use serde_json::Value;
 use serde_json::json;
 
@@ -30,8 +25,6 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
 use crate::support::binary;
-use crate::support::free_port;
-use crate::tls::Authority;
 
 const WRITES: [&str; 6] = [
     "put",
@@ -47,15 +40,9 @@ const WRITES: [&str; 6] = [
 struct Browser {
     url: String,
     token: Option<String>,
-    dialer: Dialer,
 }
 
 impl Browser {
-    fn new(url: String) -> Browser {
-        let (token, dialer) = (None, Dialer::default());
-        Browser { url, token, dialer }
-    }
-
     /// Sends a POST if there is a body. `headers` replace those of the page.
     fn send(&self, path: &str, headers: &[(&'static str, &str)], body: Option<String>) -> Page {
         let url = Url::parse(&self.url).unwrap();
@@ -76,10 +63,7 @@ impl Browser {
         }
         let (runtime, target) = (kv_runtime::threads::runtime().unwrap(), url.target());
         runtime
-            .block_on(
-                self.dialer
-                    .fetch(&target, request, Duration::from_secs(120)),
-            )
+            .block_on(Dialer::default().fetch(&target, request, Duration::from_secs(120)))
             .unwrap()
     }
 
@@ -134,15 +118,6 @@ impl Browser {
         )["revision"]
             .clone()
     }
-
-    fn log_in(&self, user: &str) -> Browser {
-        let login = self.ok("login", json!({ "user": user, "password": "pw" }));
-        let token = login["token"].as_str().map(String::from);
-        Browser {
-            token,
-            ..self.clone()
-        }
-    }
 }
 
 /// A `kv console` process.
@@ -164,13 +139,8 @@ impl Local {
             .unwrap();
         let (url, token) = line.split_once("/console/#token=").unwrap();
         let token = Some(token.to_string());
-        Local(
-            child,
-            Browser {
-                token,
-                ..Browser::new(url.into())
-            },
-        )
+        let url = url.into();
+        Local(child, Browser { url, token })
     }
 }
 
@@ -220,28 +190,22 @@ fn pick(items: &[Value], fields: &[&str]) -> Value {
 }
 
 #[test]
-fn console_is_off_by_default_and_read_only_without_the_write_flag() {
+fn console_is_read_only_without_the_write_flag() {
     let dir = TempDir::new("console");
-    let mut server = Server::start(dir.path(), &[]);
-    let member = Browser::new(server.client_url());
-    assert_eq!(member.send("/console/", &[], None).status, 404);
-    server.add_flag("--console".into());
-    server.kill();
-    server.restart();
+    let server = Server::start(dir.path(), &[]);
     let local = Local::start(&server, &[]);
-    for browser in [&member, &local.1] {
-        let page = browser.send("/console/", &[], None);
-        assert!(page.status == 200 && page.text().contains("<html"));
-        let policy = page.headers["content-security-policy"].to_str().unwrap();
-        assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"));
-        assert_eq!(browser.ok("session", json!({}))["write"], false);
-        for name in WRITES {
-            browser.fails(
-                "read_only",
-                name,
-                json!({ "key": "a", "text": "b", "mod_revision": 0 }),
-            );
-        }
+    let browser = &local.1;
+    let page = browser.send("/console/", &[], None);
+    assert!(page.status == 200 && page.text().contains("<html"));
+    let policy = page.headers["content-security-policy"].to_str().unwrap();
+    assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"));
+    assert_eq!(browser.ok("session", json!({}))["write"], false);
+    for name in WRITES {
+        browser.fails(
+            "read_only",
+            name,
+            json!({ "key": "a", "text": "b", "mod_revision": 0 }),
+        );
     }
     assert_eq!(run(&server, "get a"), "");
 }
@@ -249,31 +213,30 @@ fn console_is_off_by_default_and_read_only_without_the_write_flag() {
 #[test]
 fn other_sites_and_other_local_users_are_rejected() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write", "--cors=*"]);
+    let server = Server::start(dir.path(), &[]);
     let local = Local::start(&server, &["--write"]);
     let put = json!({ "key": "a", "text": "b", "mod_revision": 0 });
-    for browser in [&Browser::new(server.client_url()), &local.1] {
-        let cases: [(&[_], u16); 5] = [
-            (
-                &[("host", "evil.example"), ("origin", "http://evil.example")],
-                403,
-            ),
-            (&[("origin", "http://evil.example")], 403),
-            (&[("origin", "http://127.0.0.1:1")], 403),
-            (&[("origin", "null")], 403),
-            (&[("content-type", "text/plain")], 400),
-        ];
-        for (headers, status) in cases {
-            let page = browser.send("/console/api/put", headers, Some(put.to_string()));
-            assert_eq!(page.status, status, "{headers:?}");
-            assert!(!page.headers.contains_key("access-control-allow-origin"));
-        }
-        assert_eq!(browser.send("/console/api/disarm", &[], None).status, 400);
-        assert_eq!(
-            browser.send("/console/../Cargo.toml", &[], None).status,
-            404
-        );
+    let browser = &local.1;
+    let cases: [(&[_], u16); 5] = [
+        (
+            &[("host", "evil.example"), ("origin", "http://evil.example")],
+            403,
+        ),
+        (&[("origin", "http://evil.example")], 403),
+        (&[("origin", "http://127.0.0.1:1")], 403),
+        (&[("origin", "null")], 403),
+        (&[("content-type", "text/plain")], 400),
+    ];
+    for (headers, status) in cases {
+        let page = browser.send("/console/api/put", headers, Some(put.to_string()));
+        assert_eq!(page.status, status, "{headers:?}");
+        assert!(!page.headers.contains_key("access-control-allow-origin"));
     }
+    assert_eq!(browser.send("/console/api/disarm", &[], None).status, 400);
+    assert_eq!(
+        browser.send("/console/../Cargo.toml", &[], None).status,
+        404
+    );
     for token in [None, Some(String::new()), Some("0".repeat(32))] {
         Browser {
             token,
@@ -285,11 +248,11 @@ fn other_sites_and_other_local_users_are_rejected() {
 }
 
 #[test]
-fn calls_on_a_member_have_only_the_permissions_of_their_user() {
+fn calls_have_only_the_permissions_of_their_user() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write", "--bcrypt-cost=4"]);
+    let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
     add_users(&server);
-    let anonymous = Browser::new(server.client_url());
+    let anonymous = Local::start(&server, &[]);
     let secret = json!({
         "key": "/secret", "query": "s", "after": 1, "to": 1, "revision": 2, "fingerprint": "0",
     });
@@ -303,17 +266,14 @@ fn calls_on_a_member_have_only_the_permissions_of_their_user() {
         "undo/plan",
         "access",
     ];
-    for name in reads.iter().chain(&[
-        "session", "members", "doctor", "charts", "leases", "changes",
-    ]) {
-        anonymous.fails("login", name, secret.clone());
+    for name in reads
+        .iter()
+        .chain(&["session", "members", "doctor", "leases", "changes"])
+    {
+        anonymous.1.fails("login", name, secret.clone());
     }
-    anonymous.fails(
-        "login",
-        "login",
-        json!({ "user": "root", "password": "wrong" }),
-    );
-    let alice = anonymous.log_in("alice");
+    let local = Local::start(&server, &["--write", "--user=alice:pw"]);
+    let alice = &local.1;
     for name in reads.iter().chain(&["changes", "undo/apply", "compact"]) {
         alice.fails("denied", name, secret.clone());
     }
@@ -327,7 +287,7 @@ fn calls_on_a_member_have_only_the_permissions_of_their_user() {
         "delete",
         json!({ "prefix": "/shared/", "revision": 99 }),
     );
-    let session = alice.ok("session", json!({ "user": "alice" }));
+    let session = alice.ok("session", json!({}));
     assert_eq!(
         pick(&[session], &["root", "prefixes"]),
         json!([[false, ["/app/", "/shared/"]]])
@@ -339,91 +299,26 @@ fn calls_on_a_member_have_only_the_permissions_of_their_user() {
         (&json!("alice"), &json!("127.0.0.1"))
     );
 
-    let local = Local::start(&server, &["--user=root:pw"]);
-    for root in [&anonymous.log_in("root"), &local.1] {
-        let access = root.ok("access", json!({}));
-        assert_eq!(
-            access["users"][0],
-            json!({ "name": "alice", "roles": ["dev"] })
-        );
-        let permissions = access["roles"][0]["permissions"].as_array().unwrap();
-        let wanted = json!([
-            ["readwrite", "prefix", "/app/"],
-            ["read", "prefix", "/shared/"]
-        ]);
-        assert_eq!(pick(permissions, &["type", "kind", "key"]), wanted);
-    }
-}
-
-#[test]
-fn the_certificate_of_the_browser_names_the_user_and_that_of_the_member_is_never_used() {
-    let dir = TempDir::new("console");
-    let file = |name: &str| dir.path().join(name).display().to_string();
-    let authority = Authority::new("ca");
-    fs::write(file("ca"), &authority.pem).unwrap();
-    authority.issue("root", &file("root.crt"), &file("root.key"));
-    authority.issue("alice", &file("alice.crt"), &file("alice.key"));
-    let secure = |server: &Server| server.client_url().replace("http:", "https:");
-    let prepare = |number| {
-        let mut server = Server::prepare_member(
-            dir.path(),
-            number,
-            &["--console", "--bcrypt-cost=4", "--client-cert-auth"],
-        );
-        for flag in [
-            format!(
-                "--listen-client-urls={},{}",
-                server.client_url(),
-                secure(&server)
-            ),
-            format!("--advertise-client-urls={}", secure(&server)),
-            format!("--trusted-ca-file={}", file("ca")),
-            format!("--cert-file={}", file("root.crt")),
-            format!("--key-file={}", file("root.key")),
-        ] {
-            server.add_flag(flag);
-        }
-        server
-    };
-    let servers = Server::found(vec![prepare(0), prepare(1)]);
-    add_users(&servers[0]);
-    Browser::new(servers[0].client_url()).fails("login", "tree", json!({}));
-    let dialer = Dialer::new(Options {
-        trusted_ca: file("ca"),
-        cert: file("alice.crt"),
-        key: file("alice.key"),
-        ..Options::default()
-    });
-    let alice = Browser {
-        dialer,
-        ..Browser::new(secure(&servers[0]))
-    };
-    assert_eq!(alice.ok("session", json!({}))["user"], "alice");
+    let root = Local::start(&server, &["--user=root:pw"]);
+    let access = root.1.ok("access", json!({}));
     assert_eq!(
-        alice.ok("tree", json!({ "prefix": "/shared/" }))["total"],
-        1
+        access["users"][0],
+        json!({ "name": "alice", "roles": ["dev"] })
     );
-    alice.fails("denied", "get", json!({ "key": "/secret" }));
-    // The v2 proxy marks requests like this, because the certificate is then its own.
-    let (mark, params) = ([("grpcgateway-accept", "")], Some("{}".into()));
-    let forwarded = alice.send("/console/api/tree", &mark, params).text();
-    assert!(forwarded.contains(r#""login""#), "{forwarded}");
-    let is_settled = |it: &Value| {
-        it["members"][0]["version"].is_string() && it["members"][1]["role"] == "unknown"
-    };
-    let cluster = ask_until(|| alice.ok("members", json!({})), is_settled);
-    let findings = cluster["findings"].to_string();
-    assert!(
-        findings.contains("hidden-members") && !findings.contains("broken"),
-        "{findings}"
-    );
+    let permissions = access["roles"][0]["permissions"].as_array().unwrap();
+    let wanted = json!([
+        ["readwrite", "prefix", "/app/"],
+        ["read", "prefix", "/shared/"]
+    ]);
+    assert_eq!(pick(permissions, &["type", "kind", "key"]), wanted);
 }
 
 #[test]
 fn writes_fail_if_the_data_has_changed_and_keep_the_lease() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write"]);
-    let browser = Browser::new(server.client_url());
+    let server = Server::start(dir.path(), &[]);
+    let local = Local::start(&server, &["--write"]);
+    let browser = &local.1;
     let granted = run(&server, "lease grant 600");
     let lease = granted.split(' ').nth(1).unwrap();
     run(&server, &format!("put /a/1 old --lease={lease}"));
@@ -495,8 +390,9 @@ fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
 #[test]
 fn folders_have_exact_counts_for_every_page_size() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write", "--unsafe-no-fsync"]);
-    let browser = Browser::new(server.client_url());
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
+    let local = Local::start(&server, &["--write"]);
+    let browser = &local.1;
     let keys = [
         r"\x00",
         "a",
@@ -644,94 +540,28 @@ fn a_deletion_is_found_in_the_log_and_undone() {
 }
 
 #[test]
-fn large_requests_and_too_many_calls_are_rejected() {
+fn large_requests_are_rejected() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write"]);
-    let browser = Browser::new(server.client_url());
+    let server = Server::start(dir.path(), &[]);
+    let local = Local::start(&server, &["--write"]);
+    let browser = &local.1;
     let put = |bytes| json!({ "key": "a", "text": "x".repeat(bytes), "mod_revision": 0 });
     browser.fails("too_large", "put", put(3 << 20));
     let page = browser.send("/console/api/tree", &[], Some(" ".repeat((4 << 20) + 1)));
     assert_eq!(page.status, 413);
-    thread::scope(|scope| {
-        let wait = || browser.call("changes", json!({ "after": 1 }))["error"]["code"] == "busy";
-        let calls = Vec::from_iter((0..17).map(|_| scope.spawn(wait)));
-        ask_until(|| calls.iter().any(|call| call.is_finished()), |any| *any);
-        // Waiting calls do not block other calls. This write ends them.
-        browser.create("a", "");
-        let rejected = calls
-            .into_iter()
-            .map(|call| usize::from(call.join().unwrap()));
-        assert_eq!(rejected.sum::<usize>(), 1);
-    });
-}
-
-#[test]
-fn a_member_rejects_a_plan_that_exceeds_its_memory_budget() {
-    let dir = TempDir::new("console");
-    let server = Server::start(
-        dir.path(),
-        &["--console", "--memory-limit=256MiB", "--unsafe-no-fsync"],
-    );
-    let value = dir.path().join("value");
-    fs::write(&value, vec![b'x'; 1_400_000]).unwrap();
-    for number in 10..40 {
-        let mut put = kv(&server, &format!("put /a/{number}"));
-        assert!(
-            put.stdin(fs::File::open(&value).unwrap())
-                .output()
-                .unwrap()
-                .status
-                .success()
-        );
-    }
-    run(&server, "del /a/ --prefix");
-    let browser = Browser::new(server.client_url());
-    let plan = |prefix| json!({ "prefix": prefix, "revert": 32 });
-    let is_decided =
-        |it: &Value| !matches!(it["error"]["code"].as_str(), Some("busy" | "unavailable"));
-    let large = ask_until(|| browser.call("undo/plan", plan("/a/")), is_decided);
-    assert_eq!(large["error"]["code"], "too_large", "{large}");
-    ask_until(
-        || browser.call("undo/plan", plan("/a/10")),
-        |it| it["count"] == 1,
-    );
-}
-
-#[test]
-fn a_member_does_not_decode_a_value_that_exceeds_its_memory_budget() {
-    let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write", "--memory-limit=256MiB"]);
-    let browser = Browser::new(server.client_url());
-    for (bytes, format) in [(1000, "kubernetes"), (520_000, "binary")] {
-        // A Pod whose metadata is repeated.
-        let mut value = b"k8s\0\n\t\n\x02v1\x12\x03Pod".to_vec();
-        prost::encoding::bytes::encode(2, &b"\n\0".repeat(bytes / 2), &mut value);
-        let put =
-            json!({ "key": format, "base64": BASE64_STANDARD.encode(value), "mod_revision": 0 });
-        browser.ok("put", put);
-        assert_eq!(
-            browser.ok("get", json!({ "key": format }))["value"]["format"],
-            format
-        );
-    }
 }
 
 #[test]
 fn a_restarted_member_that_has_forgotten_the_token_causes_a_new_login() {
     let dir = TempDir::new("console");
-    let mut servers = Server::start_cluster(dir.path(), 3, &["--console", "--bcrypt-cost=4"]);
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--bcrypt-cost=4"]);
     add_users(&servers[0]);
     let others = [1, 2].map(|at| format!("--endpoints={}", servers[at].client_url()));
     let local = Local::start(&servers[0], &["--user=root:pw", &others[0], &others[1]]);
-    let member = Browser::new(servers[0].client_url()).log_in("root");
     let all_answer = |it: &Value| it["summary"].to_string().contains("3 of 3");
-    ask_until(|| member.call("members", json!({})), all_answer);
+    ask_until(|| local.1.call("members", json!({})), all_answer);
     servers[2].stop();
     servers[2].restart();
-    ask_until(
-        || member.call("members", json!({})),
-        |it| it["error"]["code"] == "login",
-    );
     ask_until(|| local.1.call("members", json!({})), all_answer);
 }
 
@@ -768,43 +598,11 @@ fn an_advertised_loopback_address_gets_credentials_only_if_it_is_named() {
 }
 
 #[test]
-fn a_token_that_arrived_over_tls_is_not_sent_to_a_member_without_tls() {
-    let dir = TempDir::new("console");
-    let file = |name: &str| dir.path().join(name).display().to_string();
-    let authority = Authority::new("ca");
-    fs::write(file("ca"), &authority.pem).unwrap();
-    authority.issue("member", &file("crt"), &file("key"));
-    let prepare = |at| Server::prepare_member(dir.path(), at, &["--console", "--bcrypt-cost=4"]);
-    let (mut first, secure) = (prepare(0), format!("https://127.0.0.1:{}", free_port()));
-    first.add_flag(format!(
-        "--listen-client-urls={},{secure}",
-        first.client_url()
-    ));
-    first.add_flag(format!("--cert-file={}", file("crt")));
-    first.add_flag(format!("--key-file={}", file("key")));
-    let servers = Server::found(vec![first, prepare(1)]);
-    add_users(&servers[0]);
-    let dialer = Dialer::new(Options {
-        trusted_ca: file("ca"),
-        ..Options::default()
-    });
-    let plain = Browser::new(servers[0].client_url()).log_in("root");
-    let other = |browser: &Browser| browser.call("members", json!({}))["members"][1].clone();
-    ask_until(|| other(&plain), |it| it["version"].is_string());
-    let encrypted = Browser {
-        url: secure,
-        dialer,
-        ..plain
-    };
-    let hidden = ask_until(|| other(&encrypted), |it| it["role"] != "unreachable");
-    assert_eq!(hidden["problem"], "etcdserver: user name is empty");
-}
-
-#[test]
 fn long_keys_and_repeated_fields_give_small_responses() {
     let dir = TempDir::new("console");
-    let server = Server::start(dir.path(), &["--console-write", "--unsafe-no-fsync"]);
-    let browser = Browser::new(server.client_url());
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
+    let local = Local::start(&server, &["--write"]);
+    let browser = &local.1;
     for number in 0..4 {
         browser.create(&format!("{number}{}", "k".repeat(600_000)), "");
     }
@@ -826,13 +624,11 @@ fn long_keys_and_repeated_fields_give_small_responses() {
 #[test]
 fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
     let dir = TempDir::new("console");
-    let mut servers = Server::start_cluster(dir.path(), 3, &["--console-write"]);
-    let (member, local) = (
-        Browser::new(servers[0].client_url()),
-        Local::start(&servers[2], &[]),
-    );
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let first = Local::start(&servers[0], &["--write"]);
+    let (member, local) = (&first.1, Local::start(&servers[2], &[]));
     let members = |browser: &Browser| browser.ok("members", json!({}));
-    let cluster = ask_until(|| members(&member), |it| it["leader"].is_string());
+    let cluster = ask_until(|| members(member), |it| it["leader"].is_string());
     let target = usize::from(cluster["members"][0]["role"] == "leader");
     let id = &cluster["members"][target]["id"];
     ask_until(
@@ -848,7 +644,7 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
 
     servers[2].kill();
     let is_lost = |it: &Value| it["members"][2]["problem"] == "connection refused";
-    let cluster = ask_until(|| members(&member), is_lost);
+    let cluster = ask_until(|| members(member), is_lost);
     assert!(
         cluster["findings"]
             .to_string()

@@ -256,24 +256,6 @@ async fn the_request_of_an_unread_range_stream_stays_charged() {
     eventually("it is released", async || charged().await == 0.0).await;
 }
 
-/// The header is so long that the charge exceeds the 64 KiB per connection that the metric omits.
-#[tokio::test]
-async fn an_open_console_call_is_charged() {
-    let dir = TempDir::new("memory-console");
-    let server = Server::start(dir.path(), &["--console"]);
-    let head = format!(
-        "POST /console/api/get HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
-         Content-Length: 2\r\nX-Padding: {}\r\n\r\n",
-        "x".repeat(100_000)
-    );
-    let stream = TcpStream::connect(("127.0.0.1", server.client_port()));
-    let mut stream = stream.expect("a connection");
-    let sent = stream.write_all(head.as_bytes());
-    sent.expect("an open connection");
-    let charged = async || metric(&server, r#"kv_budget_used_bytes{budget="requests"}"#).await;
-    eventually("it is charged", async || charged().await > 30e3).await;
-}
-
 /// The request has 130 KB, and takes over 10 MB when it is decoded.
 #[tokio::test]
 async fn a_transaction_is_charged_with_its_decoded_size() {

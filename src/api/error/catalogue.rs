@@ -235,7 +235,6 @@ refusals_with_values! {
     InvalidJson { reason: String } InvalidArgument "{reason}",
     WatchNotRecreated { reason: String } Unavailable "{reason}",
     ForwardedBodyFailed { reason: String } Unavailable "{reason}",
-    ConsoleOverBudget { reason: ApiError } ResourceExhausted "{reason}",
     HashFailed { reason: String } Unknown "{reason}",
     LockCallFailed { reason: String } Unknown "{reason}",
     Bug { reason: String } Internal "{reason}",

@@ -98,7 +98,7 @@ impl Inbox {
 }
 
 /// Estimates the memory of a response, in bytes.
-pub(super) fn size(response: &WatchResponse) -> usize {
+fn size(response: &WatchResponse) -> usize {
     let size = |event: &Event| {
         let kvs = event.kv.iter().chain(&event.prev_kv);
         let bytes: usize = kvs.map(|kv| kv.key.len() + kv.value.len()).sum();

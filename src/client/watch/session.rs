@@ -32,8 +32,6 @@ use kv_api::etcdserverpb::WatchProgressRequest;
 use kv_api::etcdserverpb::WatchRequest;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
 use kv_net::rpc;
 
 const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch);
@@ -111,17 +109,11 @@ pub struct Session {
     /// Number of progress notifications that the application has requested and not received yet. A request stays open
     /// if its response was lost, or did not cover the newest watchers.
     progress_due: usize,
-    /// The memory account to which received responses are charged: see [`Client::with_memory`].
-    memory: Option<Charge>,
-    /// The memory of the fragments that wait for the rest of their response.
-    fragment_bytes: usize,
 }
 
 impl Session {
     pub fn new(client: Client) -> Session {
         Session {
-            memory: client.memory.as_ref().map(|it| it.charge(Kind::Responses)),
-            fragment_bytes: 0,
             client,
             watchers: BTreeMap::new(),
             ids: BTreeMap::new(),
@@ -168,10 +160,7 @@ impl Session {
                 _ = periodic.tick(), if !self.ids.is_empty() => self.request_internal_progress(),
                 _ = again.tick(), if self.progress_due > 0 && !self.ids.is_empty() => self.request_internal_progress(),
                 answer = answer => match answer {
-                    Ok(response) => match self.charge(&response) {
-                        Ok(()) => self.deliver(response).await,
-                        Err(error) => return self.fail(error).await,
-                    },
+                    Ok(response) => self.deliver(response).await,
                     Err(error) if is_final(&error) => return self.fail(error).await,
                     Err(_) => {
                         answers = None;
@@ -289,16 +278,6 @@ impl Session {
 
     fn cancel(&self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
-    }
-
-    fn charge(&mut self, response: &WatchResponse) -> Result<()> {
-        let Some(memory) = &mut self.memory else {
-            return Ok(());
-        };
-        // Charge twice the response's size to the memory budget, because merging fragments grows a vector by doubling.
-        let bytes = self.fragment_bytes + 2 * super::inbox::size(response);
-        self.fragment_bytes = if response.fragment { bytes } else { 0 };
-        Ok(memory.reserve(bytes, bytes)?)
     }
 
     async fn deliver(&mut self, response: WatchResponse) {

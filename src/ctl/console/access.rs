@@ -1,5 +1,5 @@
-//! The console's API calls about users: logging in, reporting the server's features and the user's permissions, and
-//! listing users and roles.
+//! The console's API calls about users: reporting the server's features and the user's permissions, and listing
+//! users and roles.
 
 use std::time::Duration;
 
@@ -7,11 +7,8 @@ use serde_json::Value;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::Code;
-use super::Error;
 use super::Result;
 use super::call::Call;
-use super::call::required;
 use super::values::escape;
 use super::values::id;
 use kv_api::authpb::Permission;
@@ -22,7 +19,6 @@ use kv_api::etcdserverpb::AuthRoleListRequest;
 use kv_api::etcdserverpb::AuthStatusRequest;
 use kv_api::etcdserverpb::AuthUserGetRequest;
 use kv_api::etcdserverpb::AuthUserListRequest;
-use kv_api::etcdserverpb::AuthenticateRequest;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::kvpb::RevisionAtRequest;
@@ -40,7 +36,7 @@ const LIST_TIME: Duration = Duration::from_secs(5);
 /// response.
 const MAX_PERMISSIONS: usize = 5000;
 
-/// Fails if the user must log in, or if no server answers.
+/// Fails if the cluster rejects the credentials, or if no server answers.
 ///
 /// This needs no quorum. It also makes a client with a password replace its expired token.
 pub async fn check_login(call: &Call) -> Result<()> {
@@ -62,31 +58,13 @@ pub async fn check_login(call: &Call) -> Result<()> {
     }
 }
 
-pub async fn login(call: &Call) -> Result<Value> {
-    if !call.is_member {
-        return Err(Error::new(
-            Code::Invalid,
-            "to log in, start kv console with --user",
-        ));
-    }
-    let request = AuthenticateRequest {
-        name: required(call.params.user.clone(), "user")?,
-        password: required(call.params.password.clone(), "password")?,
-    };
-    Ok(json!({ "token": call.client.auth().authenticate(request).await?.token }))
-}
-
 /// Describes the console, the server and the user. Fields whose value cannot be determined are null.
 pub async fn session(call: &Call) -> Result<Value> {
     check_login(call).await?;
     let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
     let (auth, maintenance) = (client.auth(), client.maintenance());
     // The user name is only displayed and used to list permissions. The auth token decides what the user can do.
-    let user = match call.is_member {
-        true => call.params.user.clone().or(call.remote.common_name.clone()),
-        false => call.config.user.clone(),
-    };
-    let user = user.filter(|name| !name.is_empty());
+    let user = call.config.user.clone().filter(|name| !name.is_empty());
     let all = Keys::prefix(b"");
     let (status, times, bounds, enabled, users, prefixes) = tokio::join!(
         maintenance.status(StatusRequest {}),
@@ -107,7 +85,6 @@ pub async fn session(call: &Call) -> Result<Value> {
     let header = header.or(times.as_ref().and_then(|it| it.header));
     let revision = header.map(|it| it.revision);
     Ok(json!({
-        "mode": if call.is_member { "member" } else { "local" },
         "write": call.is_writable,
         "endpoints": call.config.endpoints,
         "cluster": header.and_then(|it| id(it.cluster_id)),

@@ -22,7 +22,6 @@ use super::values::Key;
 use kv_client::Client;
 use kv_client::Config;
 use kv_client::history::Keys;
-use kv_net::Remote;
 
 /// Timeout for a whole call. Each request to the cluster also has the client's own timeout.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +58,6 @@ pub struct Params {
     /// Identifies the undo plan that the user saw in the preview.
     pub fingerprint: Option<String>,
     pub user: Option<String>,
-    pub password: Option<String>,
     /// The ID of a member, a lease or an undo. It is a hexadecimal string, because JavaScript's numbers have only 53
     /// bits.
     pub id: Option<String>,
@@ -158,8 +156,6 @@ pub struct Call {
     /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
     pub client: Client,
     pub config: Config,
-    pub remote: Arc<Remote>,
-    pub is_member: bool,
     pub is_writable: bool,
     pub charts: Arc<Charts>,
     pub undo_progress: Arc<UndoProgress>,
@@ -192,7 +188,6 @@ impl Call {
     async fn dispatch(&self, name: &str) -> Result<Value> {
         match name {
             "session" => access::session(self).await,
-            "login" => access::login(self).await,
             "access" => access::users_and_roles(self).await,
             "tree" => keys::tree(self).await,
             "search" => keys::search(self).await,
@@ -207,7 +202,7 @@ impl Call {
             "undo/progress" => history::undo_progress(self),
             "members" => members::list(self).await,
             "doctor" => members::doctor(self).await,
-            "charts" => members::charts(self).await,
+            "charts" => Ok(self.charts.to_json()),
             // A call that `is_write` does not list ends here. So a write below that is missing from `is_write` cannot
             // bypass read-only mode.
             _ if !is_write(name) => Err(unknown(name)),

@@ -17,7 +17,7 @@ use kv_client::history;
 pub enum Code {
     /// The call lacks the token that `kv console` has printed.
     Token,
-    /// The user must log in to the cluster.
+    /// The cluster rejects the credentials that `kv console` was started with.
     Login,
     Denied,
     ReadOnly,
@@ -66,18 +66,15 @@ impl Error {
     }
 }
 
-impl From<ApiError> for Error {
-    fn from(refusal: ApiError) -> Error {
-        kv_client::Error::from(refusal).into()
-    }
-}
-
 impl From<kv_client::Error> for Error {
     fn from(error: kv_client::Error) -> Error {
         use ApiError::*;
         let said = without_prefix(error.message());
         let (code, message) = match (error.refusal(), error.code()) {
-            (Some(UserEmpty), _) => (Code::Login, "this cluster requires a user and a password"),
+            (Some(UserEmpty), _) => (
+                Code::Login,
+                "this cluster requires a user; start kv console with --user",
+            ),
             (Some(InvalidAuthToken | AuthOldRevision), _) => (Code::Login, "the login has expired"),
             (Some(AuthFailed), _) => (Code::Login, "wrong user name or password"),
             (Some(PermissionDenied), _) => (

@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::hash::DefaultHasher;
 use std::hash::Hash;
 use std::hash::Hasher;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -34,10 +33,6 @@ use kv_client::history::Revision;
 use kv_client::history::Step;
 use kv_client::history::Target;
 use kv_client::history::Undo;
-use kv_net::Permits;
-use kv_net::memory::BUDGET;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
 
 /// Number of key versions or revisions in one response.
 const PAGE_ITEMS: usize = 50;
@@ -60,8 +55,10 @@ const LISTED_STEPS: usize = 200;
 /// Memory for the plan of an undo: enough for a million small keys.
 const MAX_PLAN_BYTES: usize = 512 << 20;
 
-/// The progress of the latest undos: each one's ID and the number of keys written so far. The browser chooses the ID at
-/// random, so other users cannot read the progress.
+/// Number of undos whose progress is kept.
+const KEPT_UNDOS: usize = 32;
+
+/// The progress of the latest undos: each one's ID and the number of keys written so far. The browser chooses the ID.
 #[derive(Default)]
 pub struct UndoProgress(Mutex<VecDeque<(u64, usize)>>);
 
@@ -70,7 +67,7 @@ impl UndoProgress {
         let mut undos = self.0.lock();
         undos.retain(|it| it.0 != id);
         undos.push_front((id, written));
-        undos.truncate(super::MAX_CALLS);
+        undos.truncate(KEPT_UNDOS);
     }
 
     /// Returns the number of keys that an undo has written so far, or 0 for an unknown ID.
@@ -82,8 +79,6 @@ impl UndoProgress {
 
 pub async fn versions(call: &Call) -> Result<Value> {
     let until = call.params.cursor_number()?.unwrap_or(0);
-    // Reserve memory for one page of versions: up to 16 MiB of values, plus the value that exceeds this limit.
-    let _memory = call.remote.memory.try_charge(Kind::Responses, 18 << 20)?;
     let page = history::versions(&call.client, call.params.key()?, until, PAGE_ITEMS).await?;
     let versions = page.versions.iter().map(|version| {
         let kv = version.kv.as_ref();
@@ -110,7 +105,7 @@ fn filter(call: &Call) -> Filter {
         action: (call.params.deletes == Some(true)).then_some(Action::Delete),
         min_changes: call.params.min_keys.unwrap_or(1),
         max_changes: CHANGES_PER_REVISION,
-        // Use half of the call's memory, because `log` can hold two pages of revisions at once.
+        // Use half of the call's bytes, because `log` can hold two pages of revisions at once.
         max_bytes: super::CALL_BYTES / 2,
     }
 }
@@ -225,34 +220,20 @@ async fn target(call: &Call) -> Result<Target> {
     })
 }
 
-/// Plans an undo for the data at revision `at`. Also returns the memory reservation for the plan.
-async fn plan(call: &Call, at: i64) -> Result<(Plan, Charge)> {
-    // Compute one undo plan at a time, because each reserves memory for its maximum size until it is complete.
-    static PLANNING: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
+/// Plans an undo for the data at revision `at`.
+async fn plan(call: &Call, at: i64) -> Result<Plan> {
     let (keys, target) = (call.params.keys()?, target(call).await?);
-    let _permit = PLANNING.acquire_shared(&call.remote.memory).await;
     let undo = Undo {
         keys,
         target,
         without_lease: call.params.without_lease == Some(true),
-        max_bytes: MAX_PLAN_BYTES.min(BUDGET.available(Kind::Responses) / 4),
+        max_bytes: MAX_PLAN_BYTES,
     };
-    let mut memory = call
-        .remote
-        .memory
-        .try_charge(Kind::Responses, undo.max_bytes)?;
-    let plan = history::plan(&call.client, &undo, at).await?;
-    let steps = plan.steps.iter().chain(&plan.skipped);
-    memory.set(
-        steps
-            .map(|it| size_of::<Step>() + it.key.len() + it.value.len())
-            .sum(),
-    );
-    Ok((plan, memory))
+    Ok(history::plan(&call.client, &undo, at).await?)
 }
 
 pub async fn plan_undo(call: &Call) -> Result<Value> {
-    let (plan, _memory) = plan(call, 0).await?;
+    let plan = plan(call, 0).await?;
     let count = |steps: &[Step], effect| steps.iter().filter(|step| step.effect == effect).count();
     let list = |steps: &[Step]| {
         let steps = steps.iter().take(LISTED_STEPS).map(|step| {
@@ -297,7 +278,7 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
     let is_fixed = params.revert.is_some() || matches!(params.to, Some(Point::Revision(_)));
     required(is_fixed.then_some(()), "to")?;
     let previewed = required(params.fingerprint.as_ref(), "fingerprint")?;
-    let (plan, _memory) = plan(call, at).await?;
+    let plan = plan(call, at).await?;
     if fingerprint(&plan) != *previewed {
         let message = "a lease has ended since the preview; no key was written";
         return Err(Error::new(Code::Conflict, message));

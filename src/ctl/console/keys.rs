@@ -35,7 +35,6 @@ use kv_api::mvccpb::KeyValue;
 use kv_client::history;
 use kv_client::history::Keys;
 use kv_client::history::Pages;
-use kv_net::memory::Kind;
 
 /// The default and the maximum number of items in a response.
 const ITEMS: usize = 200;
@@ -294,11 +293,10 @@ pub async fn get(call: &Call) -> Result<Value> {
         0 => None,
         _ => call.client.lease().time_to_live(request).await.ok(),
     };
-    let mut memory = call.remote.memory.charge(Kind::Responses);
     Ok(json!({
         "revision": revision,
         "entry": values::entry(&kv, true),
-        "value": values::value(&kv.value, &mut memory),
+        "value": values::value(&kv.value),
         "origin": values::origin(origins[0].as_ref()),
         "ttl": ttl.map(|it| it.ttl).filter(|ttl| *ttl >= 0),
     }))

@@ -15,14 +15,12 @@ use super::values;
 use crate::doctor;
 use crate::doctor::Cluster;
 use crate::doctor::Node;
-use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmRequest;
 use kv_api::etcdserverpb::CompactionRequest;
 use kv_api::etcdserverpb::Member;
 use kv_api::etcdserverpb::MoveLeaderRequest;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::kvpb::RevisionAtRequest;
-use kv_cli::advice;
 use kv_client::Client;
 use kv_client::Config;
 
@@ -42,7 +40,7 @@ async fn config(call: &Call) -> Result<Config> {
 }
 
 /// Queries all members with `ask`, and also returns the client configuration that was used. If a member has forgotten
-/// the auth token, `kv console` logs in again, and a console inside a member fails.
+/// the auth token, logs in again.
 async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
     let first = config(call).await?;
     let cluster = ask(&first).await;
@@ -56,22 +54,10 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
     {
         return Ok((cluster, first));
     }
-    if call.is_member {
-        return Err(ApiError::InvalidAuthToken.into());
-    }
     // Without a quorum the login fails, and the member is reported with its error.
     let _ = call.client.login().await;
     let second = config(call).await?;
     Ok((ask(&second).await, second))
-}
-
-/// Marks the servers that a console inside a member cannot query. That console has neither the user's client
-/// certificate nor the user's CA bundle, and it must not use the member's own certificate.
-fn mark_hidden(call: &Call, cluster: &mut Cluster) {
-    for node in cluster.nodes.iter_mut().filter(|_| call.is_member) {
-        node.is_hidden |=
-            node.refusal == Some(ApiError::UserEmpty) || advice::on_tls(&node.problem).is_some();
-    }
 }
 
 fn report(cluster: &Cluster) -> Value {
@@ -89,8 +75,7 @@ fn report(cluster: &Cluster) -> Value {
 }
 
 pub async fn list(call: &Call) -> Result<Value> {
-    let (mut cluster, _) = query(call, Cluster::sample).await?;
-    mark_hidden(call, &mut cluster);
+    let (cluster, _) = query(call, Cluster::sample).await?;
     let silent = || cluster.nodes.iter().filter(|node| node.status.is_none());
     let node_of = |member: &Member| {
         let answering = cluster
@@ -174,18 +159,10 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
 
 pub async fn doctor(call: &Call) -> Result<Value> {
     let (mut cluster, config) = query(call, Cluster::inspect).await?;
-    mark_hidden(call, &mut cluster);
     if call.params.compare == Some(true) {
         cluster.compare(&config).await;
     }
     Ok(report(&cluster))
-}
-
-pub async fn charts(call: &Call) -> Result<Value> {
-    if call.is_member {
-        check_login(call).await?;
-    }
-    Ok(call.charts.to_json())
 }
 
 pub async fn move_leader(call: &Call) -> Result<Value> {

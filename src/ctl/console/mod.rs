@@ -1,8 +1,6 @@
 //! The web console: an embedded page, and the JSON API that it calls.
 //!
-//! `kv console` and a member's `--console` both use [`Console`]. They differ only in their [`Backend`], which decides
-//! which hosts and users are accepted. The API is built on the gRPC client, so it works with etcd, and the cluster checks
-//! all permissions.
+//! The API is built on the gRPC client, so it works with etcd, and the cluster checks all permissions.
 //!
 //! Each call is `POST /console/api/NAME` with a JSON object. The API is private to the page, and may change with it.
 //! The server keeps no state between calls, except for the charts and the progress of undos. A call that reads many keys
@@ -17,9 +15,11 @@ mod keys;
 mod members;
 mod values;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::HeaderValue;
@@ -29,26 +29,26 @@ use http::Response;
 use http::StatusCode;
 use http::header;
 use http_body_util::BodyExt;
+use http_body_util::Full;
+use parking_lot::Mutex;
 use tokio_util::task::LocalPoolHandle;
 
 use self::call::Call;
 use self::call::Params;
-pub use self::charts::Charts;
-pub use self::charts::SAMPLE_INTERVAL;
-pub use self::error::Code;
-pub use self::error::Error;
+use self::charts::Charts;
+use self::charts::SAMPLE_INTERVAL;
+use self::error::Code;
+use self::error::Error;
 use self::history::UndoProgress;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::MemberListResponse;
 use kv_client::Client;
 use kv_client::Config;
-use kv_net::Permits;
 use kv_net::Remote;
 use kv_net::RequestBody;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
 use kv_runtime::task;
-use kv_runtime::task::Task;
 
-pub type Result<T> = std::result::Result<T, Error>;
+type Result<T> = std::result::Result<T, Error>;
 
 pub const PATH: &str = "/console/";
 
@@ -61,85 +61,30 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// A call that pages through keys or revisions starts no further read after this time.
 const WORK_TIME: Duration = Duration::from_secs(1);
 
-/// Maximum number of concurrent API calls, half of them for one address. Logins and long polls are slow, so each of
-/// these two kinds has a separate limit of the same size.
-const MAX_CALLS: usize = 32;
-
 /// Maximum size of a request body. It fits a value of 1.5 MiB, which is etcd's limit, in base64 or with JSON escapes.
 const MAX_BODY_BYTES: usize = 4 << 20;
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Memory that is reserved for each call, for its small messages and its response.
+/// A call that lists keys or revisions ends its page at about this many bytes.
 const CALL_BYTES: usize = 1 << 20;
 
-/// What differs between `kv console` and the console of a member.
-pub trait Backend: Send + Sync + 'static {
-    /// Returns true if the console runs inside a member. Users then log in on the web page.
-    fn is_member(&self) -> bool;
-
-    /// Returns true if an attacker cannot point this host name at the console (DNS rebinding).
-    fn allows_host(&self, host: &str, remote: &Remote) -> bool;
-
-    /// Checks the token of a call before its body is read. Returns the client or configuration with which this user
-    /// reaches the cluster.
-    fn admit(&self, token: Option<&str>, remote: &Arc<Remote>) -> Result<Access>;
-}
-
-/// How one call reaches the cluster.
-pub struct Access {
-    pub config: Config,
-    /// A client that all calls share. Without it, the call connects with `config`.
-    pub client: Option<Client>,
-}
-
 pub struct Console {
-    backend: Box<dyn Backend>,
+    /// The secret that each call must present.
+    token: String,
+    config: Config,
+    /// The client that all calls share. The lock lets only one call replace it after a disconnection.
+    client: Mutex<Client>,
     is_writable: bool,
-    pub charts: Arc<Charts>,
+    charts: Arc<Charts>,
     undo_progress: Arc<UndoProgress>,
-    calls: Permits,
-    waiting_calls: Permits,
-    logins: Permits,
-    /// The thread that runs all calls, so that they use at most one CPU and never delay a member's other threads.
+    /// The thread that runs all calls, because their futures cannot move between threads.
     thread: LocalPoolHandle,
 }
 
-impl Console {
-    pub fn new(backend: impl Backend, is_writable: bool) -> Console {
-        Console {
-            backend: Box::new(backend),
-            is_writable,
-            charts: Arc::default(),
-            undo_progress: Arc::default(),
-            calls: Permits::new(MAX_CALLS),
-            waiting_calls: Permits::new(MAX_CALLS),
-            logins: Permits::new(MAX_CALLS),
-            thread: LocalPoolHandle::new(1),
-        }
-    }
+impl kv_net::Service for Console {
+    type Body = Full<Bytes>;
 
-    /// Runs a background task on the console's thread, until the console or the returned handle is dropped.
-    pub fn spawn(
-        &self,
-        name: &'static str,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) -> Task {
-        task::spawn_in_pool(name, &self.thread, || task)
-    }
-
-    /// Returns true if [`Console::answer`] serves this path.
-    pub fn has(path: &str) -> bool {
-        path.starts_with(PATH) || path == "/console"
-    }
-
-    /// Serves one HTTP request to the console. The response is charged to the client's memory account until it is sent.
-    pub async fn answer(
-        &self,
-        request: Request<RequestBody>,
-        remote: Arc<Remote>,
-    ) -> Response<Bytes> {
-        remote.memory.caught_up().await;
-        let answered = self.route(request, remote).await;
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Full<Bytes>> {
+        let answered = self.route(request).await;
         let mut response = answered.unwrap_or_else(|error| {
             respond(
                 error.code.status(),
@@ -159,14 +104,61 @@ impl Console {
                 .headers_mut()
                 .insert(name, HeaderValue::from_static(value));
         }
-        response
+        response.map(Full::new)
+    }
+}
+
+impl Console {
+    pub fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
+        Console {
+            token,
+            config,
+            client: Mutex::new(client),
+            is_writable,
+            charts: Arc::default(),
+            undo_progress: Arc::default(),
+            thread: LocalPoolHandle::new(1),
+        }
     }
 
-    async fn route(
-        &self,
-        request: Request<RequestBody>,
-        remote: Arc<Remote>,
-    ) -> Result<Response<Bytes>> {
+    /// Returns the shared client. If it is disconnected, connects again at once instead of after its backoff.
+    fn client(&self) -> Client {
+        let mut client = self.client.lock();
+        if client.problem().is_some()
+            && let Ok(new) = client.with_new_connections()
+        {
+            *client = new;
+        }
+        client.clone()
+    }
+
+    /// Samples the metrics of all members. Never returns.
+    pub async fn record_charts(&self) {
+        let mut list = MemberListResponse::default();
+        loop {
+            let next = tokio::time::sleep(SAMPLE_INTERVAL);
+            let newer = self
+                .client()
+                .cluster()
+                .list(MemberListRequest::default())
+                .await;
+            list = newer.unwrap_or(list);
+            let answering = list.header.unwrap_or_default().member_id;
+            let members = list.members.iter().filter_map(|member| {
+                // For the member behind the only configured endpoint, use that endpoint instead of the member's client
+                // URL. The endpoint may be a tunnel, and the client URL unreachable.
+                let url = match &self.config.endpoints[..] {
+                    [given] if member.id == answering => given,
+                    _ => member.client_ur_ls.first()?,
+                };
+                Some((member.name.clone(), self.config.only(url).endpoint(url)))
+            });
+            self.charts.sample(members.collect()).await;
+            next.await;
+        }
+    }
+
+    async fn route(&self, request: Request<RequestBody>) -> Result<Response<Bytes>> {
         let (head, body) = request.into_parts();
         // In HTTP/2, the host is in the URI instead of the `Host` header.
         let authority = head.uri.authority().map(|it| it.as_str());
@@ -177,7 +169,7 @@ impl Console {
         let host = parsed
             .as_ref()
             .map_or("", |it| it.host().trim_matches(['[', ']']));
-        if !self.backend.allows_host(host, &remote) {
+        if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             let message = format!(
                 "the console does not accept the host name {host:?}, to prevent DNS rebinding; use its IP address"
             );
@@ -194,10 +186,8 @@ impl Console {
             (Method::GET | Method::HEAD, None) => file(path),
             (Method::POST, Some(name)) => {
                 check_origin(&head.headers, authority)?;
-                let token =
-                    text(&head.headers, "authorization").and_then(|it| it.strip_prefix("Bearer "));
-                let access = self.backend.admit(token, &remote)?;
-                let json = self.call(name.to_string(), access, body, remote).await?;
+                self.check_token(&head.headers)?;
+                let json = self.run(name.to_string(), body).await?;
                 Ok(respond(StatusCode::OK, "application/json", json))
             }
             _ => Err(Error::new(
@@ -207,64 +197,33 @@ impl Console {
         }
     }
 
-    async fn call(
-        &self,
-        name: String,
-        access: Access,
-        body: RequestBody,
-        remote: Arc<Remote>,
-    ) -> Result<Bytes> {
+    fn check_token(&self, headers: &HeaderMap) -> Result<()> {
+        let token = text(headers, "authorization").and_then(|value| value.strip_prefix("Bearer "));
+        let message = "the token is missing or old; open the URL that kv console has printed";
+        verify_slices_are_equal(token.unwrap_or_default().as_bytes(), self.token.as_bytes())
+            .map_err(|_| Error::new(Code::Token, message))
+    }
+
+    async fn run(&self, name: String, body: RequestBody) -> Result<String> {
         if call::is_write(&name) && !self.is_writable {
-            let flag = if self.backend.is_member() {
-                "--console-write"
-            } else {
-                "--write"
-            };
-            let message =
-                format!("this console is read-only; to change data, start it with {flag}");
+            let message = "this console is read-only; to change data, start it with --write";
             return Err(Error::new(Code::ReadOnly, message));
         }
-        // Read the body before taking a permit, so that slow senders cannot hold all permits.
-        let mut request_memory = remote.memory.charge(Kind::Requests);
-        let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, &mut request_memory)).await;
-        let body =
-            body.map_err(|_| Error::new(Code::Invalid, "the request did not arrive in time"))??;
-        let permits = match &name[..] {
-            "changes" => &self.waiting_calls,
-            "login" => &self.logins,
-            _ => &self.calls,
+        let call = Call {
+            params: Params::parse(&read_body(body).await?)?,
+            client: self.client(),
+            config: self.config.clone(),
+            is_writable: self.is_writable,
+            charts: self.charts.clone(),
+            undo_progress: self.undo_progress.clone(),
         };
-        let busy = || Error::new(Code::Busy, "the console has too many open calls; try again");
-        let _permit = permits.try_acquire(&remote.memory).ok_or_else(busy)?;
-        let mut memory = remote.memory.try_charge(Kind::Responses, CALL_BYTES)?;
-        let (is_member, is_writable) = (self.backend.is_member(), self.is_writable);
-        let (charts, undo_progress) = (self.charts.clone(), self.undo_progress.clone());
-        let run = move || async move {
-            let params = Params::parse(&body)?;
-            let client = match access.client {
-                Some(client) => client,
-                None => Client::connect(access.config.clone()).await?,
-            };
-            let call = Call {
-                params,
-                client: client.with_memory(remote.memory.clone()),
-                config: access.config,
-                remote,
-                is_member,
-                is_writable,
-                charts,
-                undo_progress,
-            };
-            call.run(&name).await.map(|json| json.to_string())
-        };
+        let run = move || async move { call.run(&name).await.map(|json| json.to_string()) };
         let json = task::spawn_in_pool("console call", &self.thread, run).await;
-        let json = json.map_err(|error| Error::new(Code::Failed, error))??;
-        memory.resize(json.len())?;
-        Ok(memory.unsent(json.len()).attach(json.into()))
+        json.map_err(|error| Error::new(Code::Failed, error))?
     }
 }
 
-/// Rejects calls from other sites. The browser sends a client certificate for any site, and a cluster may have no users.
+/// Rejects calls from other sites. This is a second defence, in addition to the token.
 fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
     let origin = text(headers, "origin").and_then(|it| it.split_once("://"));
     if headers.contains_key("origin") && origin.is_none_or(|(_, own)| own != authority) {
@@ -284,7 +243,7 @@ fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
     }
 }
 
-async fn read_body(mut body: RequestBody, memory: &mut Charge) -> Result<Vec<u8>> {
+async fn read_body(mut body: RequestBody) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Error::new(Code::Invalid, error))?;
@@ -295,8 +254,6 @@ async fn read_body(mut body: RequestBody, memory: &mut Charge) -> Result<Vec<u8>
                 "the request is larger than 4 MiB",
             ));
         }
-        // The body, its parsed fields, and the gRPC request are in memory at the same time.
-        memory.resize(4 * bytes.len())?;
     }
     Ok(bytes)
 }

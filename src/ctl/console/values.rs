@@ -14,7 +14,6 @@ use crate::decode;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origin::Kind;
 use kv_api::mvccpb::KeyValue;
-use kv_net::memory::Charge;
 
 /// A gzip value that expands to more than this many bytes is not decoded. The console shows it as binary data.
 const MAX_UNPACKED_BYTES: usize = 4 << 20;
@@ -22,16 +21,6 @@ const MAX_UNPACKED_BYTES: usize = 4 << 20;
 /// A Kubernetes object of more than this many bytes is not decoded, because that needs too much memory. The console
 /// shows it as binary data.
 const MAX_OBJECT_BYTES: usize = 512 << 10;
-
-/// Bytes of memory to reserve for decoding one byte of a Kubernetes object. In the worst case, two bytes start a nested
-/// message, which needs 300 bytes.
-const OBJECT_EXPANSION: usize = 200;
-
-/// Upper bound on the ratio of decompressed to compressed size in gzip. It follows from the Deflate format.
-const GZIP_EXPANSION: usize = 1032;
-
-/// Bytes of memory to reserve for one decompressed byte: four in buffers and copies, and up to six as a JSON escape.
-const TEXT_EXPANSION: usize = 10;
 
 /// If a list of keys cannot be paged, each key is cut to this many bytes, so that the response stays small.
 pub const LISTED_KEY_BYTES: usize = 1024;
@@ -129,20 +118,15 @@ pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
     })
 }
 
-/// Describes a value as JSON, and decodes it if `memory` can reserve enough for that. The result also contains the
-/// stored bytes, unless its `text` field is identical to them.
-pub fn value(stored: &[u8], memory: &mut Charge) -> Value {
-    let unpacked_bytes = MAX_UNPACKED_BYTES.min(GZIP_EXPANSION.saturating_mul(stored.len()));
-    let unpacks =
-        decode::is_packed(stored) && memory.resize(TEXT_EXPANSION * unpacked_bytes).is_ok();
-    let unpacked = unpacks
+/// Describes a value as JSON, and decodes it. The result also contains the stored bytes, unless its `text` field is
+/// identical to them.
+pub fn value(stored: &[u8]) -> Value {
+    let unpacked = decode::is_packed(stored)
         .then(|| decode::unpack(stored, MAX_UNPACKED_BYTES))
         .flatten();
     let plain = unpacked.as_deref().unwrap_or(stored);
-    let is_object = !decode::is_packed(plain)
-        && decode::is_object(plain)
-        && plain.len() <= MAX_OBJECT_BYTES
-        && memory.resize(OBJECT_EXPANSION * plain.len()).is_ok();
+    let is_object =
+        !decode::is_packed(plain) && decode::is_object(plain) && plain.len() <= MAX_OBJECT_BYTES;
     let object = is_object.then(|| decode::decode(plain));
     let (format, text) = match (object.flatten(), as_text(plain)) {
         (Some(object), _) => ("kubernetes", serde_json::to_string(&object).ok()),
@@ -198,8 +182,6 @@ mod tests {
     use flate2::read::GzEncoder;
 
     use super::*;
-    use kv_net::Remote;
-    use kv_net::memory;
 
     #[test]
     fn escaped_keys_are_visible_and_lose_nothing() {
@@ -242,12 +224,7 @@ mod tests {
             ),
         ];
         for (stored, format, gzip, has_bytes) in cases {
-            let shown = value(
-                &stored,
-                &mut Remote::new("test".into())
-                    .memory
-                    .charge(memory::Kind::Responses),
-            );
+            let shown = value(&stored);
             assert_eq!(
                 (&shown["format"], &shown["gzip"]),
                 (&json!(format), &json!(gzip))

@@ -136,8 +136,6 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         peer_auto_tls: typed.bool("peer-auto-tls"),
         self_signed_years: typed.uint("self-signed-cert-validity"),
         tls_policy,
-        console: typed.bool("console") || typed.bool("console-write"),
-        console_write: typed.bool("console-write"),
         enable_gateway: typed.bool("enable-grpc-gateway"),
         leader_in_headers: typed.bool("leader-in-headers"),
         enable_v2: typed.bool("enable-v2"),

@@ -137,8 +137,6 @@ pub struct Config {
     pub tls_policy: tls::Policy,
     /// True if the JSON gateway is served under `/v3/`.
     pub enable_gateway: bool,
-    pub console: bool,
-    pub console_write: bool,
     /// True if response headers include the leader's ID, as in etcd 3.8.
     pub leader_in_headers: bool,
     pub enable_v2: bool,

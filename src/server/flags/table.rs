@@ -193,8 +193,6 @@ pub const FLAGS: &[Flag] = &[
     row("warning-apply-duration", Duration, "100ms", Full, FEATURES, "Log a warning for each log entry that takes longer to apply."),
     row("bootstrap-defrag-threshold-megabytes", Uint, "0", Full, FEATURES, "Defragment at startup if this frees at least so many megabytes. 0 disables it."),
     row("leader-in-headers", Bool, "false", Full, FEATURES, "Add the leader's ID to response headers, as etcd 3.8 does."),
-    row("console", Bool, "false", Full, FEATURES, "Serve a read-only web console at /console/ on the client URLs. Users log in, and have the permissions of their roles."),
-    row("console-write", Bool, "false", Full, FEATURES, "Like --console, but users can also change data, as far as their roles allow."),
     row("threads", Uint, "0", Full, FEATURES, "Number of threads that serve client connections, at most 32. 0 means one less than the CPUs available to the process, and at least one."),
     row("max-learners", Int, "1", Full, FEATURES, "Maximum number of learners in the cluster."),
     row("downgrade-check-time", Duration, "5s", Full, FEATURES, "Time between two checks whether a downgrade is complete. 0 disables the check."),

@@ -2,7 +2,6 @@
 //! peer addresses. Responses match those of Go's `net/http` byte for byte.
 
 mod checks;
-mod console;
 pub mod cors;
 mod gateway;
 mod monitoring;
@@ -31,13 +30,11 @@ use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
-use super::session::VIA_GATEWAY;
 use crate::http::cors::allow_origin;
 use crate::http::cors::host_allowed;
 use crate::http::cors::without_port;
 use kv_api::error::ApiError;
 use kv_base::release::VERSION;
-use kv_ctl::console::Console;
 use kv_net::Remote;
 use kv_net::RequestBody;
 use kv_net::Service;
@@ -61,7 +58,6 @@ pub struct Http {
     member: Arc<Member>,
     surface: Surface,
     gateway: Option<Arc<Gateway>>,
-    console: Option<Console>,
 }
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -85,20 +81,17 @@ impl Http {
             member,
             surface,
             gateway: None,
-            console: None,
         }
     }
 
     /// Creates the service for client addresses. Its JSON gateway passes calls to `grpc`.
     pub fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
-        let console = console::start(&member, &grpc);
         let gateway = Arc::new(Gateway::new(member.clone(), grpc));
         let gateway = Some(gateway).filter(|_| member.config.enable_gateway);
         Http {
             member,
             surface: Surface::Client,
             gateway,
-            console,
         }
     }
 
@@ -123,30 +116,17 @@ impl Http {
             true => self.name_refusal(request.uri().path(), &remote),
             false => self.host_refusal(&request),
         };
-        let console = self.console.as_ref();
-        let console = console.filter(|_| Console::has(request.uri().path()));
-        // The console's responses get no CORS headers, whatever `--cors` allows.
-        let has_cors = is_client && refusal.is_none() && console.is_none();
+        let has_cors = is_client && refusal.is_none();
         // Health checks and metrics are charged too. They fit into the bytes that each connection always gets.
         let mut response = match remote.memory.open_call(head_bytes(&request)) {
             Err(error) => overloaded(&request, error),
             Ok(call) => {
-                let response = match (refusal, console) {
-                    (Some(refusal), _) => refusal,
-                    (None, Some(console)) => {
-                        // The console makes new calls, which lack the mark of a proxy. So hide the proxy's certificate.
-                        let is_forwarded = request.headers().contains_key(VIA_GATEWAY);
-                        let remote = match is_forwarded && remote.is_secure {
-                            true => remote.secure(None),
-                            false => remote,
-                        };
-                        let response = Box::pin(console.answer(request, remote)).await;
-                        response.map(Body::text)
-                    }
-                    _ if is_client && request.method() == Method::OPTIONS => {
+                let response = match refusal {
+                    Some(refusal) => refusal,
+                    None if is_client && request.method() == Method::OPTIONS => {
                         Response::new(Body::empty())
                     }
-                    _ => self.route(request, remote).await,
+                    None => self.route(request, remote).await,
                 };
                 response.map(|body| keep_charge(body, call))
             }

@@ -12,10 +12,6 @@ const FOLLOW_PAUSE_MS = 500;
 const failure = (code, message) => Object.assign(new Error(message), { code });
 export const isTemporary = (error) => TEMPORARY.includes(error?.code);
 
-/** The user and token of this tab, on a member with authentication. */
-export const credentials = () => JSON.parse(sessionStorage.getItem("kv.login"));
-export const setCredentials = (login) => sessionStorage.setItem("kv.login", JSON.stringify(login));
-
 /** Sends one call. Throws an error with the server's `code` and `message`. */
 async function send(name, request, token, signal) {
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: `Bearer ${token}` }) };
@@ -32,12 +28,12 @@ async function send(name, request, token, signal) {
   throw failure(code, message);
 }
 
-/** Sends a call with the user's token. If the server rejects the token, the page asks for a new one. */
+/** Sends a call with the console's token. If the server rejects it, the page asks for a new one. */
 export async function call(name, request = {}, signal = undefined) {
   try {
-    return await send(name, request, credentials()?.token ?? consoleToken.get(), signal);
+    return await send(name, request, consoleToken.get(), signal);
   } catch (error) {
-    if (error.code === "login" || error.code === "token") rejected.set(error.code);
+    if (error.code === "token") rejected.set(true);
     throw error;
   }
 }
@@ -50,8 +46,8 @@ export async function adoptToken() {
   const token = location.hash.match(/^#token=(\w+)$/)?.[1];
   if (!token) return;
   history.replaceState(null, "", "#/keys");
-  // `kv console` checks the token before it finds out that the cluster is unavailable.
-  const accepted = await send("session", {}, token).then(({ mode }) => mode === "local", ({ code }) => code === "unavailable");
+  // `kv console` checks the token before it finds out that the cluster is unavailable, or needs a user.
+  const accepted = await send("session", {}, token).then(() => true, ({ code }) => ["unavailable", "login"].includes(code));
   if (accepted) consoleToken.set(token);
 }
 

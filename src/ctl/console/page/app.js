@@ -1,16 +1,16 @@
-// The entry point: login, the sidebar, and the choice of the view.
+// The entry point: the sidebar, and the choice of the view.
 //
 // preact.js is Preact with htm: see preact.sh.
 
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect } from "./preact.js";
-import { adoptToken, call, credentials, reload, setCredentials, useAction, useCall } from "./api.js";
+import { adoptToken, reload, useCall } from "./api.js";
 import { Changes } from "./changes.js";
 import { onKeyDown, openHelp, openJump } from "./keyboard.js";
 import { Keys } from "./keys.js";
 import { Leases } from "./leases.js";
 import { Members, health, versionOf } from "./members.js";
 import { bookmarks, consoleToken, dialog, link, rejected, route, session, theme, toast } from "./state.js";
-import { Badge, Button, Empty, Failure, Header, Icon, Pending, keyLink } from "./ui.js";
+import { Badge, Button, Empty, Header, Icon, Pending, keyLink } from "./ui.js";
 import { Usage } from "./usage.js";
 import { Users } from "./users.js";
 
@@ -31,47 +31,16 @@ const TOAST_MS = 6000;
 const Brand = () => html`<span class="brand"><img src="icon.svg" alt="" /><span>kv console</span></span>`;
 
 /** A modal screen that cannot be closed. The view stays behind it, so an expired token does not lose an edit. */
-function Gate({ title, children }) {
+function MissingToken() {
+  const title = "Open the link from your terminal";
   const show = (element) => element && !element.open && queueMicrotask(() => element.showModal());
   return html`
     <dialog class="gate" ref=${show} aria-label=${title} closedby="none">
-      <div class="stack"><${Brand} /><h1>${title}</h1>${children}</div>
+      <div class="stack">
+        <${Brand} /><h1>${title}</h1>
+        <p class="muted"><code>kv console</code> prints a link with a token, which is new at each start.</p>
+      </div>
     </dialog>`;
-}
-
-function Login() {
-  const login = useAction(async (event) => {
-    const { user, password } = Object.fromEntries(new FormData(event.target));
-    const { token } = await call("login", { user, password });
-    const previous = credentials()?.user;
-    setCredentials({ user, token });
-    // Another user must not see the data that is still on the page.
-    if (previous && previous !== user) return location.reload();
-    rejected.set(null);
-    reload();
-  });
-  return html`
-    <${Gate} title="Log in">
-      <p class="muted">${credentials() ? "Your login has expired." : `Enter your user and password for the cluster at ${location.host}.`}</p>
-      <form class="stack" onSubmit=${(event) => { event.preventDefault(); login.run(event); }}>
-        <label class="field">User<input name="user" required autocomplete="username" autocapitalize="off" /></label>
-        <label class="field">Password<input name="password" type="password" required autocomplete="current-password" /></label>
-        <${Failure} error=${login.error} />
-        <${Button} type="submit" kind="primary">${login.busy && html`<span class="spinner" />`}Log in<//>
-      </form>
-    <//>`;
-}
-
-function MissingToken() {
-  return html`
-    <${Gate} title="Open the link from your terminal">
-      <p class="muted"><code>kv console</code> prints a link with a token, which is new at each start.</p>
-    <//>`;
-}
-
-function logOut() {
-  setCredentials(null);
-  location.reload();
 }
 
 function switchTheme() {
@@ -91,10 +60,10 @@ function Bookmarks() {
     </nav>`;
 }
 
-/** Returns the address of the cluster. A member's own endpoints can be local ones, which every cluster has. */
+/** Returns the address of the cluster. */
 function address() {
-  const { mode, endpoints: [first, ...others] } = session.get();
-  if (mode === "member" || !first) return location.host;
+  const { endpoints: [first, ...others] } = session.get();
+  if (!first) return location.host;
   return first.replace(/^\w+:\/\//, "") + (others.length ? ` +${others.length}` : "");
 }
 
@@ -124,7 +93,6 @@ function Sidebar({ current, cluster }) {
       </a>
       <div class="sidebar-foot">
         <span class="name">${user}</span>
-        ${credentials() && html`<${Button} icon="logout" label="Log out" onClick=${logOut} />`}
         <${Button} icon="theme" label="Switch the theme" shortcut="t" onClick=${switchTheme} />
         <${Button} icon="help" label="Keyboard shortcuts" shortcut="?" onClick=${openHelp} />
       </div>
@@ -180,12 +148,12 @@ function Shell() {
 const UNKNOWN_SESSION = { write: false, root: true, origins: false, prefixes: [], endpoints: [], oldest_revision: 1 };
 
 function App() {
-  const { data, error } = useCall("session", { user: credentials()?.user }, SESSION_POLL_MS);
+  const { data, error } = useCall("session", {}, SESSION_POLL_MS);
   const [gate, colours, token] = [rejected.use(), theme.use(), consoleToken.use()];
   useLayoutEffect(() => void (document.documentElement.style.colorScheme = colours ?? ""), [colours]);
   useLayoutEffect(() => {
     if (!error && !gate) return;
-    rejected.set(null);
+    rejected.set(false);
     reload();
   }, [token]);
   session.set(data ?? (error?.code === "unavailable" ? UNKNOWN_SESSION : session.get()));
@@ -194,8 +162,7 @@ function App() {
       ? html`<${Shell} />`
       : !gate && html`<main class="starting stack"><h1><${Brand} /></h1><${Pending} error=${error} /></main>`}
     ${dialog.use()}
-    ${gate === "login" && html`<${Login} />`}
-    ${gate === "token" && html`<${MissingToken} />`}`;
+    ${gate && html`<${MissingToken} />`}`;
 }
 
 addEventListener("keydown", onKeyDown);

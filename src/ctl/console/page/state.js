@@ -45,8 +45,8 @@ export const consoleToken = preference("kv.token", null);
 
 /** The response of the call `session`: which server this is, and what the user may do. */
 export const session = store(null);
-/** "login" or "token" after the server has rejected the credentials. */
-export const rejected = store(null);
+/** True after the server has rejected the token. */
+export const rejected = store(false);
 /** The dialog that is open, as a virtual DOM node. */
 export const dialog = store(null);
 /** The confirmation of the last action: `{text, undo}`. */

@@ -86,8 +86,7 @@ function Attempt({ target, origin, retry }) {
 }
 
 function ReadOnly() {
-  const flag = session.get().mode === "local" ? "kv console --write" : "kv server --console-write";
-  return html`<${Notice}><p>The console is read-only. To apply this plan, start it with <code>${flag}</code>.</p><//>`;
+  return html`<${Notice}><p>The console is read-only. To apply this plan, start it with <code>kv console --write</code>.</p><//>`;
 }
 
 /** Asks for the revision or time to which a prefix returns. */
