@@ -28,6 +28,7 @@ use kv_state::machine::Command;
 use kv_state::machine::Context;
 use kv_state::machine::Machine;
 use kv_state::machine::command;
+use kv_state::machine::command::Class;
 
 const RELEASES_DIFFER: &str = "some releases of etcd accept this request, and others reject it";
 const ALARMS_INTERFERE: &str =
@@ -130,19 +131,19 @@ impl Trial<'_> {
         if is_before_3_6 && may_be_suspended {
             return Ok(Some(ALARMS_INTERFERE));
         }
-        let releases_differ = match command {
-            Command::Txn(txn) => {
+        let releases_differ = match command::class(command) {
+            Class::Txn(txn) => {
                 !(checked.is_ok() && self.may_use_leases(&who, txn)?)
                     && self.old_releases_accept(&who, txn, is_3_4)
             }
             // Releases of etcd differ if root revokes a lease with a token that is older than the last change of users
             // or roles. Only newer releases accept that.
-            Command::LeaseRevoke(request) => {
+            Class::Revoke(request) => {
                 let auth = &self.machine.auth;
                 let is_outdated = auth.is_enabled() && who.revision() < auth.revision();
                 is_outdated && self.is_root(&who) && self.may_have_keys(request.id)?
             }
-            _ => false,
+            Class::Put(_) | Class::Delete(_) | Class::V2(_) | Class::Other => false,
         };
         if checked.is_ok() {
             self.note_write(command);
@@ -179,10 +180,10 @@ impl Trial<'_> {
 
     fn note_write(&mut self, command: &Command) {
         self.has_written = true;
-        let puts = match command {
-            Command::Put(put) => vec![put],
-            Command::Txn(txn) => puts(txn),
-            _ => Vec::new(),
+        let puts = match command::class(command) {
+            Class::Put(put) => vec![put],
+            Class::Txn(txn) => puts(txn),
+            Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => Vec::new(),
         };
         for put in puts.into_iter().filter(|put| put.lease != 0) {
             let keys = self.leased_keys.entry(put.lease).or_default();
@@ -201,15 +202,15 @@ impl Trial<'_> {
     /// leases and alarms. A write that failed for lack of a lease, or because of an alarm, would then succeed in the
     /// replay.
     fn may_be_stored_early(&self, command: &Command) -> bool {
-        match command {
-            Command::LeaseGrant(it) => {
-                self.used_leases.contains(&it.id) && self.machine.lessor.exists(LeaseId(it.id))
-            }
-            Command::Alarm(it) if it.action() == AlarmAction::Deactivate => {
-                let known = &self.directory.known_alarms;
-                self.has_written && !known.contains(&(it.member_id, it.alarm()))
-            }
-            _ => false,
+        if let Command::LeaseGrant(grant) = command {
+            self.used_leases.contains(&grant.id) && self.machine.lessor.exists(LeaseId(grant.id))
+        } else if let Command::Alarm(alarm) = command
+            && alarm.action() == AlarmAction::Deactivate
+        {
+            let known = &self.directory.known_alarms;
+            self.has_written && !known.contains(&(alarm.member_id, alarm.alarm()))
+        } else {
+            false
         }
     }
 

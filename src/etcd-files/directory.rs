@@ -215,10 +215,12 @@ impl Directory {
     /// it in the log entry.
     fn complete(&self, command: &mut Command) -> Result<()> {
         command::fill_defaults(command, self.rules.min_lease_ttl);
-        let (plain, hashed) = match command {
-            Command::AuthUserAdd(it) => (&mut it.password, &mut it.hashed_password),
-            Command::AuthUserChangePassword(it) => (&mut it.password, &mut it.hashed_password),
-            _ => return Ok(()),
+        let (plain, hashed) = if let Command::AuthUserAdd(add) = command {
+            (&mut add.password, &mut add.hashed_password)
+        } else if let Command::AuthUserChangePassword(change) = command {
+            (&mut change.password, &mut change.hashed_password)
+        } else {
+            return Ok(());
         };
         // The log of etcd 3.4 has passwords in plain text. Replace them with their hashes.
         let plain = std::mem::take(plain);

@@ -34,6 +34,8 @@ use kv_net::Permits;
 use kv_net::Remote;
 use kv_net::RequestBody;
 use kv_net::Service;
+use kv_net::keyed_methods;
+use kv_net::keyless_methods;
 use kv_net::memory::Kind;
 use kv_net::rpc::Encoding;
 use kv_net::rpc::Method;
@@ -130,7 +132,14 @@ impl Front {
                 })
             }
             // Box the future of a single-request call, so that it does not enlarge the futures of long-lived streams.
-            _ => within(timeout, Box::pin(self.call_single(method, request, remote))).await,
+            Method::RangeStream
+            | Method::Snapshot
+            | Method::Observe
+            | Method::HealthWatch
+            | keyed_methods!()
+            | keyless_methods!() => {
+                within(timeout, Box::pin(self.call_single(method, request, remote))).await
+            }
         };
         answered.unwrap_or_else(|status| body::refuse(&status))
     }
@@ -183,9 +192,10 @@ impl Front {
                 body::relay(method, answer.await?, self.max_receive, remote).await
             }
             Method::Observe | Method::HealthWatch => {
-                let (client, ticket) = match method {
-                    Method::HealthWatch => self.hub.anonymous_lane(),
-                    _ => self.hub.lane(),
+                let (client, ticket) = if method == Method::HealthWatch {
+                    self.hub.anonymous_lane()
+                } else {
+                    self.hub.lane()
                 };
                 let answer = client.relay(method, head.headers, frame);
                 Ok(body::follow(
@@ -195,7 +205,7 @@ impl Front {
                     ticket,
                 ))
             }
-            _ => {
+            Method::Watch | Method::LeaseKeepAlive | keyed_methods!() | keyless_methods!() => {
                 let waits = matches!(method, Method::Lock | Method::Campaign);
                 let lane = waits.then(|| self.hub.lane());
                 let client = lane.as_ref().map_or(&self.client, |(client, _)| client);
@@ -232,9 +242,10 @@ impl Front {
         let message = unpack(frame, encoding, remote).await?;
         // Charge extra memory for decompressing and decoding the request. The result can be many times larger than the
         // received bytes, which are already charged.
-        let decoded = match method {
-            Method::Txn => txn::decoded_bytes(usize::MAX, &message).unwrap_or_default(),
-            _ => 0,
+        let decoded = if method == Method::Txn {
+            txn::decoded_bytes(usize::MAX, &message).unwrap_or_default()
+        } else {
+            0
         };
         let unpacked = match encoding {
             Encoding::Identity => 0,

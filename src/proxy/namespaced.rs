@@ -9,6 +9,8 @@ use kv_api::encoded::Encoded;
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::RangeStreamResponse;
 use kv_client::Client;
+use kv_net::keyed_methods;
+use kv_net::keyless_methods;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::check_origins;
 use kv_net::rpc::message::decode;
@@ -16,11 +18,7 @@ use kv_net::rpc::message::write;
 
 /// Returns true if the prefix applies to keys in this method's request or response.
 pub fn concerns(method: Method) -> bool {
-    use Method::*;
-    matches!(
-        method,
-        Range | RangeStream | Put | DeleteRange | Txn | LeaseTimeToLive | Origins
-    )
+    matches!(method, keyed_methods!() | Method::RangeStream)
 }
 
 /// Sends the call through a namespaced client, and returns the encoded response.
@@ -40,8 +38,13 @@ pub async fn answer(client: &Client, method: Method, message: &Bytes) -> Result<
             check_origins(message)?;
             write(&client.origins(decode(message)?).await?)
         }
-        other => {
-            let method = other.name();
+        Method::Watch
+        | Method::LeaseKeepAlive
+        | Method::Snapshot
+        | Method::Observe
+        | Method::HealthWatch
+        | keyless_methods!() => {
+            let method = method.name();
             Err(Detailed::MethodWithoutKeys { method }.into())
         }
     }

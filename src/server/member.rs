@@ -189,9 +189,10 @@ impl Member {
     /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs
     /// neither this member's log nor its store.
     pub fn has_leader_for(&self, method: Method) -> bool {
-        match method {
-            Method::LeaseKeepAlive => self.node.has_leader(),
-            _ => self.node.follows_leader(),
+        if method == Method::LeaseKeepAlive {
+            self.node.has_leader()
+        } else {
+            self.node.follows_leader()
         }
     }
 

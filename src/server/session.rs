@@ -121,13 +121,13 @@ impl Session {
         }
         let allowed = |machine: &Machine| {
             machine.check_access(&self.who, &command)?;
-            match (self.who.name(), &command) {
-                // Empty nested transactions need no permission, but would still take a log entry.
-                ("", Command::Txn(txn)) if txn.encoded_len() > ANONYMOUS_TXN_BYTES => {
-                    machine.auth.check_user(&self.who)
-                }
-                _ => Ok(()),
+            // Empty nested transactions need no permission, but would still take a log entry.
+            if let ("", Command::Txn(txn)) = (self.who.name(), &command)
+                && txn.encoded_len() > ANONYMOUS_TXN_BYTES
+            {
+                machine.auth.check_user(&self.who)?;
             }
+            Ok(())
         };
         if node.query_local(allowed).is_err() {
             Box::pin(self.member.allow(allowed)).await?;

@@ -1,6 +1,6 @@
 //! The table of all API methods: path, streaming type, retry policy and required permission.
 //!
-//! Code that handles methods uses an exhaustive `match` on [`Method`], so a forgotten method is usually a compile error.
+//! Code that handles methods uses an exhaustive `match` on [`Method`], so a forgotten method is a compile error.
 //! To add a method, add a row here and follow the steps in `docs/architecture.md`.
 
 use std::collections::HashMap;
@@ -165,6 +165,50 @@ methods! {
         HealthList "List" Unary Read Anyone VOTER None,
         HealthWatch "Watch" ServerStream Read Anyone VOTER None,
     }
+}
+
+/// A pattern for the unary methods without keys that a proxy's namespace would change. With it, a `match` on methods needs
+/// no wildcard. `Method` must be in scope.
+#[rustfmt::skip]
+#[macro_export]
+macro_rules! keyless_methods {
+    () => {
+        Method::Compact | Method::LeaseGrant | Method::LeaseRevoke | Method::LeaseLeases | Method::MemberAdd
+            | Method::MemberRemove | Method::MemberUpdate | Method::MemberList | Method::MemberPromote | Method::Alarm
+            | Method::Status | Method::Defragment | Method::Hash | Method::HashKv | Method::MoveLeader
+            | Method::Downgrade | Method::AuthEnable | Method::AuthDisable | Method::AuthStatus | Method::Authenticate
+            | Method::UserAdd | Method::UserGet | Method::UserList | Method::UserDelete | Method::UserChangePassword
+            | Method::UserGrantRole | Method::UserRevokeRole | Method::RoleAdd | Method::RoleGet | Method::RoleList
+            | Method::RoleDelete | Method::RoleGrantPermission | Method::RoleRevokePermission | Method::Follow
+            | Method::RevisionAt | Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim
+            | Method::Leader | Method::Resign | Method::HealthCheck | Method::HealthList
+    };
+}
+
+/// A pattern for the other unary methods.
+#[macro_export]
+macro_rules! keyed_methods {
+    () => {
+        Method::Range
+            | Method::Put
+            | Method::DeleteRange
+            | Method::Txn
+            | Method::LeaseTimeToLive
+            | Method::Origins
+    };
+}
+
+/// A pattern for the methods whose response is a stream.
+#[macro_export]
+macro_rules! stream_methods {
+    () => {
+        Method::RangeStream
+            | Method::Watch
+            | Method::LeaseKeepAlive
+            | Method::Snapshot
+            | Method::Observe
+            | Method::HealthWatch
+    };
 }
 
 static BY_PATH: LazyLock<HashMap<&'static str, Method>> = LazyLock::new(|| {

@@ -574,10 +574,13 @@ impl Log {
 /// Estimates the memory that an entry takes in addition to its encoded size, without keys and values.
 pub fn decoded_bytes(entry: &Entry) -> usize {
     let proposals = entry.payload.batch.iter().flat_map(|it| it.proposals());
-    let sizes = proposals.map(|proposal| match command::of(proposal) {
+    let sizes = proposals.map(|proposal| {
         // A transaction can take a hundred times its encoded size.
-        Some(Command::Txn(txn)) => 256 + txn.allocated_bytes(),
-        _ => 256,
+        if let Some(Command::Txn(txn)) = command::of(proposal) {
+            256 + txn.allocated_bytes()
+        } else {
+            256
+        }
     });
     128 + sizes.sum::<usize>()
 }

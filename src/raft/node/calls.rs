@@ -41,6 +41,7 @@ use kv_state::machine::Command;
 use kv_state::machine::Reply;
 use kv_state::machine::Unfilled;
 use kv_state::machine::command;
+use kv_state::machine::command::Class;
 use kv_state::machine::follow;
 use kv_state::mvcc;
 use kv_state::mvcc::index::excess_bytes;
@@ -90,10 +91,10 @@ const REVISION_DIGITS: usize = i64::MAX.ilog10() as usize + 1;
 
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
-    match command {
-        Command::DeleteRange(request) => is_range(request),
-        Command::Txn(request) => mvcc::txn::has_deletion(request, is_range),
-        _ => false,
+    match command::class(command) {
+        Class::Delete(request) => is_range(request),
+        Class::Txn(request) => mvcc::txn::has_deletion(request, is_range),
+        Class::Put(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => false,
     }
 }
 
@@ -123,13 +124,13 @@ impl Node {
         let measured_at =
             matches!(command, Command::Txn(_)).then(|| self.machine().store.revision());
         let is_heavy = self.is_heavy(&command, &caller);
-        let permit = match &command {
-            Command::Txn(txn) => {
-                self.acquire_heavy_permit(txn, is_heavy, permits, client)
-                    .await?
-            }
-            _ if is_heavy => self.acquire_in_time(permits, client).await?,
-            _ => None,
+        let permit = if let Command::Txn(txn) = &command {
+            self.acquire_heavy_permit(txn, is_heavy, permits, client)
+                .await?
+        } else if is_heavy {
+            self.acquire_in_time(permits, client).await?
+        } else {
+            None
         };
         let submitted = match permit {
             None => {
@@ -207,10 +208,8 @@ impl Node {
         }
         let applied = inner.state.index();
         // Revoking a lease frees resources, so revocations have a higher backlog limit.
-        let most = match command {
-            Command::LeaseRevoke(_) => 2 * MAX_BACKLOG,
-            _ => MAX_BACKLOG,
-        };
+        let is_revocation = matches!(command, Command::LeaseRevoke(_));
+        let most = MAX_BACKLOG * if is_revocation { 2 } else { 1 };
         // Reject the proposal if a damaged record blocks this member from applying entries: it could never send the
         // response.
         let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
@@ -267,17 +266,19 @@ impl Node {
     ) -> Result<(Proposal, usize), ApiError> {
         let inner = &self.0;
         let kept = self.kept_bytes(&command);
-        let copied = match &command {
-            Command::V2(request) => self.machine().v2.copied_bytes(request),
+        let copied = match command::class(&command) {
+            Class::V2(request) => self.machine().v2.copied_bytes(request),
             // The queue keeps the decoded transaction, even after its call is cancelled.
-            Command::Txn(request) => {
+            Class::Txn(request) => {
                 request.allocated_bytes() + mvcc::txn::sum_puts(request, |_| PUT_BYTES) as usize
             }
-            _ => 0,
+            Class::Put(_) | Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
         };
-        let extra = match command {
-            Command::Follow(_) => follow::EXTRA_REQUEST_BYTES,
-            _ => 0,
+        let is_step = matches!(command, Command::Follow(_));
+        let extra = if is_step {
+            follow::EXTRA_REQUEST_BYTES
+        } else {
+            0
         };
         let proposal = inner.requests.proposal(command, caller);
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
@@ -474,14 +475,14 @@ impl Node {
 
     /// An upper bound for the memory that a command needs to delete keys now.
     fn deletion_bytes(&self, command: &Command) -> usize {
-        let keys = match command {
-            Command::DeleteRange(request) => self.machine().store.deleted_by(request) as usize,
+        let keys = match command::class(command) {
+            Class::Delete(request) => self.machine().store.deleted_by(request) as usize,
             // Transactions without a deletion do not take the store's lock.
-            Command::Txn(request) if mvcc::txn::has_deletion(request, |_| true) => {
+            Class::Txn(request) if mvcc::txn::has_deletion(request, |_| true) => {
                 self.machine().store.deleted_by_txn(request) as usize
             }
-            Command::LeaseRevoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
-            _ => return 0,
+            Class::Revoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
+            Class::Put(_) | Class::Txn(_) | Class::V2(_) | Class::Other => return 0,
         };
         self.machine().store.deletion_bytes(keys)
     }

@@ -23,9 +23,11 @@ use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
 use kv_api::txn::decoded_bytes;
 use kv_net::convert;
+use kv_net::keyless_methods;
 use kv_net::memory::Charge;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
+use kv_net::stream_methods;
 use kv_state::machine::Command;
 use kv_state::mvcc;
 use kv_state::mvcc::Found;
@@ -51,7 +53,7 @@ pub fn check(session: &Session, method: Method, message: &[u8]) -> Result<()> {
         Method::Put => mvcc::check_put(&decode(message)?)?,
         Method::DeleteRange => mvcc::check_delete(&decode(message)?)?,
         Method::Txn => mvcc::txn::check(&decode(message)?, session.member.config.max_txn_ops)?,
-        _ => {}
+        Method::LeaseTimeToLive | Method::Origins | keyless_methods!() | stream_methods!() => {}
     }
     Ok(())
 }

@@ -52,6 +52,7 @@ use kv_net::Permits;
 use kv_net::Remote;
 use kv_net::RequestBody;
 use kv_net::convert;
+use kv_net::keyless_methods;
 use kv_net::memory::Charge;
 use kv_net::memory::Kind;
 use kv_net::memory::SMALL_BYTES;
@@ -62,6 +63,7 @@ use kv_net::rpc::RetryPolicy;
 use kv_net::rpc::Shape;
 use kv_net::rpc::head;
 use kv_net::rpc::message;
+use kv_net::stream_methods;
 use kv_raft::Node;
 use kv_state::machine::follow;
 
@@ -231,11 +233,10 @@ impl Grpc {
 /// Replaces the error `DiskFull` with `NotSent`, if etcd's client retries the method on another member only after that
 /// error. These methods check the disk before they change anything. Defragment is meant for this very member.
 fn for_other_member(method: Method, status: Status) -> Status {
-    let is_sent_once = match method {
-        Method::Authenticate | Method::AuthStatus => true,
-        Method::Defragment => false,
-        _ => method.repeats() == RetryPolicy::Once && method.service().starts_with("etcdserverpb."),
-    };
+    let is_write =
+        method.repeats() == RetryPolicy::Once && method.service().starts_with("etcdserverpb.");
+    let is_sent_once = is_write && method != Method::Defragment
+        || matches!(method, Method::Authenticate | Method::AuthStatus);
     match is_sent_once && Unlisted::from_status(&status) == Some(Unlisted::DiskFull) {
         true => Unlisted::NotSent.into(),
         false => status,
@@ -256,7 +257,12 @@ fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize
         Method::MemberUpdate => Ok(message.len() / 2 * size_of::<String>()),
         Method::Follow => Ok(decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?),
         Method::Origins => message::check_origins(message).map(|()| 0),
-        _ => Ok(0),
+        Method::Range
+        | Method::Put
+        | Method::DeleteRange
+        | Method::LeaseTimeToLive
+        | keyless_methods!()
+        | stream_methods!() => Ok(0),
     }
 }
 
@@ -331,12 +337,7 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
         Method::RoleDelete => serve!(auth::role_delete),
         Method::RoleGrantPermission => serve!(auth::role_grant_permission),
         Method::RoleRevokePermission => serve!(auth::role_revoke_permission),
-        Method::RangeStream
-        | Method::Watch
-        | Method::LeaseKeepAlive
-        | Method::Snapshot
-        | Method::Observe
-        | Method::HealthWatch => Err(unimplemented(method)),
+        stream_methods!() => Err(unimplemented(method)),
     }
 }
 

@@ -38,6 +38,8 @@ use kv_api::encoded::Encoded;
 use kv_api::error::ApiError;
 use kv_api::error::Unlisted;
 use kv_net::Remote;
+use kv_net::keyed_methods;
+use kv_net::keyless_methods;
 use kv_net::memory::Charge;
 use kv_net::memory::Kind;
 use kv_net::memory::call_bytes;
@@ -125,9 +127,10 @@ async fn open(
     if method.shape() == Shape::Bidirectional {
         // The Watch and Lease services authorise each request of the stream themselves.
         let requests = Inbound::new(body, encoding, limit, &session.remote);
-        let responses = match method {
-            Method::Watch => watch::watch(session, requests).await?,
-            _ => lease::keep_alive(session, requests),
+        let responses = if method == Method::Watch {
+            watch::watch(session, requests).await?
+        } else {
+            lease::keep_alive(session, requests)
         };
         return Ok(head::reply(Encoding::Identity).map(|()| responses));
     }
@@ -172,7 +175,9 @@ async fn open(
             let states = health::watch(session, decode(message)?);
             frames(Encoding::Identity, states.map(charged))
         }
-        _ => return Err(super::unimplemented(method)),
+        Method::Watch | Method::LeaseKeepAlive | keyed_methods!() | keyless_methods!() => {
+            return Err(super::unimplemented(method));
+        }
     })
 }
 

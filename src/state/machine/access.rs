@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 
 use super::Command;
 use super::Machine;
+use super::command::Class;
 use super::command::changes_users;
+use super::command::class;
 use crate::auth::Access;
 use crate::auth::EVERY_REVISION;
 use crate::auth::Who;
@@ -64,20 +66,20 @@ impl Machine {
                 .keys(LeaseId(id))
                 .is_some_and(|mut keys| keys.next().is_some())
         };
-        match command {
-            changes_users!() => self.auth.check_root(&who),
-            Command::LeaseRevoke(it) if !has_keys(it.id) || self.auth.check_root(&who).is_ok() => {
+        match class(command) {
+            Class::Other if matches!(command, changes_users!()) => self.auth.check_root(&who),
+            Class::Revoke(request)
+                if !has_keys(request.id) || self.auth.check_root(&who).is_ok() =>
+            {
                 Ok(())
             }
-            Command::Put(_)
-            | Command::DeleteRange(_)
-            | Command::Txn(_)
-            | Command::LeaseRevoke(_)
-                if is_outdated =>
-            {
-                Err(ApiError::AuthOldRevision)
+            Class::V2(_) | Class::Other => Ok(()),
+            Class::Put(_) | Class::Delete(_) | Class::Txn(_) | Class::Revoke(_) => {
+                if is_outdated {
+                    return Err(ApiError::AuthOldRevision);
+                }
+                self.check_keys(&who, command)
             }
-            _ => self.check_keys(&who, command),
         }
     }
 
@@ -113,26 +115,12 @@ impl Machine {
         if !self.auth.is_enabled() {
             return Ok(());
         }
-        match command {
-            Command::Put(request) => self.check_put(who, request, &mut BTreeSet::new()),
-            Command::DeleteRange(request) => self.check_delete(who, request),
-            Command::Txn(request) => self.check_txn(who, request, &mut BTreeSet::new()),
-            Command::LeaseRevoke(request) => {
-                self.check_lease(who, Access::Write, LeaseId(request.id))
-            }
-            Command::Compaction(_)
-            | Command::LeaseGrant(_)
-            | Command::LeaseExpire(_)
-            | Command::LeaseCheckpoint(_)
-            | Command::Alarm(_)
-            | Command::ClusterVersionSet(_)
-            | Command::ClusterMemberAttrSet(_)
-            | Command::DowngradeInfoSet(_)
-            | Command::Follow(_)
-            | Command::V2(_)
-            | Command::V2Expire(_)
-            | Command::Authenticate(_)
-            | changes_users!() => Ok(()),
+        match class(command) {
+            Class::Put(request) => self.check_put(who, request, &mut BTreeSet::new()),
+            Class::Delete(request) => self.check_delete(who, request),
+            Class::Txn(request) => self.check_txn(who, request, &mut BTreeSet::new()),
+            Class::Revoke(request) => self.check_lease(who, Access::Write, LeaseId(request.id)),
+            Class::V2(_) | Class::Other => Ok(()),
         }
     }
 
@@ -205,15 +193,15 @@ impl Machine {
     fn visits(&self, who: &Who, command: &Command) -> usize {
         let most = self.auth.most_visits(who);
         let visits = |id| self.lessor.key_count(LeaseId(id)).min(most);
-        match command {
+        match class(command) {
             _ if most == 0 => 0,
-            Command::Put(request) => visits(request.lease),
-            Command::Txn(request) => {
+            Class::Put(request) => visits(request.lease),
+            Class::Txn(request) => {
                 let mut leases = BTreeSet::new();
                 add_leases(request, &mut leases);
                 leases.into_iter().map(visits).sum()
             }
-            _ => 0,
+            Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
         }
     }
 

@@ -13,19 +13,23 @@ use crate::mvcc::txn::Fill;
 use crate::v2;
 use kv_api::etcdserverpb::AlarmResponse;
 use kv_api::etcdserverpb::CompactionResponse;
+use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::etcdserverpb::DeleteRangeResponse;
 use kv_api::etcdserverpb::LeaseCheckpointResponse;
 use kv_api::etcdserverpb::LeaseGrantResponse;
+use kv_api::etcdserverpb::LeaseRevokeRequest;
 use kv_api::etcdserverpb::LeaseRevokeResponse;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::etcdserverpb::PutResponse;
 use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::TxnResponse;
 use kv_api::kvpb::InternalRaftRequest;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::Proposal;
 use kv_api::kvpb::RequestHeader;
 use kv_api::kvpb::V2Event;
+use kv_api::kvpb::V2Request;
 use kv_api::kvpb::follow_request::Step;
 use kv_api::kvpb::origin::Kind;
 
@@ -50,6 +54,46 @@ macro_rules! changes_users {
     };
 }
 pub(crate) use changes_users;
+
+/// A pattern for the commands that change no keys, leases or history.
+macro_rules! changes_no_data {
+    () => {
+        Command::LeaseCheckpoint(_)
+            | Command::Alarm(_)
+            | Command::ClusterVersionSet(_)
+            | Command::ClusterMemberAttrSet(_)
+            | Command::DowngradeInfoSet(_)
+            | Command::Authenticate(_)
+            | changes_users!()
+    };
+}
+
+/// How a client's command selects the keys that it changes. Permissions and limits depend on this.
+pub enum Class<'a> {
+    Put(&'a PutRequest),
+    Delete(&'a DeleteRangeRequest),
+    Txn(&'a TxnRequest),
+    Revoke(&'a LeaseRevokeRequest),
+    V2(&'a V2Request),
+    /// The command changes no keys, or only a member or a migration proposes it.
+    Other,
+}
+
+pub fn class(command: &Command) -> Class<'_> {
+    match command {
+        Command::Put(request) => Class::Put(request),
+        Command::DeleteRange(request) => Class::Delete(request),
+        Command::Txn(request) => Class::Txn(request),
+        Command::LeaseRevoke(request) => Class::Revoke(request),
+        Command::V2(request) => Class::V2(request),
+        Command::Compaction(_)
+        | Command::LeaseGrant(_)
+        | Command::LeaseExpire(_)
+        | Command::V2Expire(_)
+        | Command::Follow(_)
+        | changes_no_data!() => Class::Other,
+    }
+}
 
 /// Returns true if a command changes users or roles.
 pub fn is_about_users(command: &Command) -> bool {
@@ -134,14 +178,8 @@ pub fn cost(command: &Command) -> u64 {
         | Command::Compaction(_)
         | Command::LeaseRevoke(_)
         | Command::LeaseExpire(_)
-        | Command::LeaseCheckpoint(_)
-        | Command::Alarm(_)
-        | Command::ClusterVersionSet(_)
-        | Command::ClusterMemberAttrSet(_)
-        | Command::DowngradeInfoSet(_)
         | Command::V2Expire(_)
-        | Command::Authenticate(_)
-        | changes_users!() => 0,
+        | changes_no_data!() => 0,
     }
 }
 
@@ -151,20 +189,20 @@ pub fn cost(command: &Command) -> u64 {
 /// A single put with `ignore_lease` counts too, because the old value is loaded to apply it. Transactions that load
 /// large values run one at a time instead.
 pub fn kept(command: &Command) -> u64 {
-    match command {
-        Command::Put(request) => u64::from(request.ignore_value || request.ignore_lease),
-        Command::Txn(request) => mvcc::txn::kept(request),
-        Command::V2(request) => u64::from(v2::store::repeats_value(request)),
-        _ => 0,
+    match class(command) {
+        Class::Put(request) => u64::from(request.ignore_value || request.ignore_lease),
+        Class::Txn(request) => mvcc::txn::kept(request),
+        Class::V2(request) => u64::from(v2::store::repeats_value(request)),
+        Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
     }
 }
 
 /// Sums `each` over the puts that a command may run.
 pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
-    match command {
-        Command::Put(request) => each(request),
-        Command::Txn(request) => mvcc::txn::sum_puts(request, each),
-        _ => 0,
+    match class(command) {
+        Class::Put(request) => each(request),
+        Class::Txn(request) => mvcc::txn::sum_puts(request, each),
+        Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
     }
 }
 
@@ -178,21 +216,24 @@ const AUTH_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 8;
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
-    match of(proposal) {
-        Some(Command::Put(request)) => mvcc::txn::put_weight(request),
-        Some(Command::Txn(request)) => mvcc::txn::weight(request),
-        Some(Command::V2(request)) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
-        Some(changes_users!()) => AUTH_WEIGHT,
-        _ => 0,
+    let Some(command) = of(proposal) else {
+        return 0;
+    };
+    match class(command) {
+        Class::Put(request) => mvcc::txn::put_weight(request),
+        Class::Txn(request) => mvcc::txn::weight(request),
+        Class::V2(request) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
+        Class::Other if is_about_users(command) => AUTH_WEIGHT,
+        Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
     }
 }
 
 /// Returns the key ranges whose stored values may affect the outcome of a command, as `(key, range_end)`.
 pub fn stored(command: &Command) -> Vec<(&[u8], &[u8])> {
-    match command {
-        Command::Put(request) => mvcc::txn::stored_by_put(request).into_iter().collect(),
-        Command::Txn(request) => mvcc::txn::stored(request),
-        _ => Vec::new(),
+    match class(command) {
+        Class::Put(request) => mvcc::txn::stored_by_put(request).into_iter().collect(),
+        Class::Txn(request) => mvcc::txn::stored(request),
+        Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => Vec::new(),
     }
 }
 
@@ -210,13 +251,7 @@ pub fn changes_data(command: &Command) -> bool {
         | Command::V2Expire(_) => true,
         // `Follow` checks the alarms itself, because it must run during the CORRUPT alarm that marks a migration.
         Command::Follow(_) => false,
-        Command::LeaseCheckpoint(_)
-        | Command::Alarm(_)
-        | Command::ClusterVersionSet(_)
-        | Command::ClusterMemberAttrSet(_)
-        | Command::DowngradeInfoSet(_)
-        | Command::Authenticate(_)
-        | changes_users!() => false,
+        changes_no_data!() => false,
     }
 }
 
@@ -247,7 +282,11 @@ pub fn kind(command: &Command) -> Kind {
         Command::LeaseRevoke(_) => Kind::LeaseRevoke,
         Command::LeaseExpire(_) => Kind::LeaseExpiry,
         Command::Follow(_) => Kind::Migration,
-        _ => Kind::Unknown,
+        Command::Compaction(_)
+        | Command::LeaseGrant(_)
+        | Command::V2(_)
+        | Command::V2Expire(_)
+        | changes_no_data!() => Kind::Unknown,
     }
 }
 
@@ -369,7 +408,7 @@ mod tests {
     #[test]
     fn v2_refresh_and_comparison_are_charged_for_a_stored_value() {
         for (refresh, prev_value, values) in [(false, "", 0), (true, "", 1), (false, "a", 1)] {
-            let command = Command::V2(kv_api::kvpb::V2Request {
+            let command = Command::V2(V2Request {
                 refresh,
                 prev_value: prev_value.into(),
                 ..Default::default()

@@ -86,9 +86,10 @@ pub async fn call(
     };
     Ok(match answers(response) {
         Ok(answers) => {
-            let kind = match method {
-                Method::Watch => Kind::Events,
-                _ => Kind::Responses,
+            let kind = if method == Method::Watch {
+                Kind::Events
+            } else {
+                Kind::Responses
             };
             respond(lines(answers, route.gives, remote.memory.clone(), kind)).await
         }
