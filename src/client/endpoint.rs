@@ -122,7 +122,7 @@ impl Endpoint {
         &self,
         keepalive: Keepalive,
         stream_window_bytes: u32,
-    ) -> io::Result<(Connection, impl Future<Output = io::Error> + use<>)> {
+    ) -> Result<(Connection, impl Future<Output = io::Error> + use<>), Problem> {
         let stream = self.dialer.connect(&self.target, true).await;
         let stream = stream.map_err(|error| self.unreached(&error))?;
         let peer = self.peer(&stream);
@@ -140,7 +140,7 @@ impl Endpoint {
             .max_local_error_reset_streams(None::<usize>)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(io::Error::other)?;
+            .map_err(|error| Problem::new("", io::ErrorKind::Other, error))?;
         let connection = Connection {
             send,
             origin: self.origin(),
@@ -157,7 +157,7 @@ impl Endpoint {
             biased;
             reason = &mut ended => {
                 let text = format!("error reading server preface: {reason}");
-                Err(io::Error::new(reason.kind(), text))
+                Err(Problem::new("", reason.kind(), text))
             }
             _ = greeting => Ok((connection, ended)),
         }
@@ -177,13 +177,34 @@ impl Endpoint {
     }
 
     /// Rewrites a dial error in the wording of gRPC for Go.
-    fn unreached(&self, error: &io::Error) -> io::Error {
-        let text = self.target.address.unreached(error);
-        let doing = match text.starts_with("dial ") {
-            true => "Error while dialing: ",
-            false => "",
-        };
-        io::Error::new(error.kind(), format!("transport: {doing}{text}"))
+    fn unreached(&self, error: &io::Error) -> Problem {
+        match self.target.address.dial_failure(error) {
+            Some(cause) => Problem::new(DIALING, error.kind(), cause),
+            None => Problem::new("transport: ", error.kind(), error),
+        }
+    }
+}
+
+/// The prefix that gRPC for Go gives to a failed lookup or connection attempt.
+pub(super) const DIALING: &str = "transport: Error while dialing: ";
+
+/// Why a connection broke or could not be opened.
+#[derive(Clone, Debug)]
+pub(super) struct Problem {
+    /// The text that gRPC for Go puts before the cause.
+    pub(super) prefix: &'static str,
+    pub(super) kind: io::ErrorKind,
+    pub(super) cause: String,
+}
+
+impl Problem {
+    pub(super) fn new(prefix: &'static str, kind: io::ErrorKind, cause: impl ToString) -> Problem {
+        let cause = cause.to_string();
+        Problem {
+            prefix,
+            kind,
+            cause,
+        }
     }
 }
 

@@ -11,8 +11,10 @@ use tracing::debug;
 
 use crate::Config;
 use crate::endpoint::Connection;
+use crate::endpoint::DIALING;
 use crate::endpoint::Endpoint;
 use crate::endpoint::Keepalive;
+use crate::endpoint::Problem;
 use crate::ranking::Ranking;
 use kv_runtime::task;
 use kv_runtime::task::Task;
@@ -85,8 +87,8 @@ impl Node {
         matches!(self.slot.state.lock().refusal, Some(Refusal::Rejected))
     }
 
-    /// Returns why the last connection broke or could not be opened. The text is empty before the first failure.
-    pub(super) fn problem(&self) -> String {
+    /// Returns why the last connection broke or could not be opened. `None` before the first failure.
+    pub(super) fn problem(&self) -> Option<Problem> {
         self.slot.state.lock().problem.clone()
     }
 }
@@ -112,7 +114,7 @@ struct State {
     /// The open connection. `None` while disconnected.
     connection: Option<Connection>,
     /// Why the last connection broke or could not be opened.
-    problem: String,
+    problem: Option<Problem>,
     /// Set if the last connection attempt was refused.
     refusal: Option<Refusal>,
 }
@@ -124,9 +126,9 @@ impl State {
     }
 
     /// Records why there is no connection. The error kind decides whether this counts as a refusal.
-    fn record_failure(&mut self, problem: String, kind: Option<io::ErrorKind>) {
+    fn record_failure(&mut self, problem: Problem, kind: Option<io::ErrorKind>) {
         use io::ErrorKind::*;
-        self.problem = problem;
+        self.problem = Some(problem);
         self.refusal = match (kind, self.refusal) {
             (Some(InvalidData), _) => Some(Refusal::Rejected),
             (Some(ConnectionRefused | NotFound), Some(Refusal::Silent(since))) => {
@@ -150,7 +152,7 @@ async fn keep_connected(
     loop {
         let dialled =
             tokio::time::timeout(DIAL_TIMEOUT, endpoint.dial(keepalive, stream_window_bytes)).await;
-        let (problem, kind) = match dialled {
+        let problem = match dialled {
             Ok(Ok((mut connection, ended))) => {
                 connection.ranking = slot.ranking.clone();
                 slot.state.lock().record_connection(connection);
@@ -164,23 +166,26 @@ async fn keep_connected(
                 } else {
                     failures + 1
                 };
-                (reason.to_string(), None)
+                Problem::new("", reason.kind(), reason)
             }
-            Ok(Err(error)) => {
+            Ok(Err(problem)) => {
                 failures += 1;
-                (error.to_string(), Some(error.kind()))
+                problem
             }
             Err(_) => {
                 failures += 1;
                 let address = endpoint.target.address.authority();
-                let text =
-                    format!("transport: Error while dialing: dial tcp {address}: i/o timeout");
-                (text, None)
+                let cause = format!("dial tcp {address}: i/o timeout");
+                Problem::new(DIALING, io::ErrorKind::TimedOut, cause)
             }
         };
-        debug!(endpoint = endpoint.text, problem, "no connection");
+        debug!(
+            endpoint = endpoint.text,
+            problem = problem.cause,
+            "no connection"
+        );
         // A server that was connected before is expected to return, so its errors do not count as a refusal.
-        let kind = kind.filter(|_| !was_connected);
+        let kind = (!was_connected).then_some(problem.kind);
         slot.state.lock().record_failure(problem, kind);
         if failures > 0 {
             tokio::time::sleep(backoff(failures)).await;

@@ -167,7 +167,7 @@ impl<S: Service> Connection<S> {
             Protocol::Http1 if !self.is_plain => {
                 if let Some(tls) = &self.tls {
                     let reason = "tls: first record does not look like a TLS handshake";
-                    tls.reject(&self.remote.address, "", reason);
+                    tls.reject(&self.remote.address, "", &io::Error::other(reason));
                 }
                 Ok(refuse(stream, "Client sent an HTTP request to an HTTPS server.").await?)
             }

@@ -97,6 +97,13 @@ impl Address {
 
     /// Describes a failed connection with the text of Go's library. Handshake errors already have that text.
     pub fn unreached(&self, error: &io::Error) -> String {
+        self.dial_failure(error)
+            .unwrap_or_else(|| error.to_string())
+    }
+
+    /// Describes a failed lookup or connection attempt as Go does. Returns `None` for other errors.
+    pub fn dial_failure(&self, error: &io::Error) -> Option<String> {
+        // The standard library reports a failed lookup only as text.
         let text = error.to_string();
         if let Some(why) = text.strip_prefix("failed to lookup address information: ") {
             let why = match why {
@@ -104,16 +111,14 @@ impl Address {
                 "Temporary failure in name resolution" => why,
                 _ => "no such host",
             };
-            return format!("dial tcp: lookup {}: {why}", self.host());
+            return Some(format!("dial tcp: lookup {}: {why}", self.host()));
         }
-        if error.raw_os_error().is_none() {
-            return text;
-        }
+        error.raw_os_error()?;
         let why = os_text(error);
-        match self {
+        Some(match self {
             Address::Tcp(host) => format!("dial tcp {host}: connect: {why}"),
             Address::Unix(path) => format!("dial unix {}: connect: {why}", path.display()),
-        }
+        })
     }
 }
 

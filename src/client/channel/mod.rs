@@ -25,6 +25,7 @@ use self::calls::header;
 use crate::Config;
 use crate::endpoint::Connection;
 use crate::endpoint::Endpoint;
+use crate::endpoint::Problem;
 use crate::error::Error;
 use crate::node::Node;
 use crate::ranking::Preference;
@@ -200,7 +201,8 @@ impl Channel {
         // Group the endpoints by reason, because all endpoints usually report the same reason.
         let mut rejected: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in nodes.iter().filter(|node| node.is_rejecting()) {
-            let names = rejected.entry(cause(&node.problem())).or_default();
+            let cause = node.problem().map(|problem| problem.cause);
+            let names = rejected.entry(cause.unwrap_or_default()).or_default();
             names.push(&node.endpoint.text);
         }
         if rejected.is_empty() {
@@ -277,28 +279,21 @@ impl Channel {
 
     /// Returns the reason why no server is connected, in the wording of gRPC for Go.
     pub(super) fn problem(&self) -> Option<String> {
-        let problem = self.last_problem()?;
-        Some(format!("connection error: desc = \"{problem}\""))
+        let Problem { prefix, cause, .. } = self.last_problem()?;
+        Some(format!("connection error: desc = \"{prefix}{cause}\""))
     }
 
     /// Like [`Channel::problem`], without gRPC's prefixes such as `transport: `.
     pub(super) fn cause(&self) -> Option<String> {
-        self.last_problem().map(|problem| cause(&problem))
+        self.last_problem().map(|problem| problem.cause)
     }
 
-    fn last_problem(&self) -> Option<String> {
+    fn last_problem(&self) -> Option<Problem> {
         if self.ready(Preference::Nearest).is_some() {
             return None;
         }
-        let nodes = self.nodes.load();
-        let problems = nodes.iter().map(|node| node.problem());
-        problems.into_iter().find(|problem| !problem.is_empty())
+        self.nodes.load().iter().find_map(|node| node.problem())
     }
-}
-
-fn cause(problem: &str) -> String {
-    let cause = problem.trim_start_matches("transport: ");
-    cause.trim_start_matches("Error while dialing: ").into()
 }
 
 #[cfg(test)]

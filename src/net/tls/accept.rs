@@ -141,21 +141,19 @@ impl Acceptor {
                     "client closed the connection during the TLS handshake"
                 );
             }
-            _ => self.reject(from, &server_name, &errors::of(&error)),
+            _ => self.reject(from, &server_name, &error),
         }
         None
     }
 
     /// Logs a rejected connection, unless the same host and reason were logged less than a minute ago.
-    pub fn reject(&self, from: &str, server_name: &str, reason: &str) {
-        if !self.should_log(from, reason) {
+    pub fn reject(&self, from: &str, server_name: &str, error: &io::Error) {
+        let reason = errors::of(error);
+        if !self.should_log(from, &reason) {
             return;
         }
         let (endpoint, advice) = match self.endpoint {
-            Endpoint::Peer => {
-                let is_vague = reason.contains("certificate") && !reason.contains(errors::REISSUE);
-                ("peer", is_vague.then_some(PEER_ADVICE))
-            }
+            Endpoint::Peer => ("peer", errors::needs_advice(error).then_some(PEER_ADVICE)),
             _ => ("client", None),
         };
         warn!(
@@ -169,9 +167,9 @@ impl Acceptor {
 
     fn should_log(&self, from: &str, reason: &str) -> bool {
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        // Remove the current time from the error text. Otherwise repeated rejections would all look different, and each
-        // would be logged.
-        let reason = reason.split(": current time").next().unwrap_or_default();
+        // Ignore digits, because a reason can contain the current time. Otherwise repeated rejections would all look
+        // different, and each would be logged.
+        let reason = reason.replace(char::is_numeric, "");
         let (now, mut logged) = (Instant::now(), self.logged.lock());
         logged.retain(|_, at| now - *at < LOG_AGAIN_AFTER);
         let key = logged.hasher().hash_one((host, reason));

@@ -31,7 +31,7 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
         let valid = names.addresses.iter().map(IpAddr::to_string);
         let valid = valid.collect::<Vec<_>>().join(", ");
         let text = format!("x509: certificate is valid for {valid}, not {remote}");
-        return Err(io::Error::other(text));
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     let mut failure = None;
     let is_named = async {

@@ -102,10 +102,9 @@ impl Connector {
                 .await
         });
         let handshake = threads::until(Instant::now() + TIMEOUT, handshake);
-        let stream = handshake.await.map_err(|error| {
-            let text = format!("authentication handshake failed: {}", errors::of(&error));
-            io::Error::new(error.kind(), text)
-        })?;
+        let stream = handshake
+            .await
+            .map_err(|error| io::Error::new(error.kind(), errors::Handshake(error)))?;
         Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
     }
 }

@@ -1,15 +1,17 @@
 //! TLS errors with the texts of Go's library, because operators search logs for those.
 
+use std::fmt;
 use std::io;
 
 use jiff::Timestamp;
 use rustls::AlertDescription;
 use rustls::CertificateError;
 use rustls::Error;
+use rustls::OtherError;
 use rustls::pki_types::UnixTime;
 
 const UNKNOWN: &str = "certificate signed by unknown authority";
-pub const UNVERIFIED: &str = "tls: failed to verify certificate: x509: ";
+const UNVERIFIED: &str = "tls: failed to verify certificate: x509: ";
 const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
 
 /// Part of each text in `UNSUPPORTED`.
@@ -31,10 +33,72 @@ const UNSUPPORTED: [(&str, &str); 3] = [
     ),
 ];
 
+/// A client's handshake has failed with this error.
+#[derive(Debug)]
+pub struct Handshake(pub io::Error);
+
+impl fmt::Display for Handshake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "authentication handshake failed: {}", of(&self.0))
+    }
+}
+
+impl std::error::Error for Handshake {}
+
+/// The certificate with this serial number is on the revocation list.
+#[derive(Debug)]
+pub struct RevokedSerial(pub String);
+
+impl fmt::Display for RevokedSerial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "transport: certificate serial {} revoked", self.0)
+    }
+}
+
+impl std::error::Error for RevokedSerial {}
+
+fn inner<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
+pub fn rejection(error: &io::Error) -> Option<String> {
+    let error = inner(&inner::<Handshake>(error)?.0)?;
+    matches!(error, Error::InvalidCertificate(_)).then(|| plain(error))
+}
+
+/// Returns true if either side has rejected a certificate, and the error's text does not say how to fix that.
+pub fn needs_advice(error: &io::Error) -> bool {
+    use AlertDescription::*;
+    match inner(error) {
+        Some(Error::InvalidCertificate(CertificateError::Other(error))) => {
+            unsupported(error).is_none()
+        }
+        Some(Error::InvalidCertificate(_) | Error::NoCertificatesPresented) => true,
+        Some(Error::AlertReceived(alert)) => matches!(
+            alert,
+            BadCertificate
+                | UnsupportedCertificate
+                | CertificateRevoked
+                | CertificateExpired
+                | CertificateUnknown
+                | CertificateRequired
+                | UnknownCA
+        ),
+        // The certificate does not name the address of the other side.
+        _ => error.kind() == io::ErrorKind::PermissionDenied,
+    }
+}
+
+/// webpki exposes these errors only as text.
+fn unsupported(error: &OtherError) -> Option<&'static str> {
+    let text = error.to_string();
+    Some(UNSUPPORTED.iter().find(|(name, _)| *name == text)?.1)
+}
+
 /// Describes a connection error.
 pub fn of(error: &io::Error) -> String {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match inner {
+    match inner(error) {
         Some(error) => reason(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => "EOF".into(),
         None => kv_base::os_text(error),
@@ -43,8 +107,7 @@ pub fn of(error: &io::Error) -> String {
 
 /// Rewords an error of an open connection. With TLS 1.3, a server rejects a client certificate after the handshake.
 pub fn reworded(error: io::Error) -> io::Error {
-    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match inner.map(reason) {
+    match inner(&error).map(reason) {
         Some(text) => io::Error::new(error.kind(), text),
         None => error,
     }
@@ -53,7 +116,7 @@ pub fn reworded(error: io::Error) -> io::Error {
 pub fn reason(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
-        Error::InvalidCertificate(error) => certificate(error),
+        Error::InvalidCertificate(error) => certificate(error, UNVERIFIED),
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".into(),
         Error::InvalidMessage(_) => "tls: first record does not look like a TLS handshake".into(),
         Error::InconsistentKeys(_) => "tls: private key does not match public key".into(),
@@ -62,16 +125,14 @@ pub fn reason(error: &Error) -> String {
 }
 
 /// Returns why a certificate was rejected, without Go's prefixes.
-pub fn plain(reason: &str) -> String {
-    reason.rsplit(UNVERIFIED).next().unwrap_or(reason).into()
+pub fn plain(error: &Error) -> String {
+    match error {
+        Error::InvalidCertificate(error) => certificate(error, ""),
+        other => reason(other),
+    }
 }
 
-/// Describes why a certificate and its key cannot be used.
-pub fn pair(error: &Error) -> String {
-    reason(error)
-}
-
-fn certificate(error: &CertificateError) -> String {
+fn certificate(error: &CertificateError, prefix: &str) -> String {
     use CertificateError::*;
     let what = match error {
         UnknownIssuer => UNKNOWN.to_string(),
@@ -105,18 +166,11 @@ fn certificate(error: &CertificateError) -> String {
                 false => format!("certificate is valid for {names}, not {host}"),
             }
         }
-        Other(error) => {
-            let text = error.to_string();
-            match UNSUPPORTED.iter().find(|(name, _)| *name == text) {
-                Some((_, what)) => what.to_string(),
-                // `verify.rs` creates this error with its complete text.
-                None if text.starts_with("transport: ") => return text,
-                None => text,
-            }
-        }
+        Other(error) if error.0.is::<RevokedSerial>() => return error.to_string(),
+        Other(error) => unsupported(error).map_or_else(|| error.to_string(), String::from),
         other => other.to_string(),
     };
-    format!("{UNVERIFIED}{what}")
+    format!("{prefix}{what}")
 }
 
 fn date(time: UnixTime) -> String {
@@ -183,7 +237,7 @@ mod tests {
         ];
         for (error, wanted) in cases {
             let wanted = format!("tls: failed to verify certificate: x509: certificate {wanted}");
-            assert_eq!(certificate(&error), wanted);
+            assert_eq!(certificate(&error, UNVERIFIED), wanted);
         }
     }
 }

@@ -83,7 +83,7 @@ impl Pair {
         }
         let (chain, secret) = (certificates(cert)?, self::key(key)?);
         let secret = provider.key_provider.load_private_key(secret);
-        let secret = secret.map_err(|error| errors::pair(&error))?;
+        let secret = secret.map_err(|error| errors::reason(&error))?;
         let own = secret.public_key();
         let fits = match (own, chain.first()) {
             (Some(own), Some(leaf)) => parse(leaf)?.public_key().raw == own.as_ref(),
@@ -91,7 +91,7 @@ impl Pair {
         };
         match fits {
             true => Ok(Pair(CertifiedKey::new(chain, secret))),
-            false => Err(errors::pair(&InconsistentKeys::KeyMismatch.into())),
+            false => Err(errors::reason(&InconsistentKeys::KeyMismatch.into())),
         }
     }
 

@@ -23,6 +23,7 @@ pub use self::accept::Acceptor;
 pub use self::accept::Endpoint;
 pub use self::connect::Connector;
 pub use self::errors::REISSUE;
+pub use self::errors::rejection;
 pub use self::errors::reworded;
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::Policy;
@@ -43,19 +44,12 @@ pub fn check_certificate(cert: &str, key: &str, ca: &str) -> Result<(), String> 
     let trusted = (!ca.is_empty()).then(|| files::certificates(ca));
     let trusted = trusted.transpose()?.unwrap_or_default();
     if let Some(error) = verify::objection(&files::certificates(cert)?, &trusted) {
-        return Err(errors::plain(&errors::reason(&error)));
+        return Err(errors::plain(&error));
     }
     match key {
         "" => Ok(()),
         key => files::Pair::read(cert, key, &Settings::default().provider).map(drop),
     }
-}
-
-/// Returns the reason if a handshake has failed because this side rejected the certificate of the other side.
-pub fn rejection(error: &std::io::Error) -> Option<String> {
-    let text = error.to_string();
-    text.contains(errors::UNVERIFIED)
-        .then(|| errors::plain(&text))
 }
 
 /// The TLS flags for either client or peer connections. An empty value means that the flag was not given.

@@ -39,7 +39,7 @@ impl Summary {
             is_self_signed: parsed.subject().as_raw() == parsed.issuer().as_raw(),
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
-            objection: verify::objection(chain, &[]).map(|it| errors::plain(&errors::reason(&it))),
+            objection: verify::objection(chain, &[]).map(|it| errors::plain(&it)),
         })
     }
 

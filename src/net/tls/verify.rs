@@ -34,6 +34,7 @@ use x509_parser::prelude::X509Certificate;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::X509Version;
 
+use super::errors::RevokedSerial;
 use super::files;
 use super::files::Revoked;
 use super::settings::Settings;
@@ -250,10 +251,8 @@ impl Rules {
         };
         for certificate in std::iter::once(leaf).chain(others) {
             if let Some(serial) = revoked.find(&parse(certificate)?) {
-                let reason = format!("transport: certificate serial {serial} revoked");
-                return Err(
-                    CertificateError::Other(OtherError(Arc::from(Box::from(reason)))).into(),
-                );
+                let reason = RevokedSerial(serial.to_string());
+                return Err(CertificateError::Other(OtherError(Arc::new(reason))).into());
             }
         }
         Ok(())
