@@ -27,7 +27,7 @@ use super::outgoing;
 use super::remote::Remote;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
-use super::stream::TimedWrites;
+use super::timed_writes::TimedWrites;
 use super::tls;
 use super::tls::Acceptor;
 use super::unread::Calls;

@@ -19,6 +19,7 @@ pub mod rpc;
 mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+mod timed_writes;
 pub mod tls;
 mod turns;
 mod unread;

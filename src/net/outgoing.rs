@@ -7,8 +7,6 @@
 //! A lone PING acknowledgement is delayed until there is other data, for at most [`PONG_DELAY`]. grpc-go sends a PING
 //! with nearly every request, to estimate the bandwidth. An immediate acknowledgement would cost an extra write, and
 //! wake the client between its request and the response.
-//!
-//! If a client reads nothing for [`WRITE_TIMEOUT`], its connection is closed, which frees its pending requests.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -29,13 +27,10 @@ use tokio::time::Instant;
 use tokio::time::Sleep;
 
 use crate::packet::Packet;
+use crate::timed_writes::TimedWrites;
 
 /// How long the acknowledgement of an HTTP/2 PING may wait for other data, so that both are sent in one write.
 const PONG_DELAY: Duration = Duration::from_millis(10);
-
-/// A connection is closed if its client reads nothing for this long. With TLS, reading less than one packet may count
-/// as reading nothing.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The size of an HTTP/2 PING acknowledgement in bytes: a frame header, and 8 bytes of payload.
 const PONG_BYTES: usize = 17;
@@ -55,25 +50,19 @@ pub struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 pub struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
 
 struct Buffered<IO> {
-    io: IO,
+    io: TimedWrites<IO>,
     packet: Packet,
     /// The timer for a delayed PING acknowledgement.
     pong_timer: Pin<Box<Sleep>>,
     is_delaying_pong: bool,
-    /// The write timeout. Runs while the client reads nothing.
-    stuck: Option<Pin<Box<Sleep>>>,
-    /// Runs while the shutdown waits for the client to read the last bytes.
-    closing: Option<Pin<Box<Sleep>>>,
 }
 
 pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
     let gathered = Arc::new(Mutex::new(Buffered {
-        io,
+        io: TimedWrites::new(io),
         packet: Packet::new(),
         pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         is_delaying_pong: false,
-        stuck: None,
-        closing: None,
     }));
     (Outgoing(gathered.clone()), Sender(gathered))
 }
@@ -100,8 +89,8 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
                     if let Poll::Ready(Err(error)) = gathered.poll_finish(cx) {
                         return Poll::Ready(Err(error));
                     }
-                    let is_full = gathered.stuck.is_some();
-                    match end_poll(&mut gathered.io, is_full, cx) {
+                    let is_full = gathered.io.is_full();
+                    match end_poll(&mut gathered.io.io, is_full, cx) {
                         Ok(()) => Poll::Pending,
                         Err(error) => Poll::Ready(Err(error)),
                     }
@@ -114,28 +103,12 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
 
 impl<IO: AsyncWrite + Unpin> Buffered<IO> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let sent = self.packet.sent();
-        if self.packet.poll_send(&mut self.io, cx)?.is_pending() {
-            let has_progress = self.packet.sent() > sent;
-            return self.poll_stuck(has_progress, cx);
-        }
-        self.stuck = None;
+        ready!(self.packet.poll_send(&mut self.io, cx))?;
         self.is_delaying_pong = false;
         if self.packet.has_buffer() {
             SPARE.set(std::mem::take(&mut self.packet));
         }
         Poll::Ready(Ok(()))
-    }
-
-    /// Waits while the socket is full. Fails once the client has read nothing for [`WRITE_TIMEOUT`].
-    fn poll_stuck(&mut self, has_progress: bool, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if has_progress {
-            self.stuck = None;
-        }
-        let timer = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
-        let stuck = self.stuck.get_or_insert_with(timer);
-        ready!(stuck.as_mut().poll(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
     /// Sends the buffered data, unless it is only a PING acknowledgement that may still wait.
@@ -176,12 +149,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut gathered = self.0.lock();
         ready!(gathered.poll_send(cx))?;
-        if let Poll::Ready(closed) = Pin::new(&mut gathered.io).poll_shutdown(cx) {
-            return Poll::Ready(closed);
-        }
-        let timer = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
-        ready!(gathered.closing.get_or_insert_with(timer).as_mut().poll(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        Pin::new(&mut gathered.io).poll_shutdown(cx)
     }
 }
 
@@ -199,6 +167,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
 mod tests {
     use super::*;
     use crate::packet::FULL_BYTES;
+    use crate::timed_writes::WRITE_TIMEOUT;
     use std::pin::pin;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;

@@ -41,11 +41,6 @@ impl Packet {
         self.bytes.len() >= FULL_BYTES
     }
 
-    /// Returns the number of bytes already sent.
-    pub fn sent(&self) -> usize {
-        self.sent
-    }
-
     /// Returns the buffered bytes, or `None` if some of them were already written to the socket.
     pub fn unsent(&self) -> Option<&[u8]> {
         (self.sent == 0).then_some(&self.bytes)

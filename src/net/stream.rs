@@ -26,11 +26,9 @@ use tokio::io::ReadBuf;
 use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
 use tokio::net::UnixStream;
-use tokio::time::Sleep;
 use tokio_rustls::TlsStream;
 
 use super::hosts;
-use super::outgoing::WRITE_TIMEOUT;
 use super::tls;
 use super::tls::Summary;
 use super::url::Address;
@@ -322,75 +320,6 @@ impl AsyncWrite for PeekableUnix {
     }
 }
 
-/// A stream whose writes fail once the other side has read nothing for [`WRITE_TIMEOUT`].
-pub struct TimedWrites<IO> {
-    io: IO,
-    /// Runs while the socket is full.
-    timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl<IO: Unpin> TimedWrites<IO> {
-    pub fn new(io: IO) -> TimedWrites<IO> {
-        TimedWrites { io, timer: None }
-    }
-
-    fn poll_timed<T>(
-        &mut self,
-        cx: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut IO>, &mut Context<'_>) -> Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        if let Poll::Ready(written) = write(Pin::new(&mut self.io), cx) {
-            self.timer = None;
-            return Poll::Ready(written);
-        }
-        let start = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
-        ready!(self.timer.get_or_insert_with(start).as_mut().poll(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl<IO: AsyncRead + Unpin> AsyncRead for TimedWrites<IO> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.io).poll_read(cx, buffer)
-    }
-}
-
-impl<IO: AsyncWrite + Unpin> AsyncWrite for TimedWrites<IO> {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.get_mut()
-            .poll_timed(cx, |io, cx| io.poll_write(cx, bytes))
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.get_mut()
-            .poll_timed(cx, |io, cx| io.poll_write_vectored(cx, slices))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.io.is_write_vectored()
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().poll_timed(cx, |io, cx| io.poll_flush(cx))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().poll_timed(cx, |io, cx| io.poll_shutdown(cx))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -410,20 +339,6 @@ mod tests {
         let mut all = String::new();
         stream.read_to_string(&mut all).await.expect("the rest");
         assert_eq!(all, "PRI * HTTP");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_write_times_out_only_after_the_last_read() {
-        let (near, mut far) = tokio::io::duplex(1000);
-        let (mut near, start) = (TimedWrites::new(near), tokio::time::Instant::now());
-        let read = async {
-            tokio::time::sleep(WRITE_TIMEOUT / 2).await;
-            far.read_exact(&mut [0; 500]).await.expect("open");
-        };
-        let (written, ()) = tokio::join!(near.write_all(&[7; 5000]), read);
-        let error = written.expect_err("the reader has stopped");
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(start.elapsed() >= WRITE_TIMEOUT * 3 / 2);
     }
 
     /// Returns a stream with unsent bytes, its other end, and the number of written bytes.
