@@ -61,6 +61,6 @@ pub use start::newcomer::Newcomer;
 pub use start::restore::Restore;
 pub use start::stopped::Stopped;
 pub use state::hashes::diverged_members;
-pub use state::history::Change;
+pub use state::recent_changes::Change;
 pub use tail::Slice;
 pub use tail::Tail;

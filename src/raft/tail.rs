@@ -7,9 +7,9 @@ use std::future::Future;
 use std::sync::Arc;
 
 use super::state::State;
-use super::state::history::Behind;
-use super::state::history::Change;
-use super::state::history::Cursor;
+use super::state::recent_changes::Behind;
+use super::state::recent_changes::Change;
+use super::state::recent_changes::Cursor;
 use kv_api::KeyRange;
 use kv_base::Fault;
 use kv_runtime::blocking::blocking;
@@ -47,7 +47,7 @@ impl Tail {
 
     /// Returns up to `limit` unread changes, without waiting.
     pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
-        self.state.history.read(&mut self.cursor, limit)
+        self.state.recent_changes.read(&mut self.cursor, limit)
     }
 
     /// Skips all unread changes, and returns the newest revision.
@@ -59,7 +59,7 @@ impl Tail {
 
     /// Returns once there are unread changes, or this reader has fallen behind the history.
     pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_> {
-        self.state.history.wait(&self.cursor)
+        self.state.recent_changes.wait(&self.cursor)
     }
 
     /// Reads revisions `from..=upto`, but stops after about `revisions` revisions or `bytes` bytes. Reports damage only
@@ -110,9 +110,9 @@ impl Tail {
         revisions: usize,
         bytes: usize,
     ) -> Option<(Vec<Arc<Event>>, i64)> {
-        let history = &self.state.history;
-        let mut cursor = history.after(from - 1)?;
-        let changes = history.read(&mut cursor, revisions).ok()?;
+        let recent_changes = &self.state.recent_changes;
+        let mut cursor = recent_changes.after(from - 1)?;
+        let changes = recent_changes.read(&mut cursor, revisions).ok()?;
         let (mut events, mut next, mut size) = (Vec::new(), from, 0);
         for change in changes {
             if change.revision > upto || size > bytes {
@@ -133,7 +133,10 @@ impl Tail {
 fn newest(state: &State) -> (i64, Cursor) {
     let machine = state.machine.read();
     let revision = machine.store.revision();
-    let cursor = state.history.after(revision);
+    let cursor = state.recent_changes.after(revision);
     debug_assert!(cursor.is_some(), "{revision} is applied, and not announced");
-    (revision, cursor.unwrap_or_else(|| state.history.tip()))
+    (
+        revision,
+        cursor.unwrap_or_else(|| state.recent_changes.tip()),
+    )
 }

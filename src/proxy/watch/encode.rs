@@ -6,8 +6,8 @@ use bytes::Bytes;
 use bytes::BytesMut;
 use prost::Message;
 
-use super::history::Batch;
-use super::history::revision;
+use super::recent_events::Batch;
+use super::recent_events::revision;
 use crate::body::Piece;
 use crate::body::piece;
 use kv_api::etcdserverpb::WatchCreateRequest;
@@ -111,7 +111,7 @@ fn is_wanted(watcher: &WatchCreateRequest, event: &Event) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::history::History;
+    use super::super::recent_events::RecentEvents;
     use super::*;
     use kv_api::etcdserverpb::ResponseHeader;
     use kv_api::mvccpb::KeyValue;
@@ -151,14 +151,14 @@ mod tests {
         next: i64,
         size: usize,
     ) -> Vec<WatchResponse> {
-        let mut history = History::new(1, &Default::default());
+        let mut recent = RecentEvents::new(1, &Default::default());
         let events = vec![
             event(EventType::Put, 5, size),
             event(EventType::Delete, 7, size),
             event(EventType::Put, 8, size),
         ];
-        history.push(response(events));
-        let batch = history.read(1).expect("what was pushed");
+        recent.push(response(events));
+        let batch = recent.read(1).expect("what was pushed");
         let pieces = of_batch(watcher, 3, next, &batch);
         pieces.into_iter().map(decode).collect()
     }

@@ -13,9 +13,9 @@ use std::sync::Weak;
 
 use parking_lot::Mutex;
 
-use super::history::Batch;
-use super::history::History;
 use super::notifier::Notifier;
+use super::recent_events::Batch;
+use super::recent_events::RecentEvents;
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::WatchResponse;
@@ -80,7 +80,7 @@ impl Upstream {
         // before `from`. The events of that extra revision are discarded.
         request.start_revision = (from - 1).max(1);
         let state = State {
-            history: History::new(from, &self.memory),
+            recent: RecentEvents::new(from, &self.memory),
             notices: (0, ResponseHeader::default()),
             has_ended: false,
             readers: 0,
@@ -156,7 +156,7 @@ pub struct Feed {
 }
 
 struct State {
-    history: History,
+    recent: RecentEvents,
     /// The number of periodic progress notifications from the cluster, and the header of the last one.
     notices: (u64, ResponseHeader),
     has_ended: bool,
@@ -185,7 +185,7 @@ impl Feed {
         watcher: i64,
     ) -> Option<Reader> {
         let mut state = self.state.lock();
-        if state.has_ended || !state.history.covers(next) {
+        if state.has_ended || !state.recent.covers(next) {
             return None;
         }
         state.readers += 1;
@@ -207,7 +207,7 @@ impl Feed {
             if response.compact_revision == 0 {
                 // Discard the buffered events, because the clients may have lost their read permission. A watcher that
                 // has not read them yet must then request them from the cluster.
-                self.state.lock().history.clear();
+                self.state.lock().recent.clear();
             }
             return self.end();
         }
@@ -220,7 +220,7 @@ impl Feed {
             state.notices = (state.notices.0 + 1, response.header.unwrap_or_default());
         } else {
             metrics::PROXY_EVENTS.inc_by(readers.saturating_sub(1));
-            state.history.push(response);
+            state.recent.push(response);
         }
         state.wake();
     }
@@ -277,10 +277,10 @@ impl Reader {
     /// `next`.
     pub fn read(&mut self, next: i64) -> ReadResult {
         let mut state = self.feed.state.lock();
-        if !state.history.covers(next) {
+        if !state.recent.covers(next) {
             return ReadResult::Gone;
         }
-        if let Some(batch) = state.history.read(next) {
+        if let Some(batch) = state.recent.read(next) {
             return ReadResult::Batch(batch);
         }
         if state.has_ended {
@@ -294,7 +294,7 @@ impl Reader {
             .waiting
             .insert(self.number, (self.notifier.clone(), self.watcher));
         if state.waiting.len() == state.readers {
-            state.history.clear_if_memory_is_short();
+            state.recent.clear_if_memory_is_short();
         }
         ReadResult::Nothing
     }

@@ -12,17 +12,17 @@
 //! | [`hub`] | groups the watchers of the same range |
 //! | [`lanes`] | connections for long-lived calls |
 //! | [`feed`] | one watch on the cluster for many watchers |
-//! | [`history`] | the recent events of a feed |
+//! | [`recent_events`] | the recent events of a feed |
 //! | [`unread`] | the queue of responses for a client |
 //! | [`encode`] | encodes and fragments responses |
 //! | [`notifier`] | wakes a stream whose watchers have something to read |
 
 mod encode;
 mod feed;
-mod history;
 mod hub;
 mod lanes;
 mod notifier;
+mod recent_events;
 mod stream;
 mod unread;
 mod watchers;

@@ -89,7 +89,7 @@ impl Node {
 
     /// Frees the events of a large change, if no key has changed since `before`.
     pub fn evict_idle_history(&self, before: Uptime) {
-        self.state().history.evict_if_idle(before);
+        self.state().recent_changes.evict_if_idle(before);
     }
 
     /// Lets a test outside this module change the state machine under the store's lock.

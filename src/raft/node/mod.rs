@@ -80,10 +80,10 @@ use super::state::State;
 use super::state::adapter::Adapter;
 use super::state::checkpoint::CheckpointConfig;
 use super::state::checkpoint::Checkpointer;
-#[cfg(any(test, feature = "testing"))]
-use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
+#[cfg(any(test, feature = "testing"))]
+use super::state::recent_changes::RecentChanges;
 use kv_api::kvpb::Introduction;
 use kv_base::Fault;
 use kv_net::memory::BUDGET;
@@ -468,8 +468,8 @@ impl Node {
 
 #[cfg(any(test, feature = "testing"))]
 impl Node {
-    pub fn history(&self) -> &History {
-        &self.0.state.history
+    pub fn recent_changes(&self) -> &RecentChanges {
+        &self.0.state.recent_changes
     }
 
     /// Indexes of the last entry and of the last purged one.

@@ -136,8 +136,8 @@ impl Node {
             // Wait for the entries that were committed when the request arrived. Followers may have applied them before
             // the leader.
             self.apply_within(limit, request.committed, missed).await;
-            let history = &self.0.state.history;
-            let last = history.last(|change| change.index <= request.committed);
+            let recent_changes = &self.0.state.recent_changes;
+            let last = recent_changes.last(|change| change.index <= request.committed);
             last.map_or(0, |last| last.revision)
         } else {
             let leader = self.leader_before(request.at, client).await;
@@ -208,8 +208,8 @@ impl Node {
         }
         // Confirm the leadership first: a deposed leader would not know the writes that its successor has acknowledged.
         self.confirm_leadership().await?;
-        let history = &self.0.state.history;
-        let last = then.and_then(|then| history.last(|change| change.at <= then));
+        let recent_changes = &self.0.state.recent_changes;
+        let last = then.and_then(|then| recent_changes.last(|change| change.at <= then));
         Ok(
             last.map_or_else(kvpb::Applied::default, |last| kvpb::Applied {
                 index: last.index,

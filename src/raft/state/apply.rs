@@ -28,8 +28,8 @@ use tracing::info;
 use tracing::warn;
 
 use super::State;
-use super::history::Change;
-use super::history::History;
+use super::recent_changes::Change;
+use super::recent_changes::RecentChanges;
 use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
 use crate::fatal::Fatal;
@@ -170,7 +170,7 @@ impl Applier {
             // Publish the new state only after the waiters of the applied entries were collected. Publishing a new term
             // makes `take_lost` propose again every proposal that still has a waiter from an earlier term, which would
             // apply these proposals twice.
-            let push = |history: &History| history.push(outcome.changes);
+            let push = |recent_changes: &RecentChanges| recent_changes.push(outcome.changes);
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
         for (waiter, result) in outcome.answers {
@@ -184,7 +184,7 @@ impl Applier {
         responders.into_iter().for_each(|it| it.send(()));
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
-            state.history.notify();
+            state.recent_changes.notify();
         }
         Ok(pause)
     }
@@ -206,11 +206,11 @@ impl Applier {
     pub(super) fn publish<T>(
         &self,
         machine: &Machine,
-        extend_history: impl FnOnce(&History) -> T,
+        extend: impl FnOnce(&RecentChanges) -> T,
     ) -> T {
         let index = machine.applied().map_or(0, |last| last.index);
         self.log.set_applied(index);
-        let result = self.state.publish(machine, extend_history);
+        let result = self.state.publish(machine, extend);
         self.schedule.passed(index, self.log.appended());
         result
     }

@@ -10,7 +10,7 @@ use tracing::info;
 
 use super::Applied;
 use super::apply::Applier;
-use super::history::History;
+use super::recent_changes::RecentChanges;
 use super::snapshot::Incoming;
 use super::snapshot::Received;
 use super::snapshot::Receiver;
@@ -115,7 +115,7 @@ impl Installer {
             };
             state.hashes.restart(&machine);
             waiters.fail_covered(now.term);
-            let restart = |history: &History| history.restart(now.as_change(clock.uptime()));
+            let restart = |recent: &RecentChanges| recent.restart(now.as_change(clock.uptime()));
             self.applier.publish(&machine, restart);
             (now, (files, former))
         };

@@ -4,9 +4,9 @@ pub mod adapter;
 pub mod apply;
 pub mod checkpoint;
 pub mod hashes;
-pub mod history;
 pub mod install;
 pub mod purger;
+pub mod recent_changes;
 pub mod schedule;
 pub mod snapshot;
 pub mod space;
@@ -28,8 +28,8 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use self::hashes::StateHashes;
-use self::history::Change;
-use self::history::History;
+use self::recent_changes::Change;
+use self::recent_changes::RecentChanges;
 use super::fatal::Fatal;
 use kv_base::Fault;
 use kv_base::Uptime;
@@ -70,7 +70,7 @@ pub struct State {
     /// The members, alarms and versions of `machine`, for threads that must not wait for its lock.
     cluster: ArcSwap<Cluster>,
     pub tables: Arc<Tables>,
-    pub history: History,
+    pub recent_changes: RecentChanges,
     /// Recent hashes of the state, which are compared with those of other members.
     pub hashes: StateHashes,
     pub applied: watch::Sender<Applied>,
@@ -128,7 +128,7 @@ impl State {
         };
         let state = State {
             member_id,
-            history: History::new(applied.as_change(now), history_bytes),
+            recent_changes: RecentChanges::new(applied.as_change(now), history_bytes),
             hashes: StateHashes::default(),
             applied: watch::Sender::new(applied),
             term: watch::Sender::new(last.term),
@@ -217,7 +217,7 @@ impl State {
     /// The order matters. Permissions are published before the events (`extend_history`), because the watch hub checks
     /// permissions after it has read events. `applied` comes last, because a thread that waits for it then reads the
     /// rest.
-    pub fn publish<T>(&self, machine: &Machine, extend_history: impl FnOnce(&History) -> T) -> T {
+    pub fn publish<T>(&self, machine: &Machine, extend: impl FnOnce(&RecentChanges) -> T) -> T {
         if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
             let is_learner = is_learner(&machine.cluster, self.member_id);
             self.is_learner.store(is_learner, Ordering::Release);
@@ -225,7 +225,7 @@ impl State {
         }
         send_if_changed(&self.compacted, machine.store.compacted());
         send_if_changed(&self.auth, machine.auth.epoch());
-        let result = extend_history(&self.history);
+        let result = extend(&self.recent_changes);
         let last = machine.applied().unwrap_or_default();
         send_if_changed(&self.term, last.term);
         self.applied.send_replace(Applied {

@@ -139,7 +139,9 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         assert!(early.is_err(), "entries are not applied yet");
         held.store(false, Ordering::SeqCst);
         let start = start.await;
-        let last = node.history().last(|change| change.index <= committed);
+        let last = node
+            .recent_changes()
+            .last(|change| change.index <= committed);
         assert_eq!(start, last.expect("a change").revision);
         later.await.expect("the member leads");
         assert!(start < node.machine().store.revision());
@@ -271,7 +273,7 @@ async fn sole_voter_replies_before_openraft_continues() {
 async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    let mut cursor = node.history().tip();
+    let mut cursor = node.recent_changes().tip();
     let puts = (0..500).map(|number| {
         let node = node.clone();
         tokio::spawn(async move { put_at(&node, &format!("{number}"), "v").await })
@@ -287,8 +289,12 @@ async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
 
     let mut seen = Vec::new();
     while seen.len() < 500 {
-        node.history().wait(&cursor).await;
-        for change in node.history().read(&mut cursor, 64).expect("not behind") {
+        node.recent_changes().wait(&cursor).await;
+        for change in node
+            .recent_changes()
+            .read(&mut cursor, 64)
+            .expect("not behind")
+        {
             assert!(change.revision <= node.machine().store.revision());
             seen.extend(change.events.iter().map(|event| event.kv.mod_revision));
         }

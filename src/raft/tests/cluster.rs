@@ -722,7 +722,7 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         }));
         let mut second = net.start(joining.clone()).await;
         put_at(&node, "before", "v").await;
-        let mut seen = second.history().tip();
+        let mut seen = second.recent_changes().tip();
         let add = MemberChange {
             change: Some(Change::Add(MemberAddRequest {
                 peer_ur_ls: vec!["http://second:1".into()],
@@ -741,7 +741,7 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         until_equal(&[node.clone(), second.clone()]).await;
         assert_eq!(get(&second, "99"), "599", "{engine}");
         assert!(
-            second.history().read(&mut seen, 9).is_err(),
+            second.recent_changes().read(&mut seen, 9).is_err(),
             "the reader is behind the history"
         );
         // No other write follows, so the member must find out by itself that everything is applied.

@@ -1,4 +1,4 @@
-//! The in-memory history of recent changes, shared by all watchers.
+//! The buffer of recent changes, shared by all watchers.
 //!
 //! The applier appends changes to a linked list, and readers follow the list with cursors, without a lock. A cursor is
 //! a weak reference, so a slow reader keeps no memory alive. If the cursor's link was evicted, the reader is behind and
@@ -19,7 +19,7 @@ use kv_state::mvcc::Event;
 /// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;
 
-/// A change that exceeds the limit is not counted in this many calls of [`History::push`]. Other changes can follow it before
+/// A change that exceeds the limit is not counted in this many calls of [`RecentChanges::push`]. Other changes can follow it before
 /// readers run.
 const UNCOUNTED_PUSHES: usize = 4;
 
@@ -46,7 +46,7 @@ impl Change {
 }
 
 struct Link {
-    /// The change that this link holds. The first link of a new history holds a placeholder without events, which only
+    /// The change that this link holds. The first link of a new buffer holds a placeholder without events, which only
     /// marks the starting revision.
     change: Arc<Change>,
     bytes: usize,
@@ -54,7 +54,7 @@ struct Link {
 }
 
 /// Drops the following links in a loop, because recursion would overflow the stack. A reader that holds a link while
-/// the history restarts is the last owner of all later links.
+/// the buffer restarts is the last owner of all later links.
 impl Drop for Link {
     fn drop(&mut self) {
         let mut next = self.next.take();
@@ -64,20 +64,20 @@ impl Drop for Link {
     }
 }
 
-/// Changes that were evicted from the history. Dropping this value frees them.
+/// Changes that were evicted from the buffer. Dropping this value frees them.
 pub struct Evicted {
     _links: Vec<Arc<Link>>,
 }
 
 /// The newest changes, in order.
-pub struct History {
+pub struct RecentChanges {
     limit: usize,
-    /// The changes in the history. Appending takes this lock; readers take it only to create a cursor.
+    /// The changes in the buffer. Appending takes this lock; readers take it only to create a cursor.
     chain: Mutex<Chain>,
     more: Notify,
 }
 
-/// Keeps the links of the history alive. It always has at least one link.
+/// Keeps the links of the buffer alive. It always has at least one link.
 struct Chain {
     links: VecDeque<Arc<Link>>,
     bytes: usize,
@@ -100,26 +100,26 @@ impl Chain {
     }
 }
 
-/// A position in the history. All changes up to this position have been read.
+/// A position in the buffer. All changes up to this position have been read.
 #[derive(Clone)]
 pub struct Cursor(Weak<Link>);
 
-/// The error for a reader that is too slow: the changes after its cursor were evicted from the history.
+/// The error for a reader that is too slow: the changes after its cursor were evicted from the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behind;
 
-impl History {
-    /// Creates an empty history that keeps about `limit` bytes of changes. `start` is a placeholder without events: it
-    /// gives the revision and log index after which the history begins.
-    pub fn new(start: Change, limit: usize) -> History {
-        History {
+impl RecentChanges {
+    /// Creates an empty buffer that keeps about `limit` bytes of changes. `start` is a placeholder without events: it
+    /// gives the revision and log index after which the buffer begins.
+    pub fn new(start: Change, limit: usize) -> RecentChanges {
+        RecentChanges {
             limit,
             chain: Mutex::new(Chain::new(start)),
             more: Notify::new(),
         }
     }
 
-    /// Discards all changes, and continues the history after the revision of `start`. Every existing cursor becomes
+    /// Discards all changes, and continues the buffer after the revision of `start`. Every existing cursor becomes
     /// invalid, so its reader must catch up from the store.
     pub fn restart(&self, start: Change) {
         let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
@@ -128,7 +128,7 @@ impl History {
         self.more.notify_waiters();
     }
 
-    /// Appends changes, oldest first. Readers can see them at once; [`History::notify`] wakes waiting readers. Returns
+    /// Appends changes, oldest first. Readers can see them at once; [`RecentChanges::notify`] wakes waiting readers. Returns
     /// the evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
     pub fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
         let mut chain = self.chain.lock();
@@ -230,7 +230,7 @@ impl History {
         Ok(changes)
     }
 
-    /// Returns once there is a change after `cursor`, or the cursor is behind the history.
+    /// Returns once there is a change after `cursor`, or the cursor is behind the buffer.
     pub fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
         let position = cursor.0.clone();
         async move {
@@ -284,138 +284,138 @@ mod tests {
     #[test]
     fn large_change_is_evicted_without_later_changes() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
-        let history = History::new(start(1), 1000);
-        history.push([change(2, 1)]);
-        history.evict_if_idle(at(9));
-        history.push([change(3, 5000)]);
-        history.evict_if_idle(at(3));
-        let mut old = history.after(1).expect("nothing is evicted yet");
-        history.evict_if_idle(at(4));
-        assert_eq!(history.read(&mut old, 9).unwrap_err(), Behind);
-        assert!(history.after(2).is_none());
-        let mut new = history.after(3).expect("the newest revision");
-        history.push([change(4, 1)]);
-        assert_eq!(revisions(&history.read(&mut new, 9).unwrap()), [4]);
+        let recent = RecentChanges::new(start(1), 1000);
+        recent.push([change(2, 1)]);
+        recent.evict_if_idle(at(9));
+        recent.push([change(3, 5000)]);
+        recent.evict_if_idle(at(3));
+        let mut old = recent.after(1).expect("nothing is evicted yet");
+        recent.evict_if_idle(at(4));
+        assert_eq!(recent.read(&mut old, 9).unwrap_err(), Behind);
+        assert!(recent.after(2).is_none());
+        let mut new = recent.after(3).expect("the newest revision");
+        recent.push([change(4, 1)]);
+        assert_eq!(revisions(&recent.read(&mut new, 9).unwrap()), [4]);
     }
 
     #[test]
     fn readers_advance_independently() {
-        let history = History::new(start(1), 1 << 20);
-        let (mut slow, mut fast) = (history.tip(), history.tip());
-        history.push([change(2, 1), change(3, 1)]);
-        assert_eq!(revisions(&history.read(&mut fast, 9).unwrap()), [2, 3]);
-        history.push([change(4, 1)]);
-        assert_eq!(revisions(&history.read(&mut fast, 9).unwrap()), [4]);
-        assert_eq!(revisions(&history.read(&mut slow, 2).unwrap()), [2, 3]);
-        assert_eq!(revisions(&history.read(&mut slow, 2).unwrap()), [4]);
-        assert!(history.read(&mut slow, 2).unwrap().is_empty());
+        let recent = RecentChanges::new(start(1), 1 << 20);
+        let (mut slow, mut fast) = (recent.tip(), recent.tip());
+        recent.push([change(2, 1), change(3, 1)]);
+        assert_eq!(revisions(&recent.read(&mut fast, 9).unwrap()), [2, 3]);
+        recent.push([change(4, 1)]);
+        assert_eq!(revisions(&recent.read(&mut fast, 9).unwrap()), [4]);
+        assert_eq!(revisions(&recent.read(&mut slow, 2).unwrap()), [2, 3]);
+        assert_eq!(revisions(&recent.read(&mut slow, 2).unwrap()), [4]);
+        assert!(recent.read(&mut slow, 2).unwrap().is_empty());
     }
 
     #[test]
     fn reader_is_behind_once_its_position_is_evicted() {
-        let history = History::new(start(1), 1000);
-        let mut cursor = history.tip();
-        history.push([change(2, 400)]);
-        history.push([change(3, 400)]);
-        history.push([change(4, 400)]);
-        assert_eq!(history.read(&mut cursor, 9).unwrap_err(), Behind);
-        let mut tip = history.tip();
-        history.push([change(5, 100_000)]);
-        assert_eq!(revisions(&history.read(&mut tip, 9).unwrap()), [5]);
-        assert!(history.read(&mut tip, 9).unwrap().is_empty());
+        let recent = RecentChanges::new(start(1), 1000);
+        let mut cursor = recent.tip();
+        recent.push([change(2, 400)]);
+        recent.push([change(3, 400)]);
+        recent.push([change(4, 400)]);
+        assert_eq!(recent.read(&mut cursor, 9).unwrap_err(), Behind);
+        let mut tip = recent.tip();
+        recent.push([change(5, 100_000)]);
+        assert_eq!(revisions(&recent.read(&mut tip, 9).unwrap()), [5]);
+        assert!(recent.read(&mut tip, 9).unwrap().is_empty());
     }
 
     #[test]
     fn changes_after_a_large_one_do_not_evict_it_at_once() {
-        let history = History::new(start(1), 10_000);
-        let mut cursor = history.tip();
-        history.push([change(2, 100_000), change(3, 1), change(4, 1)]);
-        history.push([change(5, 1)]);
+        let recent = RecentChanges::new(start(1), 10_000);
+        let mut cursor = recent.tip();
+        recent.push([change(2, 100_000), change(3, 1), change(4, 1)]);
+        recent.push([change(5, 1)]);
         assert_eq!(
-            revisions(&history.read(&mut cursor, 9).unwrap()),
+            revisions(&recent.read(&mut cursor, 9).unwrap()),
             [2, 3, 4, 5]
         );
         for revision in (6..).take(UNCOUNTED_PUSHES) {
-            history.push([change(revision, 1)]);
+            recent.push([change(revision, 1)]);
         }
-        assert!(history.after(2).is_none() && history.after(3).is_some());
+        assert!(recent.after(2).is_none() && recent.after(3).is_some());
     }
 
     #[test]
     fn revision_has_a_cursor_until_it_is_evicted() {
-        let history = History::new(start(1), 1000);
-        history.push([change(2, 1), change(4, 1), change(5, 1)]);
+        let recent = RecentChanges::new(start(1), 1000);
+        recent.push([change(2, 1), change(4, 1), change(5, 1)]);
         for (revision, rest) in [
             (1, vec![2, 4, 5]),
             (2, vec![4, 5]),
             (3, vec![4, 5]),
             (9, vec![]),
         ] {
-            let mut cursor = history.after(revision).expect("still here");
-            assert_eq!(revisions(&history.read(&mut cursor, 9).unwrap()), rest);
+            let mut cursor = recent.after(revision).expect("still here");
+            assert_eq!(revisions(&recent.read(&mut cursor, 9).unwrap()), rest);
         }
-        assert!(history.after(0).is_none());
+        assert!(recent.after(0).is_none());
         let applied_by = |second| {
-            let last = history.last(|change| change.at <= Uptime(Duration::from_secs(second)));
+            let last = recent.last(|change| change.at <= Uptime(Duration::from_secs(second)));
             last.map(|change| change.revision)
         };
         assert_eq!(
             [0, 1, 3, 9].map(applied_by),
             [None, Some(1), Some(2), Some(5)]
         );
-        history.push([change(6, 800)]);
-        assert!(history.after(1).is_none());
-        assert!(history.after(6).is_some());
+        recent.push([change(6, 800)]);
+        assert!(recent.after(1).is_none());
+        assert!(recent.after(6).is_some());
     }
 
     #[tokio::test]
     async fn restart_leaves_every_reader_behind() {
-        let history = History::new(start(1), 1000);
-        history.push([change(2, 1)]);
-        let mut cursor = history.tip();
-        history.restart(start(90));
-        history.wait(&cursor).await;
-        assert_eq!(history.read(&mut cursor, 9).unwrap_err(), Behind);
-        assert!(history.after(2).is_none());
-        let mut cursor = history.after(90).expect("where it begins");
-        history.push([change(91, 1)]);
-        assert_eq!(revisions(&history.read(&mut cursor, 9).unwrap()), [91]);
+        let recent = RecentChanges::new(start(1), 1000);
+        recent.push([change(2, 1)]);
+        let mut cursor = recent.tip();
+        recent.restart(start(90));
+        recent.wait(&cursor).await;
+        assert_eq!(recent.read(&mut cursor, 9).unwrap_err(), Behind);
+        assert!(recent.after(2).is_none());
+        let mut cursor = recent.after(90).expect("where it begins");
+        recent.push([change(91, 1)]);
+        assert_eq!(revisions(&recent.read(&mut cursor, 9).unwrap()), [91]);
     }
 
     #[test]
     fn dropping_a_long_history_does_not_overflow_the_stack() {
-        let history = History::new(start(1), 1000);
-        let position = history.tip().0.upgrade();
-        history.push((2..300_000).map(start));
-        history.restart(start(300_000));
+        let recent = RecentChanges::new(start(1), 1000);
+        let position = recent.tip().0.upgrade();
+        recent.push((2..300_000).map(start));
+        recent.restart(start(300_000));
         drop(position);
-        assert!(history.after(300_000).is_some());
+        assert!(recent.after(300_000).is_some());
     }
 
     #[tokio::test]
     async fn waiting_ends_with_the_next_change() {
-        let history = Arc::new(History::new(start(1), 1000));
-        let cursor = history.tip();
+        let recent = Arc::new(RecentChanges::new(start(1), 1000));
+        let cursor = recent.tip();
         let waiting = {
-            let history = history.clone();
-            tokio::spawn(async move { history.wait(&cursor).await })
+            let recent = recent.clone();
+            tokio::spawn(async move { recent.wait(&cursor).await })
         };
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        history.push([change(2, 1)]);
+        recent.push([change(2, 1)]);
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished(), "readers must wait for `notify`");
-        history.notify();
+        recent.notify();
         waiting.await.expect("no panic");
     }
 
     #[test]
     fn reader_gets_each_change_in_order_or_is_behind_in_random_schedules() {
-        // With the small size limit, the history keeps only the two newest changes.
+        // With the small size limit, the buffer keeps only the two newest changes.
         for limit in [1, 1 << 20] {
             explore(move || {
-                let history = Arc::new(History::new(start(1), limit));
-                let (mut cursor, applier) = (history.tip(), history.clone());
+                let recent = Arc::new(RecentChanges::new(start(1), limit));
+                let (mut cursor, applier) = (recent.tip(), recent.clone());
                 shuttle::thread::spawn(move || {
                     for revision in 2..=5 {
                         applier.push([change(revision, 1)]);
@@ -424,9 +424,9 @@ mod tests {
                     applier.restart(start(9));
                 });
                 let mut read = Vec::new();
-                while let Ok(changes) = history.read(&mut cursor, 2) {
+                while let Ok(changes) = recent.read(&mut cursor, 2) {
                     read.extend(revisions(&changes));
-                    shuttle::future::block_on(history.wait(&cursor));
+                    shuttle::future::block_on(recent.wait(&cursor));
                 }
                 assert!([2, 3, 4, 5].starts_with(&read), "{read:?}");
             });

@@ -1,6 +1,6 @@
 //! The recent events of one range, shared by all its watchers.
 //!
-//! A reader's position is the next revision that it needs. The history is complete from [`History::from`] on. A reader
+//! A reader's position is the next revision that it needs. The buffer is complete from [`RecentEvents::from`] on. A reader
 //! at or after that revision gets every later event once and in order.
 
 use std::collections::VecDeque;
@@ -60,8 +60,8 @@ pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-pub struct History {
-    /// The first revision from which the history has all events of its range.
+pub struct RecentEvents {
+    /// The first revision from which the buffer has all events of its range.
     from: i64,
     /// The next revision that is expected from the cluster. All earlier events have been received.
     next: i64,
@@ -70,9 +70,9 @@ pub struct History {
     charge: Charge,
 }
 
-impl History {
-    pub fn new(from: i64, account: &Arc<Account>) -> History {
-        History {
+impl RecentEvents {
+    pub fn new(from: i64, account: &Arc<Account>) -> RecentEvents {
+        RecentEvents {
             from,
             next: from,
             batches: VecDeque::new(),
@@ -81,7 +81,7 @@ impl History {
         }
     }
 
-    /// Returns true if this history has every event that a watcher needs from revision `next` on.
+    /// Returns true if this buffer has every event that a watcher needs from revision `next` on.
     pub fn covers(&self, next: i64) -> bool {
         next >= self.from
     }
@@ -103,7 +103,7 @@ impl History {
         self.evict();
     }
 
-    /// Discards all buffered events. Watchers that have not read them yet can no longer use this history.
+    /// Discards all buffered events. Watchers that have not read them yet can no longer use this buffer.
     pub fn clear(&mut self) {
         self.from = self.next;
         self.batches = VecDeque::new();
@@ -171,9 +171,9 @@ mod tests {
     }
 
     /// Reads all events from `next` on, as a watcher does.
-    fn read_from(history: &History, mut next: i64) -> Vec<i64> {
+    fn read_from(recent: &RecentEvents, mut next: i64) -> Vec<i64> {
         let mut seen = Vec::new();
-        while let Some(batch) = history.read(next) {
+        while let Some(batch) = recent.read(next) {
             let revisions = batch.events.iter().map(revision);
             seen.extend(revisions.filter(|revision| *revision >= next));
             next = batch.last + 1;
@@ -183,11 +183,11 @@ mod tests {
 
     #[test]
     fn reader_gets_every_later_event_once() {
-        let mut history = History::new(5, &Arc::default());
-        history.push(response(9, &[5, 7], 1));
+        let mut recent = RecentEvents::new(5, &Arc::default());
+        recent.push(response(9, &[5, 7], 1));
         // After a reconnect, the cluster repeats a revision.
-        history.push(response(9, &[7, 8], 1));
-        history.push(response(15, &[13, 15], 1));
+        recent.push(response(9, &[7, 8], 1));
+        recent.push(response(15, &[13, 15], 1));
         let cases: &[(i64, &[i64])] = &[
             (5, &[5, 7, 8, 13, 15]),
             (6, &[7, 8, 13, 15]),
@@ -197,41 +197,41 @@ mod tests {
             (16, &[]),
         ];
         for (next, seen) in cases {
-            assert!(history.covers(*next));
-            assert_eq!(read_from(&history, *next), *seen, "from {next}");
+            assert!(recent.covers(*next));
+            assert_eq!(read_from(&recent, *next), *seen, "from {next}");
         }
-        assert!(!history.covers(4));
+        assert!(!recent.covers(4));
     }
 
     #[test]
     fn evicted_revisions_are_not_covered() {
-        let mut history = History::new(1, &Arc::default());
+        let mut recent = RecentEvents::new(1, &Arc::default());
         for revision in 1..=10 {
-            history.push(response(revision, &[revision], KEPT_BYTES / 4));
+            recent.push(response(revision, &[revision], KEPT_BYTES / 4));
         }
-        let from = (1..).find(|next| history.covers(*next)).expect("the end");
+        let from = (1..).find(|next| recent.covers(*next)).expect("the end");
         assert!((5..10).contains(&from), "{from}");
-        assert_eq!(read_from(&history, from), (from..=10).collect::<Vec<_>>());
-        history.push(response(11, &[11], 2 * KEPT_BYTES));
-        assert!(!history.covers(10));
-        assert_eq!(read_from(&history, 11), [11]);
-        history.clear();
-        assert!(!history.covers(11) && history.covers(12));
-        assert!(read_from(&history, 11).is_empty());
+        assert_eq!(read_from(&recent, from), (from..=10).collect::<Vec<_>>());
+        recent.push(response(11, &[11], 2 * KEPT_BYTES));
+        assert!(!recent.covers(10));
+        assert_eq!(read_from(&recent, 11), [11]);
+        recent.clear();
+        assert!(!recent.covers(11) && recent.covers(12));
+        assert!(read_from(&recent, 11).is_empty());
     }
 
     #[test]
-    fn histories_stay_within_the_budget_for_events() {
+    fn buffers_stay_within_the_budget_for_events() {
         let [account] = kv_net::testing::accounts(100 << 20);
-        let mut histories: Vec<_> = (0..100).map(|_| History::new(1, &account)).collect();
-        for history in &mut histories {
-            history.push(response(1, &[1], KEPT_BYTES));
+        let mut buffers: Vec<_> = (0..100).map(|_| RecentEvents::new(1, &account)).collect();
+        for recent in &mut buffers {
+            recent.push(response(1, &[1], KEPT_BYTES));
         }
-        assert!(histories[0].covers(1) && !histories[99].covers(1));
+        assert!(buffers[0].covers(1) && !buffers[99].covers(1));
         assert!(account.used(Kind::Events) <= 11 << 20);
-        histories
+        buffers
             .iter_mut()
-            .for_each(History::clear_if_memory_is_short);
+            .for_each(RecentEvents::clear_if_memory_is_short);
         assert!(account.has_capacity(Kind::Events));
     }
 }
