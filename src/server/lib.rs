@@ -7,11 +7,12 @@
 //! | background tasks and shutdown | `running`, the watch [`hub`], `leases`, `compactor`, `corruption`, `version` |
 //! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
 //! | services for clients and peers | `router`, [`grpc`], [`http`] |
-//! | authentication | `session`, `logins`, `tls` |
+//! | authentication | `call`, `logins`, `tls` |
 //! | shared by all of these | [`member`], [`body`], `data`, `process` |
 //! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
 
 pub mod body;
+mod call;
 pub mod config;
 pub mod discovery;
 pub mod flags;
@@ -21,7 +22,6 @@ pub mod hub;
 mod logins;
 pub mod member;
 mod router;
-mod session;
 pub mod startup;
 pub mod tasks;
 #[cfg(any(test, feature = "testing"))]

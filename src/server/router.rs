@@ -6,12 +6,12 @@ use ::http::Request;
 use ::http::Response;
 
 use super::body::Body;
+use super::call::Credentials;
 use super::config::Config;
 use super::grpc::Grpc;
 use super::http;
 use super::http::Http;
 use super::member::Member;
-use super::session::Credentials;
 use kv_cli::headers;
 use kv_cli::terminal;
 use kv_cli::terminal::Terminal;

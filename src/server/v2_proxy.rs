@@ -32,6 +32,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::body::Body;
+use super::call::VIA_GATEWAY;
 use super::config::Config;
 use super::config::proxy::Mode;
 use super::config::proxy::Options;
@@ -39,7 +40,6 @@ use super::discovery;
 use super::http::EXPOSITION;
 use super::http::MAX_FORM_BYTES;
 use super::router::settings;
-use super::session::VIA_GATEWAY;
 use super::tls::Tls;
 use kv_api::error::Detailed;
 use kv_base::Fault;

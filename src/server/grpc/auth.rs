@@ -7,10 +7,10 @@ use tracing::warn;
 
 use super::Result;
 use super::expect_reply;
+use crate::call::Call;
 use crate::logins::Tokens;
 use crate::logins::passwords;
 use crate::logins::random_letters;
-use crate::session::Session;
 use kv_api::error::ApiError;
 use kv_api::error::Detailed;
 use kv_api::error::Error;
@@ -28,19 +28,19 @@ const MAX_NAME_BYTES: usize = 4096;
 const HASH_BYTES: usize = 80;
 
 /// Proposes a change of users, roles or authentication, and returns the header for the response.
-async fn change(session: &mut Session, command: Command) -> Result<Option<ResponseHeader>> {
-    session.submit(command).await?;
-    Ok(Some(session.member.header()))
+async fn change(call: &mut Call, command: Command) -> Result<Option<ResponseHeader>> {
+    call.submit(command).await?;
+    Ok(Some(call.member.header()))
 }
 
 /// Defines the Auth methods that only propose their request to the Raft log. A method marked `if fits` first checks the
 /// request against the size limits for auth changes.
 macro_rules! changes {
     ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($it:ident: $user:expr, $role:expr))?;)*) => {
-        $(pub async fn $name(session: &mut Session, request: $request) -> Result<$response> {
+        $(pub async fn $name(call: &mut Call, request: $request) -> Result<$response> {
             $(let $it = &request;
-            check_size(session, $user, $role, request.encoded_len())?;)?
-            let header = change(session, Command::$command(request)).await?;
+            check_size(call, $user, $role, request.encoded_len())?;)?
+            let header = change(call, Command::$command(request)).await?;
             Ok($response { header })
         })*
     };
@@ -62,12 +62,12 @@ changes! {
 }
 
 /// Rejects an auth change that would use too much memory on every member. Call it before the change is proposed.
-fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result<()> {
+fn check_size(call: &Call, user: &str, role: &str, bytes: usize) -> Result<()> {
     if user.len().max(role.len()) > MAX_NAME_BYTES {
         let limit = MAX_NAME_BYTES;
         return Err(Detailed::NameTooLong { limit }.into());
     }
-    let node = &session.member.node;
+    let node = &call.member.node;
     match node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {
         true => Ok(()),
         false => Err(Unlisted::UsersTooLarge.into()),
@@ -75,63 +75,60 @@ fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result
 }
 
 /// The hash of a password, encoded for the log.
-async fn hash(session: &Session, password: String) -> Result<String, Error> {
-    let hash = session
+async fn hash(call: &Call, password: String) -> Result<String, Error> {
+    let hash = call
         .member
         .logins
         .passwords
-        .hash(&session.remote.memory, password)
+        .hash(&call.remote.memory, password)
         .await?;
     Ok(BASE64_STANDARD.encode(hash))
 }
 
 pub async fn user_add(
-    session: &mut Session,
+    call: &mut Call,
     mut request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse> {
-    check_size(session, &request.name, "", request.encoded_len())?;
+    check_size(call, &request.name, "", request.encoded_len())?;
     let password = std::mem::take(&mut request.password);
     request.hashed_password = match request.options.is_some_and(|it| it.no_password) {
         true => String::new(),
-        false => hash(session, password).await?,
+        false => hash(call, password).await?,
     };
-    let header = change(session, Command::AuthUserAdd(request)).await?;
+    let header = change(call, Command::AuthUserAdd(request)).await?;
     Ok(AuthUserAddResponse { header })
 }
 
 pub async fn user_change_password(
-    session: &mut Session,
+    call: &mut Call,
     mut request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse> {
     // One ordinary hash replaces another, so that must work even if the users exceed their limit.
     if request.name.len() > MAX_NAME_BYTES || request.hashed_password.len() > HASH_BYTES {
-        check_size(session, &request.name, "", request.encoded_len())?;
+        check_size(call, &request.name, "", request.encoded_len())?;
     }
     let password = std::mem::take(&mut request.password);
     if !password.is_empty() {
-        request.hashed_password = hash(session, password).await?;
+        request.hashed_password = hash(call, password).await?;
     }
-    let header = change(session, Command::AuthUserChangePassword(request)).await?;
+    let header = change(call, Command::AuthUserChangePassword(request)).await?;
     Ok(AuthUserChangePasswordResponse { header })
 }
 
-pub async fn status(session: &Session, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
-    let node = &session.member.node;
+pub async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
+    let node = &call.member.node;
     let (enabled, auth_revision) = node
         .query(|it| (it.auth.is_enabled(), it.auth.revision()))
         .await?;
     Ok(AuthStatusResponse {
-        header: Some(session.member.header()),
+        header: Some(call.member.header()),
         enabled,
         auth_revision,
     })
 }
 
-pub async fn user_get(
-    session: &Session,
-    request: AuthUserGetRequest,
-) -> Result<AuthUserGetResponse> {
-    let Session { member, who, .. } = session;
+pub async fn user_get(call: &Call, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
+    let Call { member, who, .. } = call;
     let roles = member
         .node
         .query(|it| it.user_get(who, &request.name))
@@ -140,18 +137,15 @@ pub async fn user_get(
     Ok(AuthUserGetResponse { header, roles })
 }
 
-pub async fn user_list(session: &Session, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
-    let Session { member, who, .. } = session;
+pub async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
+    let Call { member, who, .. } = call;
     let users = member.node.query(|it| it.user_list(who)).await??;
     let header = Some(member.header());
     Ok(AuthUserListResponse { header, users })
 }
 
-pub async fn role_get(
-    session: &Session,
-    request: AuthRoleGetRequest,
-) -> Result<AuthRoleGetResponse> {
-    let Session { member, who, .. } = session;
+pub async fn role_get(call: &Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
+    let Call { member, who, .. } = call;
     let perm = member
         .node
         .query(|it| it.role_get(who, &request.role))
@@ -160,8 +154,8 @@ pub async fn role_get(
     Ok(AuthRoleGetResponse { header, perm })
 }
 
-pub async fn role_list(session: &Session, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
-    let Session { member, who, .. } = session;
+pub async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
+    let Call { member, who, .. } = call;
     let roles = member.node.query(|it| it.role_list(who)).await??;
     let header = Some(member.header());
     Ok(AuthRoleListResponse { header, roles })
@@ -169,10 +163,10 @@ pub async fn role_list(session: &Session, _: AuthRoleListRequest) -> Result<Auth
 
 /// Checks a password, and responds with a token.
 pub async fn authenticate(
-    session: &Session,
+    call: &Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    let (member, AuthenticateRequest { name, password }) = (&session.member, request);
+    let (member, AuthenticateRequest { name, password }) = (&call.member, request);
     if name.len() > MAX_NAME_BYTES {
         // No user can have such a long name. Fail early, so that the name does not use memory while the login waits for
         // its password check.
@@ -184,7 +178,7 @@ pub async fn authenticate(
             .node
             .query(|machine| machine.auth.secret(&name))
             .await??;
-        let (revision, client) = (secret.revision, &session.remote.memory);
+        let (revision, client) = (secret.revision, &call.remote.memory);
         if !member
             .logins
             .passwords
@@ -194,30 +188,30 @@ pub async fn authenticate(
             warn!("user-name" = name, "invalid authentication request");
             return Err(ApiError::AuthFailed.into());
         }
-        match issue_token(session, name.clone(), revision).await {
+        match issue_token(call, name.clone(), revision).await {
             // The password was changed while it was verified: verify it again.
             Err(Error::Api(ApiError::AuthOldRevision)) => {}
             token => break token?,
         }
     };
-    session.remote.memory.note_user();
+    call.remote.memory.note_user();
     let header = Some(member.header());
     Ok(AuthenticateResponse { header, token })
 }
 
-async fn issue_token(session: &Session, name: String, revision: u64) -> Result<String, Error> {
-    let node = &session.member.node;
-    match &session.member.logins.tokens {
+async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String, Error> {
+    let node = &call.member.node;
+    match &call.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (now, client) = (node.clock().wall_ms(), &session.remote.memory);
+            let (now, client) = (node.clock().wall_ms(), &call.remote.memory);
             jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
                 .await
         }
         Tokens::Simple => {
             let caller = Caller {
                 who: Who::user(&name, revision),
-                ..session.caller()
+                ..call.caller()
             };
             let simple_token = random_letters();
             let command = Command::Authenticate(kvpb::AuthenticateRequest { name, simple_token });

@@ -29,8 +29,8 @@ use tracing::warn;
 
 use super::super::traces::OpenSpan;
 use crate::body::shared_bytes::Data;
+use crate::call::Call;
 use crate::member::Member;
-use crate::session::Session;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_base::metrics;
@@ -212,9 +212,9 @@ pub struct Sizes {
 }
 
 /// Logs a call that was slow. At level debug, logs every call.
-pub fn log_stats(session: &Session, method: Method, start: Instant, sizes: impl FnOnce() -> Sizes) {
+pub fn log_stats(call: &Call, method: Method, start: Instant, sizes: impl FnOnce() -> Sizes) {
     let took = start.elapsed();
-    let is_slow = took > session.member.config.warn_unary;
+    let is_slow = took > call.member.config.warn_unary;
     if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
         return;
     }
@@ -224,7 +224,7 @@ pub fn log_stats(session: &Session, method: Method, start: Instant, sizes: impl 
             $level!(
                 "start time" = %began,
                 "time spent" = %text::format_duration(took),
-                remote = session.remote.address,
+                remote = call.remote.address,
                 "response type" = method.path(),
                 "request count" = sizes.requests,
                 "request size" = sizes.request_bytes,
@@ -271,7 +271,7 @@ pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count
 }
 
 /// Records the metrics of one call. If it is dropped before the call ends, the call counts as cancelled.
-pub struct Call {
+pub struct CallMetrics {
     method: Method,
     start: Instant,
     extensive: bool,
@@ -280,10 +280,10 @@ pub struct Call {
     ended: bool,
 }
 
-impl Call {
-    pub fn start(method: Method, extensive: bool, span: Option<Box<OpenSpan>>) -> Call {
+impl CallMetrics {
+    pub fn start(method: Method, extensive: bool, span: Option<Box<OpenSpan>>) -> CallMetrics {
         Counters::of(method).started.inc();
-        Call {
+        CallMetrics {
             method,
             start: Instant::now(),
             extensive,
@@ -325,7 +325,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for CallMetrics {
     fn drop(&mut self) {
         self.end(Code::Cancelled);
     }
@@ -384,7 +384,7 @@ impl http_body::Body for Received {
 pub struct CountedResponse {
     /// The wrapped response body. `None` once the trailers are sent.
     inner: Option<Messages>,
-    call: Call,
+    call: CallMetrics,
     prefixes: Prefixes,
     cut: Option<EarlyEnd>,
     _open: Charge,
@@ -393,7 +393,7 @@ pub struct CountedResponse {
 impl CountedResponse {
     pub(super) fn new(
         inner: Messages,
-        call: Call,
+        call: CallMetrics,
         cut: Option<EarlyEnd>,
         open: Charge,
     ) -> CountedResponse {

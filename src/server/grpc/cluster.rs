@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the members.
 
 use super::Result;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::MemberChange;
@@ -39,8 +39,8 @@ fn trim(urls: &mut [String]) {
 }
 
 /// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
-async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Member>> {
-    session.member.allow_root(&session.who).await?;
+async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>> {
+    call.member.allow_root(&call.who).await?;
     let removed = match &change {
         Change::Remove(request) => Some(request.id),
         _ => None,
@@ -50,7 +50,7 @@ async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Me
         new_id,
         ..MemberChange::default()
     };
-    let node = &session.member.node;
+    let node = &call.member.node;
     node.change_members(change).await?;
     let mut members = node.query_local(|machine| machine.member_list());
     // A member that has removed itself is still in its own member list, so filter it out.
@@ -59,60 +59,51 @@ async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Me
 }
 
 /// Adds a member. The request must have passed [`check_add`].
-pub async fn add(session: &Session, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
+pub async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     trim(&mut request.peer_ur_ls);
-    let seconds = session.member.node.clock().wall_ms() / 1000;
+    let seconds = call.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
-    let members = change(session, Change::Add(request), id).await?;
+    let members = change(call, Change::Add(request), id).await?;
     Ok(MemberAddResponse {
-        header: Some(session.member.header_at(0)),
+        header: Some(call.member.header_at(0)),
         member: members.iter().find(|member| member.id == id).cloned(),
         members,
     })
 }
 
-pub async fn remove(
-    session: &Session,
-    request: MemberRemoveRequest,
-) -> Result<MemberRemoveResponse> {
-    let members = change(session, Change::Remove(request), 0).await?;
-    let header = Some(session.member.header_at(0));
+pub async fn remove(call: &Call, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
+    let members = change(call, Change::Remove(request), 0).await?;
+    let header = Some(call.member.header_at(0));
     Ok(MemberRemoveResponse { header, members })
 }
 
-pub async fn update(
-    session: &Session,
-    mut request: MemberUpdateRequest,
-) -> Result<MemberUpdateResponse> {
+pub async fn update(call: &Call, mut request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
     trim(&mut request.peer_ur_ls);
     if let Err(invalid) = check_urls(&request.peer_ur_ls) {
-        let node = &session.member.node;
+        let node = &call.member.node;
         node.query_local(|machine| machine.cluster.check_member(request.id).map(drop))?;
         return Err(invalid.into());
     }
-    let members = change(session, Change::Update(request), 0).await?;
-    let header = Some(session.member.header_at(0));
+    let members = change(call, Change::Update(request), 0).await?;
+    let header = Some(call.member.header_at(0));
     Ok(MemberUpdateResponse { header, members })
 }
 
-pub async fn list(session: &Session, request: MemberListRequest) -> Result<MemberListResponse> {
-    let node = &session.member.node;
+pub async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListResponse> {
+    let node = &call.member.node;
     if request.linearizable {
         node.read_index().await?;
     }
     let members = node.query_local(|machine| machine.member_list());
-    let header = Some(session.member.header_at(0));
+    let header = Some(call.member.header_at(0));
     Ok(MemberListResponse { header, members })
 }
 
-pub async fn promote(
-    session: &Session,
-    request: MemberPromoteRequest,
-) -> Result<MemberPromoteResponse> {
-    let members = change(session, Change::Promote(request), 0).await;
+pub async fn promote(call: &Call, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
+    let members = change(call, Change::Promote(request), 0).await;
     let failures = &metrics::LEARNER_PROMOTE_FAILURES;
     let members = members.inspect_err(|it| failures.with_label_values(&[it.message()]).inc())?;
     metrics::LEARNER_PROMOTE_SUCCESSES.inc();
-    let header = Some(session.member.header_at(0));
+    let header = Some(call.member.header_at(0));
     Ok(MemberPromoteResponse { header, members })
 }

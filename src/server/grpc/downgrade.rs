@@ -1,7 +1,7 @@
 //! The method Downgrade of the Maintenance service.
 
 use super::Result;
-use crate::session::Session;
+use crate::call::Call;
 use crate::tasks::version;
 use kv_api::error::ApiError;
 use kv_api::error::Unlisted;
@@ -11,11 +11,8 @@ use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_api::kvpb::DowngradeInfoSetRequest;
 use kv_state::machine::Command;
 
-pub async fn downgrade(
-    session: &mut Session,
-    request: DowngradeRequest,
-) -> Result<DowngradeResponse> {
-    let state = session.member.node.query(|machine| {
+pub async fn downgrade(call: &mut Call, request: DowngradeRequest) -> Result<DowngradeResponse> {
+    let state = call.member.node.query(|machine| {
         let cluster = &machine.cluster;
         (cluster.version().to_string(), cluster.downgrade().enabled)
     });
@@ -31,10 +28,10 @@ pub async fn downgrade(
         DowngradeAction::Cancel => active.then(DowngradeInfoSetRequest::default),
     };
     if let Some(job) = job {
-        session.submit(Command::DowngradeInfoSet(job)).await?;
+        call.submit(Command::DowngradeInfoSet(job)).await?;
     }
     Ok(DowngradeResponse {
-        header: Some(session.member.header()),
+        header: Some(call.member.header()),
         version: version::read(&current)
             .map_or(current.clone(), |(major, minor)| format!("{major}.{minor}")),
     })

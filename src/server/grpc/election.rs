@@ -6,7 +6,7 @@ use futures_util::stream;
 use super::Result;
 use super::lock_queue::LocalClient;
 use super::lock_queue::acquire;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::encoded::Encoded;
 use kv_api::error::Unlisted;
 use kv_api::etcdserverpb::PutRequest;
@@ -20,9 +20,9 @@ use kv_client::concurrency::delete_if;
 use kv_client::concurrency::put_if;
 
 /// Waits until the client is the leader.
-pub async fn campaign(session: &Session, request: CampaignRequest) -> Result<CampaignResponse> {
+pub async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse> {
     let CampaignRequest { name, lease, value } = request;
-    let acquired = acquire(session, name.clone(), lease, value).await?;
+    let acquired = acquire(call, name.clone(), lease, value).await?;
     let leader = LeaderKey {
         name,
         key: acquired.key,
@@ -36,8 +36,8 @@ pub async fn campaign(session: &Session, request: CampaignRequest) -> Result<Cam
 }
 
 /// Updates the value of the election's leader key, if the caller still holds that key.
-pub async fn proclaim(session: &Session, request: ProclaimRequest) -> Result<ProclaimResponse> {
-    let client = LocalClient::new(session);
+pub async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<ProclaimResponse> {
+    let client = LocalClient::new(call);
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
     let put = PutRequest {
         key: leader.key,
@@ -56,8 +56,8 @@ pub async fn proclaim(session: &Session, request: ProclaimRequest) -> Result<Pro
     }
 }
 
-pub async fn leader(session: &Session, request: LeaderRequest) -> Result<LeaderResponse> {
-    let client = LocalClient::new(session);
+pub async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse> {
+    let client = LocalClient::new(call);
     let found = client.range(concurrency::first(&request.name)).await?;
     match found.kvs.is_empty() {
         true => Err(Unlisted::ElectionNoLeader.into()),
@@ -66,21 +66,21 @@ pub async fn leader(session: &Session, request: LeaderRequest) -> Result<LeaderR
 }
 
 /// Gives up the leadership. Also succeeds if the client has lost it already.
-pub async fn resign(session: &Session, request: ResignRequest) -> Result<ResignResponse> {
+pub async fn resign(call: &Call, request: ResignRequest) -> Result<ResignResponse> {
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
     let delete = delete_if(&leader.key, TargetUnion::CreateRevision(leader.rev));
-    let header = LocalClient::new(session).txn(delete).await?.header;
+    let header = LocalClient::new(call).txn(delete).await?.header;
     Ok(ResignResponse { header })
 }
 
 /// Sends each new leader and each new value. As in etcd, an error ends the stream without a status.
-pub fn observe(session: Session, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
-    let observer = Observer::of(LocalClient::streaming(&session), &request.name);
-    stream::unfold((session, observer), |(session, mut observer)| async move {
+pub fn observe(call: Call, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
+    let observer = Observer::of(LocalClient::streaming(&call), &request.name);
+    stream::unfold((call, observer), |(call, mut observer)| async move {
         let found = observer.next().await.ok()?;
         Some((
-            super::encode(&session, leader_response(found)),
-            (session, observer),
+            super::encode(&call, leader_response(found)),
+            (call, observer),
         ))
     })
 }
@@ -105,11 +105,11 @@ mod tests {
     async fn unread_events_of_an_observer_are_charged_to_its_connection() {
         single_member::with_member("observer", async |node, _| {
             let server = single_member::server(node);
-            let session = single_member::session(&server);
-            let account = session.remote.memory.clone();
+            let call = single_member::call(&server);
+            let account = call.remote.memory.clone();
             single_member::put(node, b"e/1", 1).await;
             let request = LeaderRequest { name: "e".into() };
-            let mut leaders = Box::pin(observe(session, request));
+            let mut leaders = Box::pin(observe(call, request));
             assert!(leaders.next().await.is_some());
             single_member::put(node, b"e/1", 1 << 20).await;
             until("it is charged", || account.used(Kind::Events) >= 1 << 20).await;

@@ -7,7 +7,7 @@ use futures_util::Stream;
 use futures_util::stream;
 
 use super::Result;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::encoded::Encoded;
 use kv_api::error::Unlisted;
 use kv_api::healthpb::health_check_response::ServingStatus;
@@ -18,9 +18,9 @@ use kv_net::rpc::message;
 /// How often a health watch checks the serving status, if that status can change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-fn state(session: &Session, service: &str) -> HealthCheckResponse {
-    let is_paused = session.member.config.gates.stop_grpc_service_on_defrag
-        && metrics::DEFRAG_INFLIGHT.get() > 0;
+fn state(call: &Call, service: &str) -> HealthCheckResponse {
+    let is_paused =
+        call.member.config.gates.stop_grpc_service_on_defrag && metrics::DEFRAG_INFLIGHT.get() > 0;
     let status = match service {
         "" if is_paused => ServingStatus::NotServing,
         "" => ServingStatus::Serving,
@@ -29,31 +29,31 @@ fn state(session: &Session, service: &str) -> HealthCheckResponse {
     HealthCheckResponse { status }
 }
 
-pub async fn check(session: &Session, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
+pub async fn check(call: &Call, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
     match request.service.is_empty() {
-        true => Ok(state(session, "")),
+        true => Ok(state(call, "")),
         false => Err(Unlisted::UnknownService.into()),
     }
 }
 
-pub async fn list(session: &Session, _: HealthListRequest) -> Result<HealthListResponse> {
-    let statuses = HashMap::from([(String::new(), state(session, ""))]);
+pub async fn list(call: &Call, _: HealthListRequest) -> Result<HealthListResponse> {
+    let statuses = HashMap::from([(String::new(), state(call, ""))]);
     Ok(HealthListResponse { statuses })
 }
 
 /// Sends the serving status, and then each change of it, until the member stops.
-pub fn watch(session: Session, request: HealthCheckRequest) -> impl Stream<Item = Result<Encoded>> {
+pub fn watch(call: Call, request: HealthCheckRequest) -> impl Stream<Item = Result<Encoded>> {
     // The health service treats all non-empty service names as unknown. Keep "?" instead of the requested name, which
     // may be long.
     let service = if request.service.is_empty() { "" } else { "?" };
-    stream::unfold((session, None), move |(session, sent)| async move {
-        while sent == Some(state(&session, service)) {
-            match session.member.config.gates.stop_grpc_service_on_defrag {
+    stream::unfold((call, None), move |(call, sent)| async move {
+        while sent == Some(state(&call, service)) {
+            match call.member.config.gates.stop_grpc_service_on_defrag {
                 true => tokio::time::sleep(POLL_INTERVAL).await,
                 false => std::future::pending().await,
             }
         }
-        let state = state(&session, service);
-        Some((message::write(&state), (session, Some(state))))
+        let state = state(&call, service);
+        Some((message::write(&state), (call, Some(state))))
     })
 }

@@ -1,28 +1,25 @@
 //! The History service, which etcd does not have: the origins of changes, and the revision at a time.
 
 use super::Result;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::kvpb::OriginsRequest;
 use kv_api::kvpb::OriginsResponse;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_api::kvpb::RevisionAtResponse;
 
-pub async fn origins(session: &Session, request: OriginsRequest) -> Result<OriginsResponse> {
-    let (member, client) = (&session.member, &session.remote.memory);
-    let found = member.node.origins(&session.who, &request.changes, client);
+pub async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
+    let (member, client) = (&call.member, &call.remote.memory);
+    let found = member.node.origins(&call.who, &request.changes, client);
     let (origins, revision) = found.await?;
     let header = Some(member.header_at(revision));
     Ok(OriginsResponse { header, origins })
 }
 
-pub async fn revision_at(
-    session: &Session,
-    request: RevisionAtRequest,
-) -> Result<RevisionAtResponse> {
-    let member = &session.member;
+pub async fn revision_at(call: &Call, request: RevisionAtRequest) -> Result<RevisionAtResponse> {
+    let member = &call.member;
     let moment = member
         .node
-        .moment(&session.who, request.wall_time_ms, &session.remote.memory)
+        .moment(&call.who, request.wall_time_ms, &call.remote.memory)
         .await?;
     Ok(RevisionAtResponse {
         header: Some(member.header_at(moment.newest)),
@@ -50,8 +47,8 @@ mod tests {
             let held = permits.acquire_shared(&busy.memory).await;
             let mut calls =
                 [&busy, &busy, &other].map(|it| Box::pin(node.origins(&who, &[], &it.memory)));
-            for call in &mut calls {
-                assert!(call.as_mut().now_or_never().is_none());
+            for pending in &mut calls {
+                assert!(pending.as_mut().now_or_never().is_none());
             }
             drop(held);
             let [first, _second, last] = calls;

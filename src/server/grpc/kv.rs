@@ -10,11 +10,11 @@ use prost::Message;
 use super::Result;
 use super::expect_reply;
 use super::maintenance::wait_for_compaction;
+use crate::call::Call;
 use crate::grpc::call_metrics::Sizes;
 use crate::grpc::call_metrics::describe;
 use crate::grpc::call_metrics::log_stats;
 use crate::grpc::call_metrics::note_range;
-use crate::session::Session;
 use crate::tasks::keep_history;
 use kv_api::encoded::Encoded;
 use kv_api::error::ApiError;
@@ -38,34 +38,34 @@ const MAX_TXN_PARTS: usize = 65_536;
 
 /// Rejects a transaction that would take long to decode. A size limit is not enough: half a million operations compress
 /// to 2 KB. Returns the memory that decoding adds.
-pub fn check_count(session: &Session, txn: &[u8]) -> Result<usize> {
+pub fn check_count(call: &Call, txn: &[u8]) -> Result<usize> {
     // `--max-txn-ops` applies separately to the comparisons and to each of the two branches.
-    let listed = session.member.config.max_txn_ops.saturating_mul(3);
+    let listed = call.member.config.max_txn_ops.saturating_mul(3);
     Ok(decoded_bytes(listed.max(MAX_TXN_PARTS), txn).ok_or(ApiError::TooManyOps)?)
 }
 
 /// Validates the request of an unauthorised client: as in etcd, an invalid request is reported before a missing
 /// permission.
-pub fn check(session: &Session, method: Method, message: &[u8]) -> Result<()> {
+pub fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
     match method {
         Method::Range => mvcc::check_range(&decode(message)?)?,
         Method::RangeStream => mvcc::check_stream(&decode(message)?)?,
         Method::Put => mvcc::check_put(&decode(message)?)?,
         Method::DeleteRange => mvcc::check_delete(&decode(message)?)?,
-        Method::Txn => mvcc::txn::check(&decode(message)?, session.member.config.max_txn_ops)?,
+        Method::Txn => mvcc::txn::check(&decode(message)?, call.member.config.max_txn_ops)?,
         Method::LeaseTimeToLive | Method::Origins | keyless_methods!() | stream_methods!() => {}
     }
     Ok(())
 }
 
 /// Returns the encoded response, because a `RangeResponse` with many keys would take more memory.
-pub async fn range(session: &mut Session, request: RangeRequest) -> Result<Encoded> {
+pub async fn range(call: &mut Call, request: RangeRequest) -> Result<Encoded> {
     let start = Instant::now();
-    let found = read(session, &request).await?;
-    let (header, count) = (session.member.header_at(found.revision()), found.count());
+    let found = read(call, &request).await?;
+    let (header, count) = (call.member.header_at(found.revision()), found.count());
     let encode = move || found.into_encoded(&header);
-    let response = convert(&session.remote.memory, session.memory.is_large(), encode).await;
-    log_stats(session, Method::Range, start, || Sizes {
+    let response = convert(&call.remote.memory, call.memory.is_large(), encode).await;
+    log_stats(call, Method::Range, start, || Sizes {
         requests: 0,
         request_bytes: request.encoded_len(),
         responses: count,
@@ -75,8 +75,8 @@ pub async fn range(session: &mut Session, request: RangeRequest) -> Result<Encod
     Ok(response)
 }
 
-async fn read(session: &mut Session, request: &RangeRequest) -> Result<Found, Error> {
-    let member = &session.member;
+async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
+    let member = &call.member;
     if !request.serializable && member.node.is_learner() {
         return Err(ApiError::NotSupportedForLearner.into());
     }
@@ -84,28 +84,28 @@ async fn read(session: &mut Session, request: &RangeRequest) -> Result<Found, Er
     let observe = |took, count| note_range(member, request, took, count);
     member
         .node
-        .range(&session.who, request, &mut session.memory, observe)
+        .range(&call.who, request, &mut call.memory, observe)
         .await
 }
 
 pub async fn range_stream(
-    mut session: Session,
+    mut call: Call,
     request: RangeRequest,
 ) -> Result<impl Stream<Item = Result<(Encoded, Charge)>>> {
     mvcc::check_stream(&request)?;
     // RangeStream sends its chunks in key order. So with another sort target, or with a negative limit, etcd sends the
     // whole result in a single message.
     if request.sort_target() != SortTarget::Key || request.limit < 0 {
-        let found = read(&mut session, &request).await?;
-        let header = session.member.header_at(found.revision());
+        let found = read(&mut call, &request).await?;
+        let header = call.member.header_at(found.revision());
         let encode = move || found.into_chunk(&header);
-        let whole = convert(&session.remote.memory, session.memory.is_large(), encode).await;
-        return Ok(stream::iter([Ok((whole, session.memory))]).left_stream());
+        let whole = convert(&call.remote.memory, call.memory.is_large(), encode).await;
+        return Ok(stream::iter([Ok((whole, call.memory))]).left_stream());
     }
-    let member = session.member;
+    let member = call.member;
     let chunks = member
         .node
-        .range_stream(&session.who, &request, session.memory)
+        .range_stream(&call.who, &request, call.memory)
         .await?;
     let chunks = stream::try_unfold((member, Some(chunks)), |(member, chunks)| async move {
         let Some(chunks) = chunks else {
@@ -117,14 +117,14 @@ pub async fn range_stream(
     Ok(chunks.right_stream())
 }
 
-pub async fn put(session: &mut Session, request: PutRequest) -> Result<PutResponse> {
+pub async fn put(call: &mut Call, request: PutRequest) -> Result<PutResponse> {
     let start = Instant::now();
     let (cost, command) = (mvcc::put_cost(&request), || Command::Put(request.clone()));
-    session.check_space(cost, command).await?;
+    call.check_space(cost, command).await?;
     mvcc::check_put(&request)?;
     let (key, value_bytes) = (request.key.clone(), request.value.len());
-    let response = expect_reply!(session.submit(Command::Put(request)).await?, Put);
-    log_stats(session, Method::Put, start, || Sizes {
+    let response = expect_reply!(call.submit(Command::Put(request)).await?, Put);
+    log_stats(call, Method::Put, start, || Sizes {
         requests: 1,
         request_bytes: key.len() + value_bytes,
         responses: 0,
@@ -135,15 +135,15 @@ pub async fn put(session: &mut Session, request: PutRequest) -> Result<PutRespon
 }
 
 pub async fn delete_range(
-    session: &mut Session,
+    call: &mut Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
     let start = Instant::now();
     mvcc::check_delete(&request)?;
     let (key, request_bytes) = (request.key.clone(), request.encoded_len());
-    let reply = session.submit(Command::DeleteRange(request)).await?;
+    let reply = call.submit(Command::DeleteRange(request)).await?;
     let response = expect_reply!(reply, DeleteRange);
-    log_stats(session, Method::DeleteRange, start, || Sizes {
+    log_stats(call, Method::DeleteRange, start, || Sizes {
         requests: 0,
         request_bytes,
         responses: response.deleted,
@@ -153,21 +153,20 @@ pub async fn delete_range(
     Ok(response)
 }
 
-pub async fn txn(session: &mut Session, request: TxnRequest) -> Result<TxnResponse> {
+pub async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnResponse> {
     let start = Instant::now();
     let (cost, command) = (mvcc::txn::cost(&request), || Command::Txn(request.clone()));
-    session.check_space(cost, command).await?;
-    mvcc::txn::check(&request, session.member.config.max_txn_ops)?;
+    call.check_space(cost, command).await?;
+    mvcc::txn::check(&request, call.member.config.max_txn_ops)?;
     let compares = request.compare.len();
     let (successes, failures) = (request.success.len(), request.failure.len());
     let response = if mvcc::txn::is_read_only(&request) {
-        let node = &session.member.node;
-        node.read_txn(&session.who, &request, &mut session.memory)
-            .await?
+        let node = &call.member.node;
+        node.read_txn(&call.who, &request, &mut call.memory).await?
     } else {
-        expect_reply!(session.submit(Command::Txn(request)).await?, Txn)
+        expect_reply!(call.submit(Command::Txn(request)).await?, Txn)
     };
-    log_stats(session, Method::Txn, start, || Sizes {
+    log_stats(call, Method::Txn, start, || Sizes {
         requests: (successes + failures) as i64,
         request_bytes: 0,
         responses: response.responses.len() as i64,
@@ -180,16 +179,14 @@ pub async fn txn(session: &mut Session, request: TxnRequest) -> Result<TxnRespon
 /// Compacts the history. If the request sets `physical`, responds only when the old revisions are deleted from the
 /// storage engine.
 pub async fn compact(
-    session: &mut Session,
+    call: &mut Call,
     mut request: CompactionRequest,
 ) -> Result<CompactionResponse> {
-    let member = &session.member;
+    let member = &call.member;
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        let check = member
-            .node
-            .query(|it| it.check_access(&session.who, &command));
+        let check = member.node.query(|it| it.check_access(&call.who, &command));
         check.await??;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
@@ -198,8 +195,8 @@ pub async fn compact(
     };
     let is_lowered = revision < request.revision;
     request.revision = revision;
-    let reply = session.submit(Command::Compaction(request)).await;
-    let node = &session.member.node;
+    let reply = call.submit(Command::Compaction(request)).await;
+    let node = &call.member.node;
     let revision = match &reply {
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
@@ -208,7 +205,7 @@ pub async fn compact(
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {
-        wait_for_compaction(session, revision).await?;
+        wait_for_compaction(call, revision).await?;
     }
     match reply {
         // `--keep-history` lowered the revision, and another compaction has already reached it. Report success, because
@@ -216,7 +213,7 @@ pub async fn compact(
         Err(Error::Api(ApiError::Compacted)) if is_lowered => {}
         reply => return Ok(expect_reply!(reply?, Compaction)),
     }
-    let header = Some(session.member.header());
+    let header = Some(call.member.header());
     Ok(CompactionResponse { header })
 }
 
@@ -282,13 +279,14 @@ mod tests {
             }
             for command in [Command::Put(put), Command::Txn(txn)] {
                 let mut memory = remote.memory.charge(Kind::Responses);
-                let mut call = Box::pin(node.propose_for(command, Caller::default(), &mut memory));
+                let mut pending =
+                    Box::pin(node.propose_for(command, Caller::default(), &mut memory));
                 // While the engine blocks reads, even a single value needs a permit.
                 held.reads.store(true, Ordering::SeqCst);
-                let early = call.as_mut().now_or_never();
+                let early = pending.as_mut().now_or_never();
                 held.reads.store(false, Ordering::SeqCst);
                 assert!(early.is_none());
-                call.await.expect("applied");
+                pending.await.expect("applied");
             }
         })
         .await;
@@ -312,10 +310,10 @@ mod tests {
             };
             let [account] = accounts(100 << 20);
             let (who, mut memory) = (Who::Anonymous, account.charge(Kind::Responses));
-            let mut call = Box::pin(node.read_txn(&who, &request, &mut memory));
-            assert!(call.as_mut().now_or_never().is_none());
+            let mut pending = Box::pin(node.read_txn(&who, &request, &mut memory));
+            assert!(pending.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
-            assert_eq!(call.await.expect("readable").responses.len(), 2);
+            assert_eq!(pending.await.expect("readable").responses.len(), 2);
         })
         .await;
     }
@@ -337,10 +335,10 @@ mod tests {
                 ..TxnRequest::default()
             };
             let (who, mut memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
-            let mut call = Box::pin(node.read_txn(&who, &request, &mut memory));
-            assert!(call.as_mut().now_or_never().is_none());
+            let mut pending = Box::pin(node.read_txn(&who, &request, &mut memory));
+            assert!(pending.as_mut().now_or_never().is_none());
             clock.advance(Duration::from_secs(301));
-            assert!(matches!(call.await, Err(Error::Api(ApiError::Timeout))));
+            assert!(matches!(pending.await, Err(Error::Api(ApiError::Timeout))));
         })
         .await;
     }
@@ -395,9 +393,9 @@ mod tests {
                 ..RangeRequest::default()
             };
             let (who, memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
-            let mut call = Box::pin(node.range_stream(&who, &request, memory));
-            assert!(call.as_mut().now_or_never().is_none());
-            assert!(call.await.is_ok());
+            let mut pending = Box::pin(node.range_stream(&who, &request, memory));
+            assert!(pending.as_mut().now_or_never().is_none());
+            assert!(pending.await.is_ok());
         })
         .await;
     }

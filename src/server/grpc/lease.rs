@@ -15,10 +15,10 @@ use tonic_prost::ProstEncoder;
 use super::Result;
 use super::expect_reply;
 use crate::body::shared_bytes::Data;
+use crate::call::Call;
 use crate::grpc::call_metrics::Messages;
 use crate::grpc::call_metrics::Received;
 use crate::logins::passwords;
-use crate::session::Session;
 use kv_api::error::ApiError;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::*;
@@ -46,20 +46,16 @@ pub const MAX_LISTS: usize = 2;
 /// Memory per lease while a lease list is built and encoded.
 const LISTED_BYTES: usize = 32;
 
-pub async fn grant(
-    session: &mut Session,
-    request: LeaseGrantRequest,
-) -> Result<LeaseGrantResponse> {
+pub async fn grant(call: &mut Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let mut id = match request.id {
-        0 => session.member.services.lease_ids.next_positive(),
+        0 => call.member.services.lease_ids.next_positive(),
         id => id,
     };
     loop {
         let command = Command::LeaseGrant(LeaseGrantRequest { id, ..request });
-        session
-            .check_space(command::cost(&command), || command.clone())
+        call.check_space(command::cost(&command), || command.clone())
             .await?;
-        match session.submit(command).await {
+        match call.submit(command).await {
             // The generated ID is in use. A client can predict and take the next ones too, so retry with a random one.
             Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {
                 id = (i64::from_le_bytes(passwords::random()) & i64::MAX).max(1);
@@ -69,39 +65,36 @@ pub async fn grant(
     }
 }
 
-pub async fn revoke(
-    session: &mut Session,
-    request: LeaseRevokeRequest,
-) -> Result<LeaseRevokeResponse> {
-    let reply = session.submit(Command::LeaseRevoke(request)).await?;
+pub async fn revoke(call: &mut Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
+    let reply = call.submit(Command::LeaseRevoke(request)).await?;
     Ok(expect_reply!(reply, LeaseRevoke))
 }
 
 pub async fn time_to_live(
-    session: &mut Session,
+    call: &mut Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
-    let node = &session.member.node;
+    let node = &call.member.node;
     // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
-    let allowed = session.member.allow(|it| match request.keys {
+    let allowed = call.member.allow(|it| match request.keys {
         true => it
             .auth
-            .check_user(&session.who)
-            .and_then(|()| it.check_lease(&session.who, Access::Read, LeaseId(request.id))),
-        false => it.auth.check_user(&session.who),
+            .check_user(&call.who)
+            .and_then(|()| it.check_lease(&call.who, Access::Read, LeaseId(request.id))),
+        false => it.auth.check_user(&call.who),
     });
     allowed.await?;
-    let response = node.time_to_live(request, &mut session.memory).await?;
-    Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
+    let response = node.time_to_live(request, &mut call.memory).await?;
+    Ok(node.query_local(|machine| machine.check_lease_keys(&call.who, response))?)
 }
 
-pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
-    let Session {
+pub async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
+    let Call {
         member,
         who,
         memory,
         ..
-    } = session;
+    } = call;
     // Check the user first, because an anonymous client must not reserve memory.
     member.allow(|it| it.auth.check_user(who)).await?;
     let count = member.node.query_local(|machine| machine.lessor.len());
@@ -127,10 +120,10 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
 }
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
-pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
-    let (account, turns) = (session.remote.memory.clone(), session.remote.turns.clone());
+pub fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
+    let (account, turns) = (call.remote.memory.clone(), call.remote.turns.clone());
     let renewals = Arc::new(Renewals {
-        session,
+        call,
         who: OnceLock::new(),
         identifying: Semaphore::new(1),
     });
@@ -165,7 +158,7 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
 }
 
 struct Renewals {
-    session: Session,
+    call: Call,
     /// The user of the keep-alive stream. It is set by the first renewal after authentication is enabled.
     who: OnceLock<Who>,
     /// Lets only one lease renewal of the stream at a time check the client's credentials. The renewals that wait
@@ -176,7 +169,7 @@ struct Renewals {
 impl Renewals {
     /// Renews a lease, if the user may write all of its keys. An unknown lease has a TTL of 0.
     async fn renew(&self, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
-        let member = &self.session.member;
+        let member = &self.call.member;
         let header = Some(member.header());
         let ttl = loop {
             let who = self.identify().await?;
@@ -186,7 +179,7 @@ impl Renewals {
             member.allow(|it| it.check_renewal(&who, id)).await?;
             match member
                 .node
-                .renew_for(id, Some(epoch), &who, &self.session.remote.memory)
+                .renew_for(id, Some(epoch), &who, &self.call.remote.memory)
                 .await
             {
                 // The leader's newer users and roles deny it. Catch up, to find the reason.
@@ -206,8 +199,8 @@ impl Renewals {
         if let Some(who) = self.who.get() {
             return Ok(who.clone());
         }
-        let session = &self.session;
-        let who = session.member.identify(&session.credentials).await?;
+        let call = &self.call;
+        let who = call.member.identify(&call.credentials).await?;
         Ok(match who.without_expiry() {
             Who::Anonymous => Who::Anonymous,
             who => self.who.get_or_init(|| who).clone(),
@@ -231,12 +224,12 @@ mod tests {
     async fn waiting_renewals_finish_while_their_stream_is_not_polled() {
         single_member::with_member("lease-unread-renewal", async |node, _| {
             let server = single_member::server(node);
-            let session = single_member::session(&server);
-            let account = session.remote.memory.clone();
+            let call = single_member::call(&server);
+            let account = call.remote.memory.clone();
             let frame = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
-            let requests = Inbound::new(body, Encoding::Identity, 1024, &session.remote);
-            let mut responses = keep_alive(session, requests);
+            let requests = Inbound::new(body, Encoding::Identity, 1024, &call.remote);
+            let mut responses = keep_alive(call, requests);
             node.change_local(|it| it.lessor.demote());
             assert!(responses.frame().now_or_never().is_none());
             assert!(account.used(Kind::Requests) > 0);
@@ -251,12 +244,12 @@ mod tests {
     async fn response_to_a_renewal_is_charged_until_it_is_read() {
         single_member::with_member("renewal-memory", async |node, _| {
             let server = single_member::server(node);
-            let session = single_member::session(&server);
-            let remote = session.remote.clone();
+            let call = single_member::call(&server);
+            let remote = call.remote.clone();
             let request = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(request.expect("a frame")), Method::LeaseKeepAlive);
             let requests = Inbound::new(body, Encoding::Identity, 100, &remote);
-            let unread = keep_alive(session, requests).frame().await;
+            let unread = keep_alive(call, requests).frame().await;
             assert!(remote.memory.used(Kind::Responses) > message::BUFFERED_FRAME_BYTES);
             drop(unread);
             assert_eq!(remote.memory.used(Kind::Responses), 0);
@@ -268,13 +261,13 @@ mod tests {
     async fn lists_of_leases_and_of_their_keys_yield_before_their_first_step() {
         single_member::with_member("lease-list-steps", async |node, _| {
             let server = single_member::server(node);
-            let mut session = single_member::session(&server);
-            let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
+            let mut call = single_member::call(&server);
+            let granted = grant(&mut call, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
             let all = LeaseLeasesRequest::default();
-            assert!(list(&mut session, all).now_or_never().is_none());
+            assert!(list(&mut call, all).now_or_never().is_none());
             let keys = LeaseTimeToLiveRequest { id: 7, keys: true };
-            assert!(time_to_live(&mut session, keys).now_or_never().is_none());
+            assert!(time_to_live(&mut call, keys).now_or_never().is_none());
         })
         .await;
     }
@@ -283,21 +276,21 @@ mod tests {
     async fn keys_that_a_lease_gets_while_a_call_waits_are_charged() {
         single_member::with_member("lease-keys-memory", async |node, _| {
             let server = single_member::server(node);
-            let mut session = single_member::session(&server);
-            let granted = grant(&mut session, LeaseGrantRequest { id: 7, ttl: 100 }).await;
+            let mut call = single_member::call(&server);
+            let granted = grant(&mut call, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
             let attach = |key: &[u8]| node.change_local(|it| it.lessor.attach(key, LeaseId(7)));
             attach(b"k");
             let [account] = accounts(100 << 20);
             let mut all_memory = account.charge(Kind::Responses);
             all_memory.set(100 << 20);
-            session.memory = account.charge(Kind::Responses);
+            call.memory = account.charge(Kind::Responses);
             let request = LeaseTimeToLiveRequest { id: 7, keys: true };
-            let mut call = Box::pin(time_to_live(&mut session, request));
-            assert!(call.as_mut().now_or_never().is_none());
+            let mut pending = Box::pin(time_to_live(&mut call, request));
+            assert!(pending.as_mut().now_or_never().is_none());
             attach(&vec![b'a'; 1 << 20]);
             drop(all_memory);
-            assert_eq!(call.await.expect("listed").keys.len(), 2);
+            assert_eq!(pending.await.expect("listed").keys.len(), 2);
             assert!(account.used(Kind::Responses) >= 1 << 20);
         })
         .await;

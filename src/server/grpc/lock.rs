@@ -4,24 +4,24 @@ use super::Result;
 use super::kv;
 use super::lock_queue::acquire;
 use super::lock_queue::without_code;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::v3lockpb::*;
 
-pub async fn lock(session: &Session, request: LockRequest) -> Result<LockResponse> {
-    let acquired = acquire(session, request.name, request.lease, Vec::new()).await?;
+pub async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse> {
+    let acquired = acquire(call, request.name, request.lease, Vec::new()).await?;
     Ok(LockResponse {
         header: acquired.header,
         key: acquired.key,
     })
 }
 
-pub async fn unlock(session: &mut Session, request: UnlockRequest) -> Result<UnlockResponse> {
+pub async fn unlock(call: &mut Call, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest {
         key: request.key,
         ..DeleteRangeRequest::default()
     };
-    let header = kv::delete_range(session, delete)
+    let header = kv::delete_range(call, delete)
         .await
         .map_err(without_code)?
         .header;

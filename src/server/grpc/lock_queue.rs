@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::Status;
 
+use super::super::call::Call;
 use super::super::hub::Requests;
 use super::super::hub::Responses;
 use super::super::hub::frame;
-use super::super::session::Session;
 use super::kv;
 use super::lease;
 use crate::body::shared_bytes::Joined;
@@ -170,14 +170,14 @@ pub struct Acquired {
 /// Waits until the client is first in the queue `name`. If `lease` is 0, grants a new lease. A cancelled call removes
 /// its key from the queue.
 pub async fn acquire(
-    session: &Session,
+    call: &Call,
     name: Vec<u8>,
     lease: i64,
     value: Vec<u8>,
 ) -> Result<Acquired, Status> {
     let bytes = NAME_COPIES * name.len() + 2 * value.len();
-    let charge = session.remote.memory.open_call(bytes)?;
-    let client = LocalClient::new(session);
+    let charge = call.remote.memory.open_call(bytes)?;
+    let client = LocalClient::new(call);
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
@@ -202,15 +202,15 @@ pub async fn acquire(
         let _ = sender.send(outcome);
         if owns_lease && has_failed {
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
-            let _ = client.session.clean_up(revoke).await;
+            let _ = client.call.clean_up(revoke).await;
         }
         if let Some(delete) = left.filter(|_| !owns_lease) {
-            let stop = &client.session.member.stop;
+            let stop = &client.call.member.stop;
             stop.run_until_cancelled(attempt.retry(delete)).await;
         }
     });
-    let lock = session.remote.turns.clone().run(lock);
-    session.member.streams.spawn("lock", lock);
+    let lock = call.remote.turns.clone().run(lock);
+    call.member.streams.spawn("lock", lock);
     acquired
         .await
         .unwrap_or_else(|_| Err(ApiError::Stopped.into()))
@@ -235,12 +235,12 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.client.session.member.services.lock_keys.lock()
+        self.client.call.member.services.lock_keys.lock()
     }
 
     /// Returns the deletion if it has failed. It depends on the key's revision, so it can be repeated.
     async fn clean_up(&self, delete: TxnRequest) -> Option<TxnRequest> {
-        let deleted = self.client.session.clean_up(Command::Txn(delete.clone()));
+        let deleted = self.client.call.clean_up(Command::Txn(delete.clone()));
         deleted.await.is_err().then_some(delete)
     }
 
@@ -262,10 +262,10 @@ impl Attempt<'_> {
         left: &mut Option<TxnRequest>,
     ) -> Result<Acquired, Status> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
-        let session = &self.client.session;
-        let who = session.who.clone().without_expiry();
+        let call = &self.client.call;
+        let who = call.who.clone().without_expiry();
         let allowed = |it: &Machine| it.auth.check_keys(&who, Access::Write, &self.key, &[]);
-        let checked = session.member.allow(allowed).await;
+        let checked = call.member.allow(allowed).await;
         checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
         let mut outcome = match self.enqueue(name, value).await {
@@ -360,9 +360,9 @@ impl Attempt<'_> {
                 // would delete that key afterwards.
                 biased;
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
-                () = self.client.session.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
+                () = self.client.call.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
                 own = turn.wait_until_first() => own?,
-                error = self.client.session.member.node.stuck() => return Err(error.into()),
+                error = self.client.call.member.node.stuck() => return Err(error.into()),
                 () = self.keep_alive() => RangeResponse::default(),
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
@@ -382,7 +382,7 @@ impl Attempt<'_> {
     /// Keeps renewing the call's lease if the member granted it because the client gave none. Returns only when that
     /// lease has expired.
     async fn keep_alive(&self) {
-        let node = &self.client.session.member.node;
+        let node = &self.client.call.member.node;
         loop {
             match self.owns_lease {
                 true => tokio::time::sleep(RENEWAL).await,
@@ -410,28 +410,28 @@ impl Attempt<'_> {
     }
 }
 
-/// Calls the services of this member as the user of a session.
+/// Calls the services of this member as the user of a call.
 #[derive(Clone)]
 pub struct LocalClient {
-    session: Arc<Session>,
+    call: Arc<Call>,
     /// The account for unread events. `None` if the member reads them at once: the client's other unread events must
     /// not delay a lock.
     events: Option<Arc<Account>>,
 }
 
 impl LocalClient {
-    pub fn new(session: &Session) -> LocalClient {
+    pub fn new(call: &Call) -> LocalClient {
         LocalClient {
-            session: Arc::new(session.fork()),
+            call: Arc::new(call.fork()),
             events: None,
         }
     }
 
     /// Like [`LocalClient::new`], for a call that takes events only as fast as its client reads them.
-    pub fn streaming(session: &Session) -> LocalClient {
+    pub fn streaming(call: &Call) -> LocalClient {
         LocalClient {
-            events: Some(session.remote.memory.clone()),
-            ..LocalClient::new(session)
+            events: Some(call.remote.memory.clone()),
+            ..LocalClient::new(call)
         }
     }
 
@@ -440,8 +440,7 @@ impl LocalClient {
         if id != 0 {
             return Ok(id);
         }
-        let granted =
-            lease::grant(&mut self.session.fork(), LeaseGrantRequest { ttl: TTL, id }).await;
+        let granted = lease::grant(&mut self.call.fork(), LeaseGrantRequest { ttl: TTL, id }).await;
         Ok(granted.map_err(without_code)?.id)
     }
 }
@@ -481,28 +480,26 @@ impl Calls for LocalClient {
     type Events = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let mut session = self.session.fork();
-        let response = kv::txn(&mut session, request).await.map_err(without_code)?;
-        decode_charged(message::write(&response)?, session.memory)
+        let mut call = self.call.fork();
+        let response = kv::txn(&mut call, request).await.map_err(without_code)?;
+        decode_charged(message::write(&response)?, call.memory)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let mut session = self.session.fork();
-        let encoded = kv::range(&mut session, request)
-            .await
-            .map_err(without_code)?;
-        decode_charged(encoded, session.memory)
+        let mut call = self.call.fork();
+        let encoded = kv::range(&mut call, request).await.map_err(without_code)?;
+        decode_charged(encoded, call.memory)
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
-        let (member, account) = (&self.session.member, self.session.remote.memory.clone());
+        let (member, account) = (&self.call.member, self.call.remote.memory.clone());
         let (requests, responses) = member
             .hub
             .open(self.events.clone(), account.clone())
             .await?;
         let now = member.node.query_local(|machine| machine.store.revision());
         requests
-            .create(request, Ok(self.session.who.clone().without_expiry()), now)
+            .create(request, Ok(self.call.who.clone().without_expiry()), now)
             .await?;
         Ok(LocalWatch {
             _requests: requests,
@@ -632,11 +629,11 @@ mod tests {
     async fn a_waiting_call_is_charged_for_its_name_and_holds_no_other_value() {
         single_member::with_member("lock-memory", async |node, _| {
             let server = single_member::server(node);
-            let (session, name) = (single_member::session(&server), vec![b'n'; 10_000]);
-            let used = |kind| session.remote.memory.used(kind);
+            let (call, name) = (single_member::call(&server), vec![b'n'; 10_000]);
+            let used = |kind| call.remote.memory.used(kind);
             single_member::put(node, &concurrency::key(&name, 1), 1 << 20).await;
             tokio::select! {
-                _ = acquire(&session, name, 0, Vec::new()) => panic!("the lock is held"),
+                _ = acquire(&call, name, 0, Vec::new()) => panic!("the lock is held"),
                 () = until("the call waits", || used(Kind::Watches) > 0) => {}
             }
             assert!(used(Kind::Requests) >= NAME_COPIES * 10_000);
@@ -649,11 +646,11 @@ mod tests {
     async fn the_value_of_the_holder_is_charged_while_a_call_has_it() {
         single_member::with_member("lock-holder", async |node, _| {
             let server = single_member::server(node);
-            let session = single_member::session(&server);
+            let call = single_member::call(&server);
             single_member::put(node, b"n/1", 1 << 20).await;
-            let taken = QueueEntry::take(LocalClient::new(&session), 0, b"n", b"").await;
+            let taken = QueueEntry::take(LocalClient::new(&call), 0, b"n", b"").await;
             let (_, line) = taken.expect("queued");
-            assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
+            assert!(call.remote.memory.used(Kind::Responses) >= 1 << 20);
             assert!(line.first.is_some());
         })
         .await;
@@ -663,7 +660,7 @@ mod tests {
     async fn a_local_watch_decodes_only_a_deletion_or_the_newest_event() {
         single_member::with_member("lock-one-event", async |node, _| {
             let server = single_member::server(node);
-            let client = LocalClient::new(&single_member::session(&server));
+            let client = LocalClient::new(&single_member::call(&server));
             let put = |key: &[u8]| {
                 let put = PutRequest {
                     key: key.to_vec(),
@@ -694,12 +691,12 @@ mod tests {
     async fn calls_with_the_same_lease_do_not_make_each_other_retry() {
         single_member::with_member("lock-same-lease", async |node, _| {
             let server = single_member::server(node);
-            let (mut session, member) = (single_member::session(&server), &server.member);
-            let granted = lease::grant(&mut session, LeaseGrantRequest { id: 7, ttl: TTL }).await;
+            let (mut call, member) = (single_member::call(&server), &server.member);
+            let granted = lease::grant(&mut call, LeaseGrantRequest { id: 7, ttl: TTL }).await;
             granted.expect("granted");
             single_member::put(node, b"n/1", 1).await;
             let (revision, index) = (member.header().revision, node.status().last_index);
-            let calls = (0..20).map(|_| acquire(&session, b"n".to_vec(), 7, Vec::new()));
+            let calls = (0..20).map(|_| acquire(&call, b"n".to_vec(), 7, Vec::new()));
             tokio::select! {
                 _ = join_all(calls) => panic!("the lock is held"),
                 () = until("all calls wrote", || member.header().revision == revision + 20) => {}
@@ -714,10 +711,10 @@ mod tests {
     async fn a_cancelled_call_does_not_try_to_write_its_key() {
         single_member::with_member("lock-cancelled", async |node, _| {
             let server = single_member::server(node);
-            let (session, member) = (single_member::session(&server), &server.member);
+            let (call, member) = (single_member::call(&server), &server.member);
             let before = member.header().revision;
-            let call = acquire(&session, b"n".to_vec(), 0, Vec::new());
-            assert!(call.now_or_never().is_none());
+            let pending = acquire(&call, b"n".to_vec(), 0, Vec::new());
+            assert!(pending.now_or_never().is_none());
             until("the call has ended", || member.streams.count() == 0).await;
             assert_eq!(member.header().revision, before);
         })

@@ -10,7 +10,7 @@ use tracing::info;
 
 use super::Result;
 use super::expect_reply;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::error::ApiError;
 use kv_api::error::Detailed;
 use kv_api::error::Error;
@@ -44,10 +44,10 @@ pub const MAX_ENGINE_WAITS: usize = 8;
 /// Runs `work`, which waits for the storage engine, on a blocking thread. A cancelled call keeps its permit until
 /// `work` ends.
 pub async fn wait_for_engine(
-    session: &Session,
+    call: &Call,
     work: fn(&Tables) -> tables::Result<()>,
 ) -> Result<(), Error> {
-    let (member, client) = (&session.member, &session.remote.memory);
+    let (member, client) = (&call.member, &call.remote.memory);
     let permit = member.services.engine_waits.acquire_shared(client).await;
     let tables = member.node.tables().clone();
     let (done, _) = blocking(move || (work(&tables), permit)).await;
@@ -55,48 +55,47 @@ pub async fn wait_for_engine(
 }
 
 /// Waits until the records that the compaction at `revision` removes are deleted from the storage engine.
-pub async fn wait_for_compaction(session: &Session, revision: i64) -> Result<(), Error> {
+pub async fn wait_for_compaction(call: &Call, revision: i64) -> Result<(), Error> {
     // Flush first. On a full disk the flush returns an error, but the wait would never end.
-    wait_for_engine(session, Tables::flush).await?;
-    let mut reclaimed = session.member.reclaimed.clone();
+    wait_for_engine(call, Tables::flush).await?;
+    let mut reclaimed = call.member.reclaimed.clone();
     let done = reclaimed.wait_for(|finished| *finished >= revision);
     done.await.map_err(|_| ApiError::Stopped)?;
-    wait_for_engine(session, Tables::flush).await
+    wait_for_engine(call, Tables::flush).await
 }
 
-pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<AlarmResponse> {
+pub async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmResponse> {
     let Ok(action) = AlarmAction::try_from(request.action) else {
-        session
-            .member
-            .allow(|machine| machine.auth.check_root(&session.who))
+        call.member
+            .allow(|machine| machine.auth.check_root(&call.who))
             .await?;
         let action = request.action;
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
     };
     let kind = request.alarm();
-    let (command, member) = (Command::Alarm(request), &session.member);
+    let (command, member) = (Command::Alarm(request), &call.member);
     let is_short = member.node.lacks_space() && !member.node.misses_entries();
     let mut response = if action == AlarmAction::Get && is_short {
         // A monitor that polls the alarms must not fill the log of a nearly full disk.
         let found = member.node.query(|machine| {
-            machine.check_access(&session.who, &command)?;
+            machine.check_access(&call.who, &command)?;
             Ok::<_, ApiError>(machine.cluster.alarms(request.alarm))
         });
         let (alarms, header) = (found.await??, Some(member.header()));
         AlarmResponse { header, alarms }
     } else {
-        expect_reply!(session.submit(command).await?, Alarm)
+        expect_reply!(call.submit(command).await?, Alarm)
     };
     if action == AlarmAction::Get && matches!(kind, AlarmType::None | AlarmType::Nospace) {
-        session.member.node.add_disk_alarms(&mut response.alarms);
+        call.member.node.add_disk_alarms(&mut response.alarms);
     }
     Ok(response)
 }
 
-pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusResponse> {
-    let node = &session.member.node;
+pub async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
+    let node = &call.member.node;
     let status = node.status();
-    let (db_size, live) = session.member.sizes(&session.remote.memory).await?;
+    let (db_size, live) = call.member.sizes(&call.remote.memory).await?;
     let mut response =
         node.query_local(|machine| machine.status(status.id, status.leader, &node.alarms()));
     response
@@ -115,15 +114,15 @@ pub async fn status(session: &Session, _: StatusRequest) -> Result<StatusRespons
     })
 }
 
-pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<DefragmentResponse> {
-    let (member, node) = (&session.member, &session.member.node);
+pub async fn defragment(call: &Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
+    let (member, node) = (&call.member, &call.member.node);
     // A defragmentation cannot free the records that a running compaction has not deleted yet.
     let compacted = node.query_local(|machine| machine.store.compacted());
     if *member.reclaimed.borrow() < compacted {
-        wait_for_compaction(session, compacted).await?;
+        wait_for_compaction(call, compacted).await?;
     }
     let dir = member.config.data_dir.display().to_string();
-    let (before, in_use) = member.sizes(&session.remote.memory).await?;
+    let (before, in_use) = member.sizes(&call.remote.memory).await?;
     info!(
         path = dir,
         "current-db-size-bytes" = before,
@@ -131,10 +130,10 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
         "defragmenting"
     );
     let start = Instant::now();
-    wait_for_engine(session, Tables::compact).await?;
+    wait_for_engine(call, Tables::compact).await?;
     node.measure_size().await.map_err(Error::from)?;
     member.allocated.store(0, Ordering::Relaxed);
-    let (after, in_use) = member.sizes(&session.remote.memory).await?;
+    let (after, in_use) = member.sizes(&call.remote.memory).await?;
     info!(
         path = dir,
         "current-db-size-bytes-diff" = after as i64 - before as i64,
@@ -148,7 +147,7 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
 }
 
 /// Hashes all tables except the two with metadata, which changes with every applied entry or is local to the member.
-pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
+pub async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
     const TABLES: [(Table, &[u8]); 7] = [
         (Table::Alarms, b"alarm"),
         (Table::Users, b"authUsers"),
@@ -158,8 +157,8 @@ pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
         (Table::Members, b"members"),
         (Table::V2, b"v2"),
     ];
-    let member = &session.member;
-    let permit = hash_permit(session).await?;
+    let member = &call.member;
+    let permit = hash_permit(call).await?;
     let _timer = metrics::HASH_DURATION.start_timer();
     let pin = member.node.query_local(|machine| machine.store.pin(0));
     let mut hash = 0;
@@ -195,29 +194,26 @@ fn hash_page(
 }
 
 /// Waits for a permit to compute a hash. Then checks the root role again, because the user may have lost it.
-async fn hash_permit(session: &Session) -> Result<Permit> {
-    let (node, hashes) = (&session.member.node, &session.member.services.hashes);
-    let permit = hashes.acquire_shared(&session.remote.memory).await;
-    node.query_local(|machine| machine.auth.check_root(&session.who))?;
+async fn hash_permit(call: &Call) -> Result<Permit> {
+    let (node, hashes) = (&call.member.node, &call.member.services.hashes);
+    let permit = hashes.acquire_shared(&call.remote.memory).await;
+    node.query_local(|machine| machine.auth.check_root(&call.who))?;
     Ok(Some(Arc::new(permit)))
 }
 
-pub async fn hash_kv(session: &Session, request: HashKvRequest) -> Result<HashKvResponse> {
-    let permit = hash_permit(session).await?;
-    let (hash, current) = session.member.hash_kv(request.revision, &permit).await?;
+pub async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse> {
+    let permit = hash_permit(call).await?;
+    let (hash, current) = call.member.hash_kv(request.revision, &permit).await?;
     Ok(HashKvResponse {
-        header: Some(session.member.header_at(current)),
+        header: Some(call.member.header_at(current)),
         hash: hash.hash,
         compact_revision: hash.compact_revision,
         hash_revision: hash.hash_revision,
     })
 }
 
-pub async fn move_leader(
-    session: &Session,
-    request: MoveLeaderRequest,
-) -> Result<MoveLeaderResponse> {
-    let member = &session.member;
+pub async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<MoveLeaderResponse> {
+    let member = &call.member;
     if !member.node.is_leader() {
         return Err(ApiError::NotLeader.into());
     }
@@ -228,22 +224,22 @@ pub async fn move_leader(
     Ok(MoveLeaderResponse { header })
 }
 
-pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
+pub async fn follow(call: &mut Call, request: FollowRequest) -> Result<FollowResponse> {
     // An Adopt request without a migration step only tests whether the server is kv. Propose no log entry for it:
     // members of an older version could not apply that entry.
     if let Some(step) = &request.step {
         // Keep a step that would be rejected out of the log, because every member would have to decode it.
-        let node = &session.member.node;
+        let node = &call.member.node;
         let check = || node.query_local(|machine| machine.check_step(step, request.source));
         if check().is_err() {
             // This member may not have applied the start of the migration yet.
             node.read_index().await?;
             check()?;
         }
-        session.submit(Command::Follow(request)).await?;
+        call.submit(Command::Follow(request)).await?;
     }
-    let header = Some(session.member.header());
-    let incarnation = session
+    let header = Some(call.member.header());
+    let incarnation = call
         .member
         .node
         .query_local(|machine| machine.cluster.incarnation());
@@ -299,15 +295,15 @@ mod tests {
         }
         single_member::with_member("engine-waits", async |node, _| {
             let server = single_member::server(node);
-            let session = single_member::session(&server);
+            let call = single_member::call(&server);
             {
                 let _busy = ENGINE.lock();
                 for _ in 0..2 * MAX_ENGINE_WAITS {
-                    assert!(wait_for_engine(&session, work).now_or_never().is_none());
+                    assert!(wait_for_engine(&call, work).now_or_never().is_none());
                 }
                 assert_eq!(server.member.services.engine_waits.available_permits(), 0);
             }
-            wait_for_engine(&session, work).await.expect("done");
+            wait_for_engine(&call, work).await.expect("done");
         })
         .await;
     }
@@ -316,15 +312,12 @@ mod tests {
     async fn hash_does_not_wait_for_all_hashes_of_another_connection() {
         single_member::with_member("hash-waits", async |node, _| {
             let server = single_member::server(node);
-            let (busy, other) = (
-                single_member::session(&server),
-                single_member::session(&server),
-            );
+            let (busy, other) = (single_member::call(&server), single_member::call(&server));
             let _kept = hash_permit(&busy).await.expect("a permit");
             let held = hash_permit(&busy).await.expect("a permit");
             let mut calls = [&busy, &busy, &other].map(|it| Box::pin(hash_permit(it)));
-            for call in &mut calls {
-                assert!(call.as_mut().now_or_never().is_none());
+            for pending in &mut calls {
+                assert!(pending.as_mut().now_or_never().is_none());
             }
             drop(held);
             let [first, _second, last] = calls;

@@ -1,4 +1,4 @@
-//! The gRPC API: finds the method of a call, creates its [`Session`], and passes it to the service.
+//! The gRPC API: finds the method of a call, creates its [`Call`], and passes it to the service.
 //!
 //! A unary call is received, authorised, decoded, run and encoded here. `streams.rs` does the same for the other calls.
 //! Each service is a file of plain functions.
@@ -36,11 +36,11 @@ use tonic::Status;
 
 use super::body::Body;
 use super::body::Unary;
+use super::call::Call;
 use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
-use super::session::Session;
 use crate::body::shared_bytes::Data;
-use crate::grpc::call_metrics::Call;
+use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
 use kv_api::Answer;
 use kv_api::encoded::Encoded;
@@ -154,8 +154,8 @@ impl Grpc {
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
     {
-        let (mut call, mut session, mut charge) = self.begin(method, &headers, timeout, remote)?;
-        let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
+        let (mut metrics, mut call, mut charge) = self.begin(method, &headers, timeout, remote)?;
+        let (encoding, deadline) = (Encoding::of(&headers), call.deadline);
         drop(headers);
         let answered = pin!(async {
             remote.memory.caught_up().await;
@@ -175,14 +175,14 @@ impl Grpc {
                 let undecoded = remote.memory.try_charge(Kind::Requests, message.len())?;
                 message = undecoded.attach(message);
             } else {
-                let decoded = check_size(&session, method, &message)?;
-                let held = session.credentials.bytes() + message.len() + decoded;
+                let decoded = check_size(&call, method, &message)?;
+                let held = call.credentials.bytes() + message.len() + decoded;
                 charge.resize(call_bytes(held))?;
             }
-            let response = run(&mut session, method, message).await;
+            let response = run(&mut call, method, message).await;
             let response = response.map_err(|status| for_other_member(method, status))?;
             if response.message().len() >= SMALL_BYTES && !is_lock {
-                charge = session.memory.take();
+                charge = call.memory.take();
                 cover(&mut charge, method, response.message().len())?;
             }
             let (frame, charge) = match encoding {
@@ -194,7 +194,7 @@ impl Grpc {
             Ok((frame, encoding, charge))
         });
         let answered = until(deadline, answered).await;
-        call.end(answered.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        metrics.end(answered.as_ref().map_or_else(Status::code, |_| Code::Ok));
         answered
     }
 
@@ -205,13 +205,13 @@ impl Grpc {
         headers: &HeaderMap,
         timeout: Option<Duration>,
         remote: &Arc<Remote>,
-    ) -> Result<(Call, Session, Charge)> {
+    ) -> Result<(CallMetrics, Call, Charge)> {
         let member = &self.0;
         let span = member.traces.as_ref();
         let span = span.and_then(|traces| traces.begin(method, headers));
-        let mut call = Call::start(method, member.config.extensive_metrics, span);
+        let mut metrics = CallMetrics::start(method, member.config.extensive_metrics, span);
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
-        let session = Session::new(member, remote, headers, deadline);
+        let call = Call::new(member, remote, headers, deadline);
         let admit = || -> Result<Charge> {
             if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
@@ -223,10 +223,10 @@ impl Grpc {
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
             }
-            Ok(remote.memory.open_call(session.credentials.bytes())?)
+            Ok(remote.memory.open_call(call.credentials.bytes())?)
         };
-        let charge = admit().inspect_err(|status| call.end(status.code()))?;
-        Ok((call, session, charge))
+        let charge = admit().inspect_err(|status| metrics.end(status.code()))?;
+        Ok((metrics, call, charge))
     }
 }
 
@@ -244,10 +244,10 @@ fn for_other_member(method: Method, status: Status) -> Status {
 }
 
 /// Rejects a request with too many items to decode. Returns the extra bytes of memory that its lists and copies need.
-fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize> {
+fn check_size(call: &Call, method: Method, message: &[u8]) -> Result<usize> {
     match method {
         Method::MemberAdd => cluster::check_add(message).map(|()| 0),
-        Method::Txn => kv::check_count(session, message),
+        Method::Txn => kv::check_count(call, message),
         // These calls copy their key twice, into the range or the transaction that they run.
         Method::Leader | Method::Proclaim | Method::Resign => Ok(2 * message.len()),
         Method::MemberUpdate if message.len() > cluster::MAX_CHANGE_BYTES => {
@@ -267,28 +267,28 @@ fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize
 }
 
 /// Authorises a unary call, and runs its service.
-async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<Encoded> {
-    authorize(session, method, &message).await?;
+async fn run(call: &mut Call, method: Method, message: Bytes) -> Result<Encoded> {
+    authorize(call, method, &message).await?;
     // The futures of services are boxed, so that the future of a put stays small. Methods marked `inline` or `large`
     // are exceptions. A `large` response may have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
         (inline $service:path) => {{
-            let response = $service(session, decode(message)?).await?;
-            encode(session, response)
+            let response = $service(call, decode(message)?).await?;
+            encode(call, response)
         }};
         (large $service:path) => {{
-            let mut response = $service(session, decode(message)?).await?;
-            fill_header(session, &mut response);
+            let mut response = $service(call, decode(message)?).await?;
+            fill_header(call, &mut response);
             let encode = move || message::write(&response);
-            convert(&session.remote.memory, session.memory.is_large(), encode).await
+            convert(&call.remote.memory, call.memory.is_large(), encode).await
         }};
         ($service:path) => {{
-            let response = Box::pin($service(session, decode(message)?)).await?;
-            encode(session, response)
+            let response = Box::pin($service(call, decode(message)?)).await?;
+            encode(call, response)
         }};
     }
     match method {
-        Method::Range => Box::pin(kv::range(session, decode(message)?)).await,
+        Method::Range => Box::pin(kv::range(call, decode(message)?)).await,
         Method::Put => serve!(inline kv::put),
         Method::DeleteRange => serve!(large kv::delete_range),
         Method::Txn => serve!(large kv::txn),
@@ -343,11 +343,11 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
 
 /// Checks the permission that a method requires. As in etcd, an invalid request is reported before a missing
 /// permission.
-async fn authorize(session: &mut Session, method: Method, message: &[u8]) -> Result<()> {
-    let Err(refusal) = session.authorize(method).await else {
+async fn authorize(call: &mut Call, method: Method, message: &[u8]) -> Result<()> {
+    let Err(refusal) = call.authorize(method).await else {
         return Ok(());
     };
-    kv::check(session, method, message)?;
+    kv::check(call, method, message)?;
     Err(match method.service() {
         "v3lockpb.Lock" | "v3electionpb.Election" => lock_queue::without_code(refusal.into()),
         _ => refusal.into(),
@@ -359,14 +359,14 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M> {
     message::decode(&message)
 }
 
-fn encode(session: &Session, mut response: impl prost::Message + Answer) -> Result<Encoded> {
-    fill_header(session, &mut response);
+fn encode(call: &Call, mut response: impl prost::Message + Answer) -> Result<Encoded> {
+    fill_header(call, &mut response);
     message::write(&response)
 }
 
-fn fill_header(session: &Session, response: &mut impl Answer) {
+fn fill_header(call: &Call, response: &mut impl Answer) {
     if let Some(header) = response.header_mut() {
-        session.member.fill_header(header);
+        call.member.fill_header(header);
     }
 }
 
@@ -432,7 +432,7 @@ mod tests {
     async fn compressed_migration_step_has_the_size_limit_of_other_requests() {
         single_member::with_member("compressed-step", async |node, _| {
             let server = single_member::server(node);
-            let (grpc, session) = (Grpc(server.member.clone()), single_member::session(&server));
+            let (grpc, call) = (Grpc(server.member.clone()), single_member::call(&server));
             let mut headers = HeaderMap::new();
             headers.insert("grpc-encoding", HeaderValue::from_static("gzip"));
             let large = PutRequest {
@@ -440,7 +440,7 @@ mod tests {
                 ..PutRequest::default()
             };
             let body = Full::new(message::encode(&large, Encoding::Gzip).expect("a frame"));
-            let answer = grpc.unary(Method::Follow, headers, body, None, &session.remote);
+            let answer = grpc.unary(Method::Follow, headers, body, None, &call.remote);
             let code = answer.await.err().map(|status| status.code());
             assert_eq!(code, Some(Code::ResourceExhausted));
         })
@@ -451,11 +451,11 @@ mod tests {
     async fn a_call_is_charged_for_its_token() {
         single_member::with_member("long-token", async |node, _| {
             let server = single_member::server(node);
-            let (grpc, session) = (Grpc(server.member.clone()), single_member::session(&server));
+            let (grpc, call) = (Grpc(server.member.clone()), single_member::call(&server));
             let mut headers = HeaderMap::new();
             let token = HeaderValue::from_bytes(&[b't'; 15_000]);
             headers.insert("token", token.expect("a header value"));
-            let begun = grpc.begin(Method::Watch, &headers, None, &session.remote);
+            let begun = grpc.begin(Method::Watch, &headers, None, &call.remote);
             assert_eq!(begun.expect("admitted").2.bytes(), call_bytes(15_000));
         })
         .await;

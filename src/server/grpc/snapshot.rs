@@ -15,7 +15,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Result;
-use crate::session::Session;
+use crate::call::Call;
 use kv_api::encoded::Encoded;
 use kv_api::error::ApiError;
 use kv_api::error::Error;
@@ -51,9 +51,9 @@ const IDLE_CHECKS: u32 = 10;
 pub const MAX_STEPS: usize = 2;
 
 /// Waits until the memory for sending a snapshot is reserved.
-pub async fn reserve(session: &mut Session) -> Result<()> {
-    let leases = session.member.node.query_local(|it| it.lessor.len());
-    Ok(session
+pub async fn reserve(call: &mut Call) -> Result<()> {
+    let leases = call.member.node.query_local(|it| it.lessor.len());
+    Ok(call
         .memory
         .wait(BUFFER_BYTES + leases * LEASE_BYTES)
         .await?)
@@ -70,13 +70,13 @@ pub enum Format {
 
 impl Format {
     /// Returns the format that a client asks for. Otherwise, `--snapshot-format` and the client's version decide.
-    pub fn of(session: &Session, headers: &HeaderMap) -> Format {
+    pub fn of(call: &Call, headers: &HeaderMap) -> Format {
         let is_current = headers
             .get(head::API_VERSION)
             .is_some_and(|it| it == CLUSTER_VERSION);
         match headers.get(head::SNAPSHOT_FORMAT) {
             Some(format) if format == "kv" => Format::Kv,
-            None if !session.member.config.snapshots_for_etcd => Format::Kv,
+            None if !call.member.config.snapshots_for_etcd => Format::Kv,
             None if is_current => Format::CurrentEtcd,
             _ => Format::AnyEtcd,
         }
@@ -84,14 +84,14 @@ impl Format {
 }
 
 pub async fn snapshot(
-    mut session: Session,
+    mut call: Call,
     _: SnapshotRequest,
     format: Format,
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
-    let node = &session.member.node;
+    let node = &call.member.node;
     let (export, version) = node.query_local(|it| {
         // Check the root role again on the exported data: entries may have been applied since the first check.
-        it.auth.check_root(&session.who)?;
+        it.auth.check_root(&call.who)?;
         let mut export = Export::begin(it);
         if format != Format::Kv {
             if has_v2_data(it) {
@@ -110,21 +110,18 @@ pub async fn snapshot(
         }
         Ok::<_, ApiError>((export, it.storage_version()))
     })?;
-    session.memory.set(export.held());
+    call.memory.set(export.held());
     let export = Arc::new(Mutex::new(export));
-    while !read(&session, &export, Export::measure).await? {}
+    while !read(&call, &export, Export::measure).await? {}
     let remaining = export.lock().total().unwrap_or(0);
     info!(
         "total-bytes" = remaining,
         "sending database snapshot to client"
     );
-    let (node, size) = (
-        session.member.node.clone(),
-        session.member.node.tables().live(),
-    );
+    let (node, size) = (call.member.node.clone(), call.member.node.tables().live());
     let timer = give_up_slow(export.clone(), move || node.has_urgent_compaction(size));
     let sender = Sender {
-        session,
+        call,
         _timer: spawn("snapshot timer", timer),
         export,
         gathered: BytesMut::new(),
@@ -145,11 +142,11 @@ pub async fn snapshot(
 
 /// Runs a step of `export` on a blocking thread.
 async fn read<T: Send + 'static>(
-    session: &Session,
+    call: &Call,
     export: &Arc<Mutex<Export>>,
     step: fn(&mut Export, &dyn View) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (member, remote) = (session.member.clone(), session.remote.clone());
+    let (member, remote) = (call.member.clone(), call.remote.clone());
     let export = export.clone();
     // Wait in a separate task, because the stream is not polled while its client does not read.
     let read = spawn("snapshot step", async move {
@@ -189,7 +186,7 @@ async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) 
 }
 
 struct Sender {
-    session: Session,
+    call: Call,
     /// Shared with the timer, and with the blocking threads that read the export.
     export: Arc<Mutex<Export>>,
     _timer: Task,
@@ -206,7 +203,7 @@ struct Sender {
 impl Sender {
     async fn next(&mut self) -> Result<Encoded> {
         while self.gathered.len() < CHUNK_BYTES && !self.drained {
-            match read(&self.session, &self.export, Export::next).await? {
+            match read(&self.call, &self.export, Export::next).await? {
                 Some(bytes) => self.gathered.extend_from_slice(&bytes),
                 None => self.drained = true,
             }
@@ -221,7 +218,7 @@ impl Sender {
             blob.freeze()
         };
         message::write(&SnapshotResponse {
-            header: self.session.member.optional_header(),
+            header: self.call.member.optional_header(),
             remaining_bytes: self.remaining,
             blob: blob.into(),
             version: self.version.clone(),

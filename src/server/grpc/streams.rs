@@ -29,11 +29,11 @@ use super::watch;
 use crate::body::Body;
 use crate::body::shared_bytes::Data;
 use crate::body::trailers;
+use crate::call::Call;
 use crate::grpc::call_metrics::CountedResponse;
 use crate::grpc::call_metrics::EarlyEnd;
 use crate::grpc::call_metrics::Messages;
 use crate::grpc::call_metrics::Received;
-use crate::session::Session;
 use kv_api::encoded::Encoded;
 use kv_api::error::ApiError;
 use kv_api::error::Unlisted;
@@ -67,36 +67,39 @@ impl Grpc {
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
     {
-        let (mut call, session, mut charge) = match self.begin(method, &headers, timeout, remote) {
+        let (mut metrics, call, mut charge) = match self.begin(method, &headers, timeout, remote) {
             Ok(begun) => begun,
             Err(status) => return super::refuse(&status),
         };
-        let cut = cut(&session, method, super::needs_leader(&headers));
-        let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
-        let format = snapshot::Format::of(&session, &headers);
+        let cut = cut(&call, method, super::needs_leader(&headers));
+        let (encoding, deadline) = (Encoding::of(&headers), call.deadline);
+        let format = snapshot::Format::of(&call, &headers);
         drop(headers);
         let body = Received::new(body, method);
         let opened = {
             let opened =
-                pin!(async { open(session, method, body, encoding?, format, &mut charge).await });
+                pin!(async { open(call, method, body, encoding?, format, &mut charge).await });
             super::until(deadline, opened).await
         };
         let response = opened.unwrap_or_else(|status| {
-            call.end(status.code());
+            metrics.end(status.code());
             status.into_http()
         });
-        response
-            .map(|messages| Body::Grpc(Box::new(CountedResponse::new(messages, call, cut, charge))))
+        response.map(|messages| {
+            Body::Grpc(Box::new(CountedResponse::new(
+                messages, metrics, cut, charge,
+            )))
+        })
     }
 }
 
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
-fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
+fn cut(call: &Call, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
     // At shutdown, cancel only the streams that never end by themselves. Other streams may finish.
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);
     let is_watch = matches!(method, Method::Watch | Method::Observe);
-    let (member, deadline) = (session.member.clone(), session.deadline);
+    let (member, deadline) = (call.member.clone(), call.deadline);
     if !(is_endless || needs_leader || deadline.is_some()) {
         return None;
     }
@@ -116,30 +119,30 @@ fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd
 
 /// Authorises a call, and starts its service. Adds the request to `charge`, which lasts as long as the stream.
 async fn open(
-    mut session: Session,
+    mut call: Call,
     method: Method,
     mut body: Received,
     encoding: Encoding,
     format: snapshot::Format,
     charge: &mut Charge,
 ) -> Result<Response<Messages>> {
-    let limit = session.member.config.max_receive_bytes();
+    let limit = call.member.config.max_receive_bytes();
     if method.shape() == Shape::Bidirectional {
         // The Watch and Lease services authorise each request of the stream themselves.
-        let requests = Inbound::new(body, encoding, limit, &session.remote);
+        let requests = Inbound::new(body, encoding, limit, &call.remote);
         let responses = if method == Method::Watch {
-            watch::watch(session, requests).await?
+            watch::watch(call, requests).await?
         } else {
-            lease::keep_alive(session, requests)
+            lease::keep_alive(call, requests)
         };
         return Ok(head::reply(Encoding::Identity).map(|()| responses));
     }
     // Receive the request before checking the permission, because the user may lose the permission during the wait.
-    let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
+    let message = message::receive(&mut body, encoding, limit, &call.remote).await?;
     drop(body);
-    let held = session.credentials.bytes() + REQUEST_COPIES * message.len();
+    let held = call.credentials.bytes() + REQUEST_COPIES * message.len();
     charge.resize(call_bytes(held))?;
-    match super::authorize(&mut session, method, &message).await {
+    match super::authorize(&mut call, method, &message).await {
         // For an unauthorised Observe call, etcd ends the stream without an error.
         Err(_) if method == Method::Observe => {
             return Ok(frames(Encoding::Identity, stream::empty()));
@@ -148,31 +151,31 @@ async fn open(
     }
     // Only an authorised client may reserve memory. After a wait for memory, check the permission again.
     if method == Method::Snapshot
-        && !matches!(snapshot::reserve(&mut session).now_or_never(), Some(Ok(())))
+        && !matches!(snapshot::reserve(&mut call).now_or_never(), Some(Ok(())))
     {
-        snapshot::reserve(&mut session).await?;
-        session.authorize(method).await?;
+        snapshot::reserve(&mut call).await?;
+        call.authorize(method).await?;
     }
-    let account = session.remote.memory.clone();
+    let account = call.remote.memory.clone();
     let charged = move |encoded: Result<Encoded>| {
         let (encoded, mut charge) = (encoded?, account.charge(Kind::Responses));
         charge.set(encoded.message().len());
         Ok((encoded, charge))
     };
     Ok(match method {
-        Method::RangeStream => frames(encoding, kv::range_stream(session, decode(message)?).await?),
+        Method::RangeStream => frames(encoding, kv::range_stream(call, decode(message)?).await?),
         Method::Observe => frames(
             encoding,
-            election::observe(session, decode(message)?).map(charged),
+            election::observe(call, decode(message)?).map(charged),
         ),
         Method::Snapshot => {
-            let chunks = snapshot::snapshot(session, decode(message)?, format).await?;
+            let chunks = snapshot::snapshot(call, decode(message)?, format).await?;
             frames(Encoding::Identity, chunks.map(charged))
         }
         Method::HealthWatch => {
             // The stream does not keep its request.
-            charge.set(call_bytes(session.credentials.bytes()));
-            let states = health::watch(session, decode(message)?);
+            charge.set(call_bytes(call.credentials.bytes()));
+            let states = health::watch(call, decode(message)?);
             frames(Encoding::Identity, states.map(charged))
         }
         Method::Watch | Method::LeaseKeepAlive | keyed_methods!() | keyless_methods!() => {

@@ -19,11 +19,11 @@ use tokio::time::Interval;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
+use super::super::call::Call;
 use super::super::hub;
 use super::super::hub::Requests;
 use super::super::hub::Responses;
 use super::super::hub::frame::Frame;
-use super::super::session::Session;
 use crate::body::shared_bytes::Data;
 use crate::body::shared_bytes::Joined;
 use crate::grpc::call_metrics::Messages;
@@ -61,16 +61,16 @@ const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// A watch request (or the stream's end, or an error), this member's state when it arrived, and its memory charge.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
-pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
-    let (member, account) = (session.member.clone(), session.remote.memory.clone());
+pub async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
+    let (member, account) = (call.member.clone(), call.remote.memory.clone());
     let opened = member.node.arrival();
     let (requests, responses) = member
         .hub
         .open(Some(account.clone()), account.clone())
         .await?;
-    let turns = session.remote.turns.clone();
+    let turns = call.remote.turns.clone();
     let watching = Watching {
-        session,
+        call,
         requests,
         ticker: None,
     };
@@ -133,7 +133,7 @@ fn messages(responses: Vec<Frame>) -> Data {
 
 /// The half of a watch stream that reads the client's requests and forwards them to the hub.
 struct Watching {
-    session: Session,
+    call: Call,
     requests: Requests,
     ticker: Option<Interval>,
 }
@@ -166,13 +166,13 @@ impl Watching {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 if request.progress_notify && self.ticker.is_none() {
-                    self.ticker = Some(jittered(self.session.member.config.progress_interval));
+                    self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
-                let client = &self.session.remote.memory;
+                let client = &self.call.remote.memory;
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
-                        0 => Box::pin(self.session.member.node.watch_start(arrival, client)).await,
+                        0 => Box::pin(self.call.member.node.watch_start(arrival, client)).await,
                         _ => arrival.revision(),
                     };
                     (now, self.identify(&request).await)
@@ -202,8 +202,8 @@ impl Watching {
     /// Identifies the user of a new watch. Before a missing permission is reported, this member catches up with the
     /// leader. The hub checks the permission again.
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
-        let member = &self.session.member;
-        let who = member.identify(&self.session.credentials).await?;
+        let member = &self.call.member;
+        let who = member.identify(&self.call.credentials).await?;
         // Create the copy of the key range inside the permission check. The copy is not charged to the memory budget,
         // so it must not exist while this member catches up with the leader.
         let allowed = member.allow(|machine| machine.watch(&who, &hub::range(request)).map(drop));
@@ -335,8 +335,8 @@ mod tests {
     use super::super::super::hub::frame;
     use super::super::super::hub::frame::Events;
     use super::*;
+    use crate::testing::single_member::call;
     use crate::testing::single_member::server;
-    use crate::testing::single_member::session;
     use crate::testing::single_member::with_member;
     use kv_api::etcdserverpb::PutRequest;
     use kv_api::etcdserverpb::ResponseHeader;
@@ -477,7 +477,7 @@ mod tests {
             let (hub, _task) = hub::Hub::new(node, 1 << 20, false);
             let (requests, responses) = hub.open(None, memory.clone()).await.expect("a hub");
             let mut watching = Watching {
-                session: session(&server),
+                call: call(&server),
                 requests,
                 ticker: None,
             };

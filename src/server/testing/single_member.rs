@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use crate::call::Call;
 use crate::config::tests::config;
 use crate::logins::Logins;
-use crate::session::Session;
 use crate::startup::running::Running;
 use crate::startup::running::Security;
 use crate::tls::Tls;
@@ -73,10 +73,10 @@ pub fn server(node: &Node) -> Running {
     Running::new(config, node.clone(), security, Vec::new(), Vec::new())
 }
 
-/// Returns the session of an anonymous call on a new connection.
-pub fn session(server: &Running) -> Session {
+/// Returns an anonymous call on a new connection.
+pub fn call(server: &Running) -> Call {
     let remote = Remote::new("127.0.0.1:1".into());
-    Session::new(&server.member, &remote, &http::HeaderMap::new(), None)
+    Call::new(&server.member, &remote, &http::HeaderMap::new(), None)
 }
 
 /// Puts a key with a value of `bytes`.

@@ -10,7 +10,7 @@ use http::header;
 use http::request::Parts;
 use tonic::Status;
 
-use crate::session::VIA_GATEWAY;
+use crate::call::VIA_GATEWAY;
 use kv_api::error::Detailed;
 use kv_net::rpc::Method;
 use kv_net::rpc::head;

@@ -17,8 +17,8 @@ use super::files::is_enabled;
 use super::read_many;
 use super::roles::Role;
 use super::roles::User;
+use crate::call::Credentials;
 use crate::member::Member;
-use crate::session::Credentials;
 use kv_net::Remote;
 use kv_net::memory::Account;
 use kv_state::auth::Secret;
@@ -209,9 +209,7 @@ mod tests {
         let login = Login::of(&request);
         assert!(matches!(login.user, Claim::Certificate(name) if name == "someone"));
         let mark = HeaderValue::from_static("");
-        request
-            .headers_mut()
-            .insert(crate::session::VIA_GATEWAY, mark);
+        request.headers_mut().insert(crate::call::VIA_GATEWAY, mark);
         assert!(matches!(Login::of(&request).user, Claim::Anonymous));
     }
 }

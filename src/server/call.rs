@@ -1,4 +1,4 @@
-//! The session of a call: its user, its memory and its deadline. Also the early permission check.
+//! One call: its user, its memory and its deadline. Also the early permission check.
 //!
 //! A token or a client certificate identifies the user. While authentication is off, every client is anonymous.
 //!
@@ -45,25 +45,25 @@ pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept"
 const LEADERLESS_ELECTIONS: u32 = 3;
 
 /// Created once for each call, and passed to its service.
-pub struct Session {
+pub struct Call {
     pub member: Arc<Member>,
     pub remote: Arc<Remote>,
     pub credentials: Credentials,
-    /// The client's user. It is anonymous until [`Session::authorize`] has run.
+    /// The client's user. It is anonymous until [`Call::authorize`] has run.
     pub who: Who,
     pub deadline: Option<Instant>,
     /// Memory that is reserved for the response.
     pub memory: Charge,
 }
 
-impl Session {
+impl Call {
     pub fn new(
         member: &Arc<Member>,
         remote: &Arc<Remote>,
         headers: &HeaderMap,
         deadline: Option<Instant>,
-    ) -> Session {
-        Session {
+    ) -> Call {
+        Call {
             member: member.clone(),
             remote: remote.clone(),
             credentials: Credentials::new(headers, Some(remote)),
@@ -73,9 +73,9 @@ impl Session {
         }
     }
 
-    /// Returns a session with the same user, for a call that the member makes on the client's behalf.
-    pub fn fork(&self) -> Session {
-        Session {
+    /// Returns a call with the same user, which the member makes on the client's behalf.
+    pub fn fork(&self) -> Call {
+        Call {
             member: self.member.clone(),
             remote: self.remote.clone(),
             credentials: self.credentials.clone(),
