@@ -57,11 +57,7 @@ impl kv_net::Service for Router {
             (Some(service), _) if grpc => service.call(request, remote).await,
             // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
             (_, Some(service)) => Box::pin(service.answer(request, remote)).await,
-            _ => {
-                let mut response = Response::new(Body::empty());
-                *response.status_mut() = ::http::StatusCode::UNSUPPORTED_MEDIA_TYPE;
-                response
-            }
+            _ => http::empty(::http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
         }
     }
 }

@@ -38,7 +38,10 @@ use super::config::proxy::Mode;
 use super::config::proxy::Options;
 use super::discovery;
 use super::http::EXPOSITION;
+use super::http::JSON;
 use super::http::MAX_FORM_BYTES;
+use super::http::answer;
+use super::http::empty;
 use super::router::settings;
 use super::tls::Tls;
 use kv_api::error::Detailed;
@@ -243,37 +246,27 @@ impl kv_net::Service for Proxy {
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {
-            "/metrics" => {
-                let mut response = Response::new(Body::text(metrics::text()));
-                let headers = response.headers_mut();
-                headers.insert(header::CONTENT_TYPE, EXPOSITION);
-                response
-            }
+            "/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::text()),
             "/v2/config/local/proxy" => {
                 let endpoints = self.endpoints.lock();
                 let urls: Vec<String> = endpoints.iter().map(|it| it.url.to_string()).collect();
-                answer(StatusCode::OK, &json!({ "endpoints": urls }))
+                answer(
+                    StatusCode::OK,
+                    JSON,
+                    json!({ "endpoints": urls }).to_string(),
+                )
             }
             _ if self.options.mode == Mode::ReadOnly && request.method() != Method::GET => {
-                let mut response = Response::new(Body::empty());
-                *response.status_mut() = StatusCode::NOT_IMPLEMENTED;
-                response
+                empty(StatusCode::NOT_IMPLEMENTED)
             }
             _ => self.forward(request, &remote).await,
         }
     }
 }
 
-fn answer(status: StatusCode, value: &Value) -> Response<Body> {
-    let mut response = Response::new(Body::text(value.to_string()));
-    *response.status_mut() = status;
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, json);
-    response
-}
-
 fn error_response(status: StatusCode, text: &str) -> Response<Body> {
-    answer(status, &json!({ "message": format!("httpproxy: {text}") }))
+    let message = json!({ "message": format!("httpproxy: {text}") });
+    answer(status, JSON, message.to_string())
 }
 
 impl Proxy {

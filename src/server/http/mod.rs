@@ -61,7 +61,7 @@ pub struct Http {
 }
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 pub const EXPOSITION: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
 const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
@@ -320,7 +320,17 @@ fn version(member: &Member) -> Response<Body> {
     answer(StatusCode::OK, JSON, text)
 }
 
-fn answer(status: StatusCode, kind: HeaderValue, text: impl Into<bytes::Bytes>) -> Response<Body> {
+pub fn empty(status: StatusCode) -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = status;
+    response
+}
+
+pub fn answer(
+    status: StatusCode,
+    kind: HeaderValue,
+    text: impl Into<bytes::Bytes>,
+) -> Response<Body> {
     let mut response = Response::new(Body::text(text));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
@@ -360,11 +370,7 @@ fn moved<B>(request: &Request<B>, path: &str, account: &Arc<Account>) -> Respons
             answer(StatusCode::TEMPORARY_REDIRECT, kind, text)
         }
         Method::HEAD => answer(StatusCode::TEMPORARY_REDIRECT, kind, ""),
-        _ => {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-            response
-        }
+        _ => empty(StatusCode::TEMPORARY_REDIRECT),
     };
     // HTTP/2 queues the header while the client does not read, and a compressed request for it can have a few bytes.
     let mut charge = account.charge(Kind::Requests);

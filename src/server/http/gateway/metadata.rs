@@ -5,28 +5,18 @@ use std::time::Duration;
 use http::HeaderMap;
 use http::HeaderName;
 use http::HeaderValue;
-use http::Uri;
 use http::header;
-use http::request::Parts;
 use tonic::Status;
 
 use crate::call::VIA_GATEWAY;
 use kv_api::error::Detailed;
-use kv_net::rpc::Method;
 use kv_net::rpc::head;
 
 /// Headers with this prefix are forwarded without the prefix.
 const PREFIX: &str = "grpc-metadata-";
 
-/// Returns the head of the gRPC call for an HTTP request, and its timeout.
-pub fn translate(mut parts: Parts, method: Method) -> Result<(Parts, Option<Duration>), Status> {
-    let timeout = timeout(&parts.headers)?;
-    parts.headers = of(&parts.headers);
-    parts.uri = Uri::from_static(method.path());
-    Ok((parts, timeout))
-}
-
-fn of(headers: &HeaderMap) -> HeaderMap {
+/// Returns the metadata of the gRPC call for an HTTP request.
+pub fn of(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::with_capacity(2);
     metadata.insert(VIA_GATEWAY, HeaderValue::from_static(""));
     for (name, value) in headers {
@@ -48,7 +38,7 @@ fn is_reserved(name: &str) -> bool {
 }
 
 /// Parses the `grpc-timeout` header.
-fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);
     };

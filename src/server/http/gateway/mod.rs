@@ -115,21 +115,21 @@ impl Gateway {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
-        let (parts, timeout) = metadata::translate(parts, route.method)?;
+        let (headers, timeout) = (
+            metadata::of(&parts.headers),
+            metadata::timeout(&parts.headers)?,
+        );
+        drop(parts);
         let charge = remote.memory.charge(Kind::Requests);
         let mut values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
             // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
-            return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
+            return Box::pin(stream::call(self, route, headers, values, timeout, remote)).await;
         }
         let frame = first(route, &mut values).await?;
-        let called = self.grpc.unary(
-            route.method,
-            parts.headers,
-            Full::new(frame),
-            timeout,
-            remote,
-        );
+        let called = self
+            .grpc
+            .unary(route.method, headers, Full::new(frame), timeout, remote);
         let (frame, _, charge) = tokio::select! {
             biased;
             called = called => called?,

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::TryStreamExt;
 use futures_util::stream::try_unfold;
+use http::HeaderMap;
 use http::Response;
-use http::request::Parts;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::Full;
@@ -59,7 +59,7 @@ use kv_runtime::task::boxed;
 pub async fn call(
     gateway: &Gateway,
     route: &'static Route,
-    parts: Parts,
+    headers: HeaderMap,
     mut values: Values,
     timeout: Option<Duration>,
     remote: &Arc<Remote>,
@@ -74,14 +74,13 @@ pub async fn call(
                 values_read: 0,
                 reading: None,
             };
-            grpc.stream(method, parts.headers, messages, timeout, remote)
+            grpc.stream(method, headers, messages, timeout, remote)
                 .await
         }
         _ => {
             let message = Full::new(first(route, &mut values).await?);
             drop(values);
-            grpc.stream(method, parts.headers, message, timeout, remote)
-                .await
+            grpc.stream(method, headers, message, timeout, remote).await
         }
     };
     Ok(match answers(response) {

@@ -230,8 +230,7 @@ fn accepted(key: &[u8], with_token: bool) -> Response<Body> {
         &[key, MAGIC.as_bytes()].concat(),
     );
     let accept = HeaderValue::from_str(&BASE64_STANDARD.encode(digest));
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let mut response = crate::http::empty(StatusCode::SWITCHING_PROTOCOLS);
     let headers = response.headers_mut();
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));

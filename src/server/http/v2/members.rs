@@ -187,9 +187,7 @@ fn number(member: &Member, id: &str) -> Result<u64, HttpError> {
 }
 
 fn done() -> Response<Body> {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
+    crate::http::empty(StatusCode::NO_CONTENT)
 }
 
 async fn update(
