@@ -552,7 +552,7 @@ snapshot-count: 10000
     /// A file can name every flag since etcd 3.3, either at the top level or in a section.
     #[test]
     fn keys_of_earlier_releases_are_accepted() {
-        let former = include_str!("../../../tests/former-flags.txt").lines();
+        let former = include_str!("former-flags.txt").lines();
         let former = former.filter_map(|row| row.split_once(" --")?.1.split('=').next());
         for name in former.chain(FLAGS.iter().map(|flag| flag.name)) {
             let text = match section_of(name) {

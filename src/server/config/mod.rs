@@ -228,7 +228,7 @@ pub mod tests {
     /// The server must accept the flags in the help text of each earlier etcd release: all at once, and one by one.
     #[test]
     fn flags_of_earlier_releases_are_accepted() {
-        let rows = include_str!("../../../tests/former-flags.txt").lines();
+        let rows = include_str!("former-flags.txt").lines();
         let rows = rows.filter(|row| !row.starts_with('#'));
         let rows: Vec<_> = rows
             .map(|row| row.split_once(' ').expect("releases and a flag"))

@@ -1,0 +1,788 @@
+//! Tests of specific attacks on authentication, and their fixture: a server with users and one caller of each kind.
+//!
+//! The matrix of all methods and all callers is in `auth_matrix.rs`.
+
+use std::io;
+use std::io::Read;
+use std::io::Write;
+use std::net::TcpStream;
+use std::pin::Pin;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
+use std::time::Instant;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream;
+use http::Uri;
+use http::uri::PathAndQuery;
+use hyper_util::rt::TokioIo;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission::Type;
+use kv_api::etcdserverpb::*;
+use kv_net::Dialer;
+use kv_net::Target;
+use kv_net::Url;
+use kv_net::rpc::Method;
+use kv_net::rpc::Shape;
+use prost::Message;
+use prost::bytes::Buf;
+use prost::bytes::BufMut;
+use tonic::Request;
+use tonic::Status;
+use tonic::client::Grpc;
+use tonic::codec::Codec;
+use tonic::codec::DecodeBuf;
+use tonic::codec::Decoder;
+use tonic::codec::EncodeBuf;
+use tonic::codec::Encoder;
+use tonic::transport::Channel;
+use tonic::transport::Endpoint;
+
+use crate::api::tls::Authority;
+use crate::api::tls::files;
+use crate::durability::disk_faults::files_below;
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::free_port;
+use crate::harness::number;
+
+/// A codec that leaves messages as bytes, so that one function can call every method.
+#[derive(Default)]
+struct RawCodec;
+
+impl Codec for RawCodec {
+    type Encode = Vec<u8>;
+    type Decode = Vec<u8>;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
+
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
+    }
+}
+
+impl Encoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, item: Vec<u8>, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put_slice(&item);
+        Ok(())
+    }
+}
+
+impl Decoder for RawCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
+        let mut message = vec![0; from.remaining()];
+        from.copy_to_slice(&mut message);
+        Ok(Some(message))
+    }
+}
+
+/// Sends one request message and returns the first response message.
+pub async fn call(
+    channel: &Channel,
+    method: Method,
+    token: Option<&str>,
+    message: Vec<u8>,
+) -> Result<Vec<u8>, Status> {
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.expect("a connection");
+    // A bidirectional stream stays open. All other methods need the end of the request stream.
+    let rest = match method.shape() {
+        Shape::Bidirectional => stream::pending().left_stream(),
+        _ => stream::empty().right_stream(),
+    };
+    let mut request = Request::new(stream::iter([message]).chain(rest));
+    if let Some(token) = token {
+        let token = token.parse().expect("a header value");
+        request.metadata_mut().insert("token", token);
+    }
+    let path = PathAndQuery::from_static(method.path());
+    let answers = grpc.streaming(request, path, RawCodec).await?;
+    let first = answers.into_inner().message().await?;
+    let first = first.ok_or_else(|| Status::unknown("no answer"))?;
+    match method {
+        Method::Watch => check_watch_created(first),
+        _ => Ok(first),
+    }
+}
+
+/// Turns a rejected watch into an error. The server reports the rejection in the first response, not as a status.
+fn check_watch_created(message: Vec<u8>) -> Result<Vec<u8>, Status> {
+    let response = WatchResponse::decode(&message[..]).expect("a response");
+    assert!(response.created);
+    match response.canceled {
+        true => Err(Status::unknown(response.cancel_reason)),
+        false => Ok(message),
+    }
+}
+
+/// A connector that uses TLS below a channel that is configured for plain HTTP.
+#[derive(Clone)]
+struct TlsConnector {
+    dialer: Dialer,
+    target: Target,
+}
+
+impl tower_service::Service<Uri> for TlsConnector {
+    type Response = TokioIo<kv_net::Stream>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let TlsConnector { dialer, target } = self.clone();
+        Box::pin(async move { Ok(TokioIo::new(dialer.connect(&target, true).await?)) })
+    }
+}
+
+/// Returns a channel to an https address that presents the dialer's client certificate.
+pub fn secure_channel(url: &str, dialer: Dialer) -> Channel {
+    let target = Url::parse(url).expect("an address").target();
+    Endpoint::from_static("http://kv").connect_with_connector_lazy(TlsConnector { dialer, target })
+}
+
+const PASSWORD: &str = "secret";
+
+/// A permission: its type, key and `range_end`.
+pub type Grant = (Type, &'static str, &'static str);
+
+/// The users and their permissions. Each user except `roleless` has a role of the same name.
+pub const USERS: [(&str, Option<Grant>); 8] = [
+    ("former", Some((Type::Readwrite, "app/", "app0"))),
+    ("roleless", None),
+    ("reader", Some((Type::Read, "app/", "app0"))),
+    ("writer", Some((Type::Write, "app/", "app0"))),
+    ("owner", Some((Type::Readwrite, "app/", "app0"))),
+    ("single", Some((Type::Readwrite, "app/a", ""))),
+    ("tail", Some((Type::Readwrite, "m", "\0"))),
+    ("root", None),
+];
+
+/// The initial keys and the leases they are attached to.
+const KEYS: [(&str, i64); 5] = [
+    ("app/a", 0),
+    ("app/held", 7),
+    ("app0", 0),
+    ("m/x", 0),
+    ("z/held", 8),
+];
+
+/// A client that authenticates with a token, with a certificate, or not at all.
+pub struct Caller {
+    pub name: &'static str,
+    pub channel: Channel,
+    pub token: Option<String>,
+}
+
+impl Caller {
+    pub async fn call(&self, method: Method, message: Vec<u8>) -> Result<Vec<u8>, Status> {
+        call(&self.channel, method, self.token.as_deref(), message).await
+    }
+}
+
+pub struct World {
+    _dir: TempDir,
+    pub server: Server,
+    pub channel: Channel,
+    pub callers: Vec<Caller>,
+}
+
+impl World {
+    /// Starts a server with users, keys and leases, and enables authentication. Callers with a certificate use TLS.
+    pub async fn new() -> World {
+        let dir = TempDir::new("auth");
+        let authority = Authority::new("ours");
+        let own = files(dir.path(), "server", &authority, &authority);
+        let mut server = Server::prepare(dir.path(), &["--bcrypt-cost=4"]);
+        let secure = format!("https://127.0.0.1:{}", free_port());
+        for flag in [
+            format!("--listen-client-urls={},{secure}", server.client_url()),
+            format!("--cert-file={}", own.cert),
+            format!("--key-file={}", own.key),
+            format!("--trusted-ca-file={}", own.trusted_ca),
+            "--client-cert-auth".into(),
+        ] {
+            server.add_flag(flag);
+        }
+        server.restart();
+        let channel = server.channel();
+        let plain = |name, token: Option<&str>| Caller {
+            name,
+            channel: channel.clone(),
+            token: token.map(str::to_string),
+        };
+        let mut world = World {
+            callers: vec![
+                plain("nobody", None),
+                plain("forged", Some("abcdefghijklmnop.1")),
+            ],
+            _dir: dir,
+            server,
+            channel,
+        };
+        for (name, grant) in USERS {
+            world.add_user(name, grant).await;
+        }
+        for id in [7, 8] {
+            let grant = LeaseGrantRequest { id, ttl: 6000 };
+            world.ask(Method::LeaseGrant, grant).await;
+        }
+        world.put_back().await;
+        world.ask(Method::AuthEnable, AuthEnableRequest {}).await;
+        for (name, _) in USERS {
+            let token = Some(world.login(name).await);
+            let channel = world.channel.clone();
+            let caller = Caller {
+                name,
+                channel,
+                token,
+            };
+            world.callers.push(caller);
+        }
+        for (name, common_name) in [("certificate", "owner"), ("stranger", "nosuch")] {
+            let files = files(world._dir.path(), common_name, &authority, &authority);
+            world.callers.push(Caller {
+                name,
+                channel: secure_channel(&secure, Dialer::new(files)),
+                token: None,
+            });
+        }
+        world.change_password("former").await;
+        world
+    }
+
+    /// Writes all initial keys again.
+    pub async fn put_back(&self) {
+        for (key, lease) in KEYS {
+            self.ask(Method::Put, put(key, lease, false)).await;
+        }
+    }
+
+    async fn add_user(&self, name: &str, grant: Option<Grant>) {
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        self.ask(Method::UserAdd, user).await;
+        if name == "roleless" {
+            return;
+        }
+        self.ask(Method::RoleAdd, AuthRoleAddRequest { name: name.into() })
+            .await;
+        if let Some((kind, key, end)) = grant {
+            self.ask(Method::RoleGrantPermission, allow(name, kind, key, end))
+                .await;
+        }
+        let grant = AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: name.into(),
+        };
+        self.ask(Method::UserGrantRole, grant).await;
+    }
+
+    pub async fn change_password(&self, name: &str) {
+        let password = AuthUserChangePasswordRequest {
+            name: name.into(),
+            password: "new".into(),
+            ..Default::default()
+        };
+        self.ask(Method::UserChangePassword, password).await;
+    }
+
+    pub async fn login(&self, name: &str) -> String {
+        let answer = self.ask(Method::Authenticate, login(name, PASSWORD)).await;
+        AuthenticateResponse::decode(&answer[..])
+            .expect("a response")
+            .token
+    }
+
+    pub fn caller(&self, name: &str) -> Option<&Caller> {
+        self.callers.iter().find(|caller| caller.name == name)
+    }
+
+    fn token(&self, name: &str) -> Option<&str> {
+        self.caller(name)?.token.as_deref()
+    }
+
+    /// Calls a method that must succeed: as root, or anonymously before root has logged in.
+    pub async fn ask(&self, method: Method, request: impl Message) -> Vec<u8> {
+        let answer = call(
+            &self.channel,
+            method,
+            self.token("root"),
+            request.encode_to_vec(),
+        );
+        answer
+            .await
+            .unwrap_or_else(|status| panic!("{}: {status}", method.path()))
+    }
+}
+
+pub fn login(name: &str, password: &str) -> AuthenticateRequest {
+    AuthenticateRequest {
+        name: name.into(),
+        password: password.into(),
+    }
+}
+
+pub fn allow(role: &str, kind: Type, key: &str, end: &str) -> AuthRoleGrantPermissionRequest {
+    AuthRoleGrantPermissionRequest {
+        name: role.into(),
+        perm: Some(Permission {
+            perm_type: kind as i32,
+            key: key.into(),
+            range_end: end.into(),
+        }),
+    }
+}
+
+pub fn range(key: &str, end: &str) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        range_end: end.into(),
+        ..Default::default()
+    }
+}
+
+pub fn put(key: &str, lease: i64, prev_kv: bool) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        lease,
+        prev_kv,
+        ..Default::default()
+    }
+}
+
+pub fn watch(key: &str, end: &str) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: key.into(),
+        range_end: end.into(),
+        ..Default::default()
+    }
+}
+
+pub fn create(request: WatchCreateRequest) -> WatchRequest {
+    WatchRequest {
+        request_union: Some(watch_request::RequestUnion::CreateRequest(request)),
+    }
+}
+
+/// Encodes a result as one character: `.` served, `E` user name is empty, `T` invalid token, `D` permission denied, `!`
+/// any other error.
+pub fn letter(answer: &Result<Vec<u8>, Status>) -> char {
+    let Err(status) = answer else {
+        return '.';
+    };
+    let text = status.message();
+    match () {
+        () if text.contains("user name is empty") => 'E',
+        () if text.contains("invalid auth token") => 'T',
+        () if text.contains("permission denied") => 'D',
+        () => '!',
+    }
+}
+
+#[tokio::test]
+async fn password_change_invalidates_tokens() {
+    let world = World::new().await;
+    let read = range("app/a", "").encode_to_vec();
+    let read =
+        async |token| letter(&call(&world.channel, Method::Range, token, read.clone()).await);
+    let (changed, other) = (world.token("reader"), world.token("owner"));
+    assert_eq!((read(changed).await, read(other).await), ('.', '.'));
+    world.change_password("reader").await;
+    assert_eq!((read(changed).await, read(other).await), ('T', '.'));
+}
+
+/// Opens a watch as this user and returns the responses that follow the `created` response.
+async fn open_watch(world: &World, name: &str) -> tonic::Streaming<Vec<u8>> {
+    let mut grpc = Grpc::new(world.channel.clone());
+    grpc.ready().await.expect("a connection");
+    let create = create(watch("app/", "app0")).encode_to_vec();
+    let mut request = Request::new(stream::iter([create]).chain(stream::pending()));
+    let token = world
+        .token(name)
+        .expect("a user")
+        .parse()
+        .expect("a header value");
+    request.metadata_mut().insert("token", token);
+    let path = PathAndQuery::from_static(Method::Watch.path());
+    let opened = grpc.streaming(request, path, RawCodec).await;
+    let mut responses = opened.expect("a stream").into_inner();
+    let created = next(&mut responses).await.expect("a response");
+    assert!(created.created && !created.canceled, "{created:?}");
+    responses
+}
+
+async fn next(responses: &mut tonic::Streaming<Vec<u8>>) -> Result<WatchResponse, Status> {
+    let next = tokio::time::timeout(Duration::from_secs(20), responses.message());
+    let message = next.await.expect("something in time")?;
+    let message = message.expect("the stream goes on");
+    Ok(WatchResponse::decode(&message[..]).expect("a response"))
+}
+
+#[tokio::test]
+async fn watch_is_cancelled_when_its_permission_is_revoked() {
+    let world = World::new().await;
+    let mut loser = open_watch(&world, "reader").await;
+    let mut other = open_watch(&world, "owner").await;
+    world.ask(Method::Put, put("app/a", 0, false)).await;
+    assert_eq!(next(&mut loser).await.expect("an event").events.len(), 1);
+    let revoke = AuthUserRevokeRoleRequest {
+        name: "reader".into(),
+        role: "reader".into(),
+    };
+    world.ask(Method::UserRevokeRole, revoke).await;
+    world.ask(Method::Put, put("app/b", 0, false)).await;
+    let ended = next(&mut loser).await.expect("an end");
+    assert!(ended.canceled && ended.events.is_empty(), "{ended:?}");
+    let expected = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+    assert_eq!(ended.cancel_reason, expected);
+    for _ in 0..2 {
+        assert_eq!(next(&mut other).await.expect("an event").events.len(), 1);
+    }
+}
+
+/// The client has to authenticate again with the new password.
+#[tokio::test]
+async fn password_change_closes_watch_streams() {
+    let world = World::new().await;
+    let mut stream = open_watch(&world, "owner").await;
+    world.change_password("owner").await;
+    world.ask(Method::Put, put("app/a", 0, false)).await;
+    let ended = next(&mut stream).await.expect_err("the end of the stream");
+    assert_eq!(ended.code(), tonic::Code::Unavailable);
+}
+
+/// The v2 API must not bypass the authentication of the v3 API.
+#[tokio::test]
+async fn v2_member_removal_requires_v3_root() {
+    let world = World::new().await;
+    let ask = |line: &str, caller: Option<&str>, body: &str| {
+        let caller = caller.map(|caller| format!("Authorization: {caller}\r\n"));
+        let request = format!(
+            "{line} HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: {}\r\n{}\r\n{body}",
+            body.len(),
+            caller.unwrap_or_default()
+        );
+        let address = ("127.0.0.1", world.server.client_port());
+        let mut stream = TcpStream::connect(address).expect("a connection");
+        stream.write_all(request.as_bytes()).expect("a request");
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).expect("an answer");
+        let status = answer.split(' ').nth(1).map(str::to_string);
+        status.expect("a status")
+    };
+    let removal = "DELETE /v2/members/1";
+    for (caller, status) in [
+        (None, "401"),
+        (world.token("owner"), "401"),
+        (world.token("forged"), "401"),
+        (world.token("root"), "404"),
+    ] {
+        assert_eq!(ask(removal, caller, ""), status, "{caller:?}");
+    }
+    // A v2 root user cannot remove a member either: any client may have created it before v3 authentication was on.
+    let (root, user) = (world.token("root"), r#"{"user":"root","password":"p"}"#);
+    assert_eq!(ask("PUT /v2/auth/users/root", root, user), "201");
+    assert_eq!(ask("PUT /v2/auth/enable", root, ""), "200");
+    let basic = Some("Basic cm9vdDpw");
+    assert_eq!(ask("GET /v2/auth/users", basic, ""), "200");
+    assert_eq!(ask(removal, basic, ""), "401");
+}
+
+/// Regression test: permission for one key once allowed a watch on all keys after it.
+#[tokio::test]
+async fn permission_for_one_key_allows_no_range_watch() {
+    let world = World::new().await;
+    let single = world.caller("single").expect("a caller");
+    let watch = async |end| {
+        let request = create(watch("app/a", end)).encode_to_vec();
+        letter(&single.call(Method::Watch, request).await)
+    };
+    assert_eq!(watch("").await, '.');
+    for end in ["\0", "app/b", "app/a\0\0"] {
+        assert_eq!(watch(end).await, 'D', "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn passwords_are_never_stored_or_logged() {
+    const SECRETS: [&str; 3] = ["Canary-one-7f3a", "Canary-two-7f3a", "Canary-bad-7f3a"];
+    let mut world = World::new().await;
+    let user = AuthUserAddRequest {
+        name: "canary".into(),
+        password: SECRETS[0].into(),
+        ..Default::default()
+    };
+    world.ask(Method::UserAdd, user).await;
+    world
+        .ask(Method::Authenticate, login("canary", SECRETS[0]))
+        .await;
+    let password = AuthUserChangePasswordRequest {
+        name: "canary".into(),
+        password: SECRETS[1].into(),
+        ..Default::default()
+    };
+    world.ask(Method::UserChangePassword, password).await;
+    let answer = world
+        .ask(Method::Authenticate, login("canary", SECRETS[1]))
+        .await;
+    let token = AuthenticateResponse::decode(&answer[..])
+        .expect("a response")
+        .token;
+    let wrong = login("canary", SECRETS[2]).encode_to_vec();
+    let wrong = call(&world.channel, Method::Authenticate, None, wrong).await;
+    assert_eq!(letter(&wrong), '!');
+    world.server.stop();
+
+    let (letters, _) = token.split_once('.').expect("a simple token");
+    let mut files = files_below(&world.server.data_dir());
+    assert!(!files.is_empty());
+    files.push(world.server.log_path());
+    for file in files {
+        let bytes = std::fs::read(&file).expect("a file");
+        let has = |text: &str| {
+            bytes
+                .windows(text.len())
+                .any(|part| part == text.as_bytes())
+        };
+        for secret in SECRETS {
+            let code = BASE64_STANDARD.encode(secret);
+            assert!(
+                !has(secret) && !has(&code),
+                "{secret} in {}",
+                file.display()
+            );
+        }
+        // Tokens are in the Raft log, but must not be in the server's text log.
+        assert!(file != world.server.log_path() || !has(letters));
+    }
+}
+
+#[tokio::test]
+async fn names_and_passwords_are_limited_in_length_only() {
+    let world = World::new().await;
+    let add = async |name: &str, password: &str| {
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: password.into(),
+            ..Default::default()
+        };
+        let added = call(
+            &world.channel,
+            Method::UserAdd,
+            world.token("root"),
+            user.encode_to_vec(),
+        );
+        added.await.map_err(|status| status.message().to_string())
+    };
+    let log_in = async |name: &str, password: &str| {
+        let request = login(name, password).encode_to_vec();
+        letter(&call(&world.channel, Method::Authenticate, None, request).await)
+    };
+    let good = [
+        ("\u{fc}ml\u{e4}ut \u{1f511}", "\u{fc} \u{1f511}"),
+        ("line\nbreak\u{1b}[31m", "\n"),
+        ("zero\0", ""),
+        ("../../root", "%s%n'; --"),
+        (&"n".repeat(4096), &"p".repeat(72)),
+    ];
+    for (name, password) in good {
+        add(name, password).await.expect("a user");
+        assert_eq!(log_in(name, password).await, '.', "{name:?}");
+        assert_eq!(log_in(name, &format!("x{password}")).await, '!', "{name:?}");
+    }
+    let bad = [
+        ("", "p", "etcdserver: user name is empty"),
+        (
+            &"n".repeat(4097),
+            "p",
+            "etcdserver: a name has more than 4096 bytes",
+        ),
+        (
+            "long",
+            &"p".repeat(73),
+            "bcrypt: password length exceeds 72 bytes",
+        ),
+        (
+            "longer",
+            &"p".repeat(1 << 20),
+            "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
+        ),
+    ];
+    for (name, password, expected) in bad {
+        assert_eq!(
+            add(name, password).await,
+            Err(expected.to_string()),
+            "{}",
+            name.len()
+        );
+    }
+}
+
+/// `KV_WRONG_LOGINS` sets the number of failed logins; 100,000 take several minutes.
+#[tokio::test]
+async fn failed_logins_do_not_delay_reads() {
+    let world = World::new().await;
+    let attempts = number("KV_WRONG_LOGINS").unwrap_or(1000);
+    let started = AtomicU64::new(0);
+    let channels: Vec<Channel> = (0..64).map(|_| world.server.channel()).collect();
+    let attacks = channels.iter().map(|channel| async {
+        let mut refused = 0;
+        loop {
+            let attempt = started.fetch_add(1, Ordering::Relaxed);
+            if attempt >= attempts {
+                return refused;
+            }
+            let name = ["root", "owner", "nosuch"][attempt as usize % 3];
+            let wrong = login(name, &format!("guess {attempt}")).encode_to_vec();
+            let answer = call(channel, Method::Authenticate, None, wrong).await;
+            assert_eq!(letter(&answer), '!');
+            refused += 1;
+        }
+    });
+    let owner = world.caller("owner").expect("a caller");
+    let read = range("app/a", "").encode_to_vec();
+    let others = async {
+        let mut reads = Vec::new();
+        while started.load(Ordering::Relaxed) < attempts {
+            let start = Instant::now();
+            assert_eq!(letter(&owner.call(Method::Range, read.clone()).await), '.');
+            reads.push(start.elapsed());
+        }
+        reads
+    };
+    let (refused, reads) = tokio::join!(join_all(attacks), others);
+    let slowest = reads.iter().max().copied().unwrap_or_default();
+    println!("{attempts} wrong logins; the slowest read took {slowest:?}");
+    assert_eq!(refused.into_iter().sum::<u64>(), attempts);
+    // Allow a tenth of the reads to be slow, because a pause of the whole machine can delay single reads.
+    let slow = reads.iter().filter(|took| **took > Duration::from_secs(1));
+    let (slow, all) = (slow.count(), reads.len());
+    assert!(slow <= all / 10, "{slow} of {all} reads were slow");
+    world.login("reader").await;
+}
+
+#[tokio::test]
+async fn jwt_is_rejected_after_password_change_or_user_deletion() {
+    let dir = TempDir::new("auth-signed");
+    let key = dir.path().join("key");
+    std::fs::write(&key, "a secret of some length").expect("a file");
+    let flag = format!(
+        "--auth-token=jwt,sign-method=HS512,priv-key={}",
+        key.display()
+    );
+    let server = Server::start(dir.path(), &["--bcrypt-cost=4", &flag]);
+    let channel = server.channel();
+    let ask = async |method, token: Option<&str>, request: Vec<u8>| {
+        let answer = call(&channel, method, token, request).await;
+        answer.map_err(|status| status.message().to_string())
+    };
+    let log_in = async |name: &str, password: &str| {
+        let answer = ask(
+            Method::Authenticate,
+            None,
+            login(name, password).encode_to_vec(),
+        )
+        .await;
+        AuthenticateResponse::decode(&answer.expect("a token")[..])
+            .expect("a response")
+            .token
+    };
+    for name in ["root", "boss"] {
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        ask(Method::UserAdd, None, user.encode_to_vec())
+            .await
+            .expect("a user");
+        let grant = AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: "root".into(),
+        };
+        ask(Method::UserGrantRole, None, grant.encode_to_vec())
+            .await
+            .expect("a role");
+    }
+    ask(Method::AuthEnable, None, Vec::new())
+        .await
+        .expect("users that matter");
+    let (root, boss) = (
+        log_in("root", PASSWORD).await,
+        log_in("boss", PASSWORD).await,
+    );
+    let (read, grant) = (
+        range("k", "").encode_to_vec(),
+        LeaseGrantRequest { id: 0, ttl: 60 }.encode_to_vec(),
+    );
+    let calls = [
+        (Method::Range, &read),
+        (Method::LeaseGrant, &grant),
+        (Method::Status, &Vec::new()),
+        (Method::UserList, &Vec::new()),
+    ];
+    for (method, request) in calls {
+        ask(method, Some(&boss), request.clone())
+            .await
+            .expect("an answer");
+    }
+    let password = AuthUserChangePasswordRequest {
+        name: "boss".into(),
+        password: "new".into(),
+        ..Default::default()
+    };
+    ask(
+        Method::UserChangePassword,
+        Some(&root),
+        password.encode_to_vec(),
+    )
+    .await
+    .expect("a password");
+    for (method, request) in calls {
+        let refused = ask(method, Some(&boss), request.clone()).await;
+        assert_eq!(
+            refused,
+            Err("etcdserver: revision of auth store is old".into()),
+            "{}",
+            method.path()
+        );
+    }
+    let boss = log_in("boss", "new").await;
+    let delete = AuthUserDeleteRequest {
+        name: "boss".into(),
+    }
+    .encode_to_vec();
+    ask(Method::UserDelete, Some(&root), delete)
+        .await
+        .expect("a removal");
+    for (method, request) in calls {
+        let refused = ask(method, Some(&boss), request.clone()).await;
+        let expected = match method {
+            Method::Range => "etcdserver: revision of auth store is old",
+            _ => "etcdserver: user name not found",
+        };
+        assert_eq!(refused, Err(expected.into()), "{}", method.path());
+    }
+}

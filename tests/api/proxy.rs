@@ -1,0 +1,786 @@
+//! Clients of the gRPC proxy see the same behaviour as clients of a member, also when the member fails.
+
+use std::fs;
+use std::fs::File;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Child;
+use std::process::Command;
+use std::process::Stdio;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::AuthEnableRequest;
+use kv_api::etcdserverpb::AuthRoleAddRequest;
+use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
+use kv_api::etcdserverpb::AuthUserAddRequest;
+use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::AuthUserRevokeRoleRequest;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveRequest;
+use kv_api::etcdserverpb::LeaseKeepAliveResponse;
+use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
+use kv_api::etcdserverpb::MemberListRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_client::Client;
+use kv_client::Config;
+use kv_client::Endpoint;
+use kv_client::Output;
+use kv_client::Watcher;
+use kv_net::Dialer;
+use kv_net::tls::Options;
+
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::ask_until;
+use crate::harness::binary;
+use crate::harness::eventually;
+use crate::harness::eventually_within;
+use crate::harness::free_port;
+
+/// A timeout long enough for a slow machine. A passing test never waits this long.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Placeholder for the proxy's own address in its arguments.
+const OWN_ADDRESS: &str = "ITSELF";
+
+/// The log line that follows the readiness notification to systemd.
+const NOTIFIED: &str = "successfully notified init daemon";
+
+/// A proxy process, killed on drop.
+pub struct Proxy {
+    pub address: String,
+    log: PathBuf,
+    child: Child,
+}
+
+impl Proxy {
+    /// Starts `kv proxy` with these arguments, and waits until its log contains `ready`.
+    pub fn start(dir: &Path, words: &[&str], ready: &str) -> Proxy {
+        let address = format!("127.0.0.1:{}", free_port());
+        let log = dir.join(format!("proxy-{address}.log"));
+        let file = File::create(&log).expect("a log file");
+        let words = words.iter().map(|word| word.replace(OWN_ADDRESS, &address));
+        let child = Command::new(binary())
+            .arg("proxy")
+            .args(words)
+            .args(["--listen-addr", &address])
+            .stdin(Stdio::null())
+            .stdout(file.try_clone().expect("a second handle"))
+            .stderr(file)
+            .spawn()
+            .expect("the proxy starts");
+        let proxy = Proxy {
+            address,
+            log,
+            child,
+        };
+        ask_until(|| proxy.log(), |log| log.contains(ready));
+        proxy
+    }
+
+    fn before(server: &Server, dir: &Path, words: &[&str]) -> Proxy {
+        Proxy::in_front_of([server], dir, words)
+    }
+
+    pub fn in_front_of<'a>(
+        servers: impl IntoIterator<Item = &'a Server>,
+        dir: &Path,
+        words: &[&str],
+    ) -> Proxy {
+        let urls: Vec<String> = servers.into_iter().map(Server::client_url).collect();
+        let endpoints = format!("--endpoints={}", urls.join(","));
+        Proxy::start(dir, &[&[&*endpoints], words].concat(), NOTIFIED)
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn port(&self) -> u16 {
+        let port = self.address.rsplit(':').next();
+        port.expect("a port").parse().expect("a number")
+    }
+
+    pub async fn client(&self) -> Client {
+        connect(&self.address).await
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.child.kill().expect("a process to kill");
+        self.child.wait().expect("a process to reap");
+    }
+}
+
+pub async fn connect(address: &str) -> Client {
+    let config = Config {
+        dial_timeout: TIMEOUT,
+        request_timeout: Some(TIMEOUT),
+        ..Config::new([address])
+    };
+    Client::connect(config).await.expect("a client")
+}
+
+pub async fn put(client: &Client, key: &str) -> i64 {
+    let request = PutRequest {
+        key: key.into(),
+        value: key.into(),
+        ..Default::default()
+    };
+    let response = client.kv().put(request).await.expect("a put");
+    response.header.expect("a header").revision
+}
+
+/// Watches the prefix `a` from `start_revision`, or from now if that is 0.
+pub async fn watch(client: &Client, start_revision: i64) -> Watcher {
+    let request = WatchCreateRequest {
+        key: b"a".to_vec(),
+        range_end: b"b".to_vec(),
+        start_revision,
+        ..Default::default()
+    };
+    client.watch().create(request).await.expect("a watch")
+}
+
+/// Returns the revisions of at least `count` next events.
+pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
+    let mut seen = Vec::new();
+    while seen.len() < count {
+        let response = tokio::time::timeout(TIMEOUT, watcher.next()).await;
+        let response = response.unwrap_or_else(|_| panic!("no more after {seen:?}"));
+        let response = response.expect("an open watch").expect("no error");
+        assert!(!response.canceled, "{response:?} after {seen:?}");
+        let events = response.events.into_iter().filter_map(|event| event.kv);
+        seen.extend(events.map(|kv| kv.mod_revision));
+    }
+    seen
+}
+
+/// Returns the value of one of a member's metrics.
+pub async fn metric(server: &Server, name: &str) -> f64 {
+    let endpoint = Config::new([server.client_url()]).endpoint(&server.client_url());
+    let text = endpoint.http_get("/metrics", TIMEOUT).await;
+    let text = text.expect("a page").text();
+    let line = text
+        .lines()
+        .find(|line| line.starts_with(&format!("{name} ")));
+    let value = line.and_then(|line| line.rsplit(' ').next());
+    value.expect("a value").parse().expect("a number")
+}
+
+/// Waits until the proxy has received the client's pending requests. The proxy answers MemberList itself, even if the
+/// cluster is down.
+async fn wait_until_received(client: &Client) {
+    // Call twice, because the first call may overtake requests that are about to be sent.
+    for _ in 0..2 {
+        let members = client.cluster().list(MemberListRequest::default()).await;
+        members.expect("members");
+    }
+}
+
+#[tokio::test]
+async fn forwards_unary_and_streaming_calls() {
+    let dir = TempDir::new("proxy-calls");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let client = proxy.client().await;
+    let revision = put(&client, "a").await;
+    let range = RangeRequest {
+        key: b"a".to_vec(),
+        ..Default::default()
+    };
+    let read = client.kv().range(range.clone()).await.expect("a range");
+    assert_eq!(read.kvs[0].mod_revision, revision);
+    let streamed = client.kv().range_stream(range).await.expect("a stream");
+    assert_eq!(streamed.kvs, read.kvs);
+    let status = client.maintenance().status(StatusRequest {}).await;
+    assert_eq!(status.expect("a status").version, "3.7.5");
+    for (format, is_bbolt) in [(None, true), (Some("kv"), false)] {
+        let snapshot = client.maintenance().snapshot(format).await;
+        let (mut snapshot, mut file) = (snapshot.expect("a snapshot"), Vec::new());
+        while let Some(piece) = snapshot.next().await.expect("a whole snapshot") {
+            file.extend(piece.blob);
+        }
+        assert_eq!(kv_storage::engine::is_bbolt(&file), is_bbolt);
+    }
+    let refused = client.kv().put(PutRequest::default()).await;
+    let refused = refused.expect_err("no key").to_string();
+    assert_eq!(refused, "etcdserver: key is not provided");
+    // MemberList returns the proxy's address, so that clients that sync their endpoints keep using the proxy.
+    let request = MemberListRequest::default();
+    let members = client.cluster().list(request).await.expect("members");
+    assert_eq!(members.members[0].client_ur_ls, ["127.0.0.1:23790"]);
+}
+
+#[tokio::test]
+async fn watchers_of_the_same_range_share_one_upstream_watch() {
+    let dir = TempDir::new("proxy-share");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let clients = [proxy.client().await, proxy.client().await];
+    let mut watchers = Vec::new();
+    for number in 0..40 {
+        watchers.push(watch(&clients[number % 2], 0).await);
+    }
+    let mut written = Vec::new();
+    for number in 0..100 {
+        written.push(put(&clients[0], &format!("a{number}")).await);
+    }
+    for watcher in &mut watchers {
+        assert_eq!(revisions(watcher, written.len()).await, written);
+    }
+    // A watcher that starts at an older revision gets the same events.
+    let mut late = watch(&clients[1], written[50]).await;
+    assert_eq!(revisions(&mut late, 50).await, written[50..]);
+    let name = "etcd_debugging_mvcc_watcher_total";
+    eventually("one watch", async || metric(&server, name).await == 1.0).await;
+    drop((watchers, late));
+    eventually("no watch", async || metric(&server, name).await == 0.0).await;
+}
+
+#[tokio::test]
+async fn shared_watch_answers_progress_requests() {
+    let dir = TempDir::new("proxy-progress");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let client = proxy.client().await;
+    let _other = watch(&client, 0).await;
+    let request = WatchCreateRequest {
+        key: b"a".to_vec(),
+        range_end: b"b".to_vec(),
+        ..Default::default()
+    };
+    let stream = client.watch();
+    let mut watcher = stream.create(request).await.expect("a watch");
+    for quiet in [true, false] {
+        let mut revision = 1;
+        if !quiet {
+            put_elsewhere(&client).await;
+            revision = 2;
+        }
+        let asking = eventually_within(TIMEOUT, "a progress notification", async || {
+            stream.request_progress();
+            false
+        });
+        let receiving = async {
+            loop {
+                let response = watcher.next().await.expect("open").expect("no error");
+                assert!(response.events.is_empty());
+                if response.header.expect("a header").revision == revision {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = asking => {}
+            () = receiving => {}
+        }
+    }
+}
+
+/// Watchers with different start revisions run during writes, while the member is killed and restarted. Each watcher
+/// must see every change once, in order.
+#[tokio::test]
+async fn watchers_get_each_event_once_across_member_restarts() {
+    let dir = TempDir::new("proxy-judge");
+    let mut server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let writer = proxy.client().await;
+    let mut written = vec![put(&writer, "a").await];
+    let mut watchers = Vec::new();
+    for round in 0..4 {
+        for from in [0, written[0], written[written.len() / 2]] {
+            let first = match from {
+                0 => written.len(),
+                _ => written.iter().position(|it| *it == from).expect("written"),
+            };
+            watchers.push((first, watch(&proxy.client().await, from).await));
+        }
+        let (acknowledge, acknowledged) = std::sync::mpsc::channel();
+        let crash = tokio::task::spawn_blocking(move || {
+            // Kill the member while writes are in progress.
+            for _ in 0..3 {
+                acknowledged
+                    .recv_timeout(TIMEOUT)
+                    .expect("a successful put");
+            }
+            server.kill();
+            server.restart();
+            server
+        });
+        while !crash.is_finished() {
+            let request = PutRequest {
+                key: format!("a{round}").into(),
+                ..Default::default()
+            };
+            // A failed put may still have been applied, so the expected revisions are read from the history.
+            if writer.kv().put(request).await.is_ok() {
+                let _ = acknowledge.send(());
+            }
+            put_elsewhere(&writer).await;
+        }
+        server = crash.await.expect("a server again");
+        written = history(&server, written[0]).await;
+    }
+    written.push(put(&writer, "a").await);
+    assert!(written.len() > 10);
+    for (number, (first, watcher)) in watchers.iter_mut().enumerate() {
+        let seen = revisions(watcher, written.len() - *first).await;
+        assert_eq!(seen, written[*first..], "watcher {number}");
+    }
+}
+
+/// Advances the revision without changing the watched range.
+async fn put_elsewhere(client: &Client) {
+    let request = PutRequest {
+        key: b"elsewhere".to_vec(),
+        ..Default::default()
+    };
+    let _ = client.kv().put(request).await;
+}
+
+/// Returns the revisions of all changes since `from`, read directly from the member.
+async fn history(server: &Server, from: i64) -> Vec<i64> {
+    let client = connect(&server.client_url()).await;
+    let last = put(&client, "a").await;
+    let mut watcher = watch(&client, from).await;
+    let mut seen = Vec::new();
+    while seen.last() != Some(&last) {
+        seen.extend(revisions(&mut watcher, 1).await);
+    }
+    seen
+}
+
+#[tokio::test]
+async fn compacted_watch_is_cancelled_with_the_compact_revision() {
+    let dir = TempDir::new("proxy-compact");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let client = proxy.client().await;
+    let first = put(&client, "a").await;
+    let revision = put(&client, "a").await;
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    client.kv().compact(request).await.expect("a compaction");
+    let mut watcher = watch(&client, first).await;
+    let response = watcher.next().await.expect("the end").expect("no error");
+    assert!(response.canceled);
+    assert_eq!(response.compact_revision, revision);
+}
+
+#[tokio::test]
+async fn pending_lease_renewals_survive_a_member_restart() {
+    let dir = TempDir::new("proxy-lease");
+    let mut server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let client = proxy.client().await;
+    let mut leases = Vec::new();
+    for _ in 0..20 {
+        let grant = LeaseGrantRequest { ttl: 60, id: 0 };
+        let id = client.lease().grant(grant).await.expect("a lease").id;
+        let mut renewing = KeepAliveStream::open(&client);
+        assert_eq!(renewing.renew(id).await, Ok(60));
+        leases.push((id, renewing));
+    }
+    // The member receives one more renewal per lease, and is killed before it responds.
+    server.signal("-STOP");
+    let renewals = leases
+        .into_iter()
+        .map(|(id, mut renewing)| tokio::spawn(async move { renewing.renew(id).await }));
+    let renewals: Vec<_> = renewals.collect();
+    wait_until_received(&client).await;
+    server = tokio::task::spawn_blocking(move || {
+        server.kill();
+        server.restart();
+        server
+    })
+    .await
+    .expect("a server again");
+    for renewal in renewals {
+        assert_eq!(renewal.await.expect("no panic"), Ok(60));
+    }
+    let renewed = metric(&server, "etcd_debugging_lease_renewed_total").await;
+    assert!(renewed >= 20.0, "{renewed} since the start");
+}
+
+#[tokio::test]
+async fn clients_see_only_their_namespace() {
+    let dir = TempDir::new("proxy-namespace");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &["--namespace", "app/"]);
+    let (inside, outside) = (proxy.client().await, connect(&server.client_url()).await);
+    let mut watchers = [watch(&inside, 0).await, watch(&inside, 0).await];
+    put(&outside, "a-outside").await;
+    let grant = LeaseGrantRequest { ttl: 60, id: 0 };
+    let lease = inside.lease().grant(grant).await.expect("a lease").id;
+    let request = PutRequest {
+        key: b"a".to_vec(),
+        lease,
+        ..Default::default()
+    };
+    inside.kv().put(request.clone()).await.expect("a put");
+    let other = PutRequest {
+        key: b"of the same lease".to_vec(),
+        ..request
+    };
+    outside.kv().put(other).await.expect("a put");
+    for watcher in &mut watchers {
+        let response = watcher.next().await.expect("open").expect("no error");
+        assert_eq!(response.events[0].kv.as_ref().expect("a pair").key, "a");
+    }
+    let request = LeaseTimeToLiveRequest {
+        id: lease,
+        keys: true,
+    };
+    let keys = inside
+        .lease()
+        .time_to_live(request)
+        .await
+        .expect("a lease")
+        .keys;
+    assert_eq!(keys, [b"a".to_vec()]);
+    let everything = DeleteRangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        prev_kv: true,
+    };
+    let deleted = inside
+        .kv()
+        .delete(everything.clone())
+        .await
+        .expect("a delete");
+    assert_eq!(deleted.prev_kvs[0].key, "a");
+    let rest = outside.kv().delete(everything).await.expect("a delete");
+    assert_eq!(rest.prev_kvs[0].key, "a-outside");
+}
+
+fn range(serializable: bool) -> RangeRequest {
+    RangeRequest {
+        key: b"a".to_vec(),
+        serializable,
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn proxies_register_and_deregister_in_the_member_list() {
+    let dir = TempDir::new("proxy-registry");
+    let server = Server::start(dir.path(), &[]);
+    let start = |name: &str| {
+        let words = [
+            "--resolver-prefix=proxies",
+            // The TTL is longer than the wait below, so an expiry cannot hide a missing deregistration.
+            "--resolver-ttl=600",
+            "--advertise-client-url",
+            name,
+        ];
+        Proxy::before(&server, dir.path(), &words)
+    };
+    let (one, two) = (start("one:1"), start("two:2"));
+    let client = one.client().await;
+    let known = async || {
+        let members = client.cluster().list(MemberListRequest::default()).await;
+        let members = members.expect("members").members.into_iter();
+        members
+            .flat_map(|member| member.client_ur_ls)
+            .collect::<Vec<_>>()
+    };
+    eventually("both", async || known().await == ["one:1", "two:2"]).await;
+    let ended = Command::new("kill")
+        .arg(two.child.id().to_string())
+        .status();
+    assert!(ended.expect("kill runs").success());
+    eventually("one alone", async || known().await == ["one:1"]).await;
+}
+
+#[tokio::test]
+async fn serves_health_and_metrics_of_cluster_and_proxy() {
+    let dir = TempDir::new("proxy-pages");
+    let mut server = Server::start(dir.path(), &[]);
+    let address = format!("127.0.0.1:{}", free_port());
+    let proxy = Proxy::before(
+        &server,
+        dir.path(),
+        &["--metrics-addr", &format!("http://{address}")],
+    );
+    let page = async |address: &str, path: &str| {
+        let endpoint: Endpoint = Config::new([address]).endpoint(address);
+        let page = endpoint.http_get(path, TIMEOUT).await;
+        page.expect("a page").text()
+    };
+    for address in [&proxy.address, &address] {
+        eventually("a healthy cluster", async || {
+            page(address, "/health").await == r#"{"health":"true","reason":""}"#
+        })
+        .await;
+        let members = page(address, "/metrics").await;
+        assert!(members.contains("\netcd_server_has_leader 1\n"));
+        let own = page(address, "/proxy/metrics").await;
+        assert!(own.contains("\netcd_grpc_proxy_watchers_coalescing_total 0\n"));
+        assert!(!own.contains("etcd_server_"));
+    }
+    // The metrics address serves no API calls.
+    assert_eq!(read_in_json(&address).await.status(), 405);
+    let client = connect(&address).await;
+    let keys = client.kv();
+    let put = keys.put(PutRequest::default());
+    assert!(
+        put.await
+            .is_err_and(|error| !error.to_string().contains("key is not provided"))
+    );
+    let answer = read_in_json(&proxy.address).await;
+    let answer = http_body_util::BodyExt::collect(answer.into_body()).await;
+    let answer = answer.expect("a body").to_bytes();
+    assert!(
+        answer.starts_with(br#"{"header":{"cluster_id":"#),
+        "{answer:?}"
+    );
+    server.kill();
+    let health = page(&address, "/health").await;
+    assert!(
+        health.starts_with(r#"{"health":"false","reason":"GET ERROR:"#),
+        "{health}"
+    );
+}
+
+/// Reads the key `a` through the JSON gateway.
+pub async fn read_in_json(address: &str) -> http::Response<hyper::body::Incoming> {
+    let question = http_body_util::Full::<bytes::Bytes>::from(r#"{"key":"YQ=="}"#);
+    let request = http::Request::post("/v3/kv/range").body(question);
+    let endpoint = Config::new([address]).endpoint(address);
+    let answer = endpoint.forward(request.expect("a request"));
+    let answer = tokio::time::timeout(TIMEOUT, answer).await;
+    answer.expect("in time").expect("an answer")
+}
+
+#[tokio::test]
+async fn proxy_health_check_works_with_and_without_tls() {
+    let dir = TempDir::new("proxy-health");
+    let server = Server::start(dir.path(), &[]);
+    let data = format!("--data-dir={}", dir.path().display());
+    let name = format!("--advertise-client-url={OWN_ADDRESS}");
+    for words in [&[&*name][..], &[&*name, "--auto-tls", &*data]] {
+        let proxy = Proxy::before(&server, dir.path(), words);
+        let config = Config {
+            tls: words.len() > 1,
+            dialer: Dialer::new(Options {
+                skip_verify: true,
+                ..Options::default()
+            }),
+            ..Config::new([&*proxy.address])
+        };
+        let endpoint = config.endpoint(&proxy.address);
+        eventually(&format!("a healthy proxy with {words:?}"), async || {
+            let page = endpoint.http_get("/proxy/health", TIMEOUT).await;
+            page.expect("a page").text() == r#"{"health":"true","reason":""}"#
+        })
+        .await;
+    }
+    let key = fs::read_to_string(dir.path().join("fixtures/proxy/key.pem")).expect("a key");
+    assert!(key.starts_with("-----BEGIN EC PRIVATE KEY-----"));
+}
+
+#[tokio::test]
+async fn tcp_gateway_forwards_to_a_reachable_endpoint() {
+    let dir = TempDir::new("proxy-gateway");
+    let server = Server::start(dir.path(), &[]);
+    let closed_port = format!("127.0.0.1:{}", free_port());
+    let endpoints = format!("{closed_port},{}", server.client_url());
+    let words = ["gateway", "--endpoints", &endpoints];
+    let gateway = Proxy::start(dir.path(), &words, NOTIFIED);
+    for _ in 0..3 {
+        put(&gateway.client().await, "a").await;
+    }
+}
+
+const PASSWORD: &str = "secret";
+
+/// Starts a server with authentication enabled, whose user `reader` may read the prefix `a`. Also returns a client for
+/// `root`.
+async fn start_with_auth(dir: &Path, flags: &[&str]) -> (Server, Client) {
+    let server = Server::start(dir, &[&["--bcrypt-cost=4"], flags].concat());
+    let client = connect(&server.client_url()).await;
+    let auth = client.auth();
+    for name in ["root", "reader"] {
+        let user = AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        auth.user_add(user).await.expect("a user");
+        let role = AuthRoleAddRequest { name: name.into() };
+        auth.role_add(role).await.expect("a role");
+        let grant = AuthUserGrantRoleRequest {
+            user: name.into(),
+            role: name.into(),
+        };
+        auth.user_grant_role(grant).await.expect("a grant");
+    }
+    let grant = AuthRoleGrantPermissionRequest {
+        name: "reader".into(),
+        perm: Some(Permission {
+            perm_type: permission::Type::Read as i32,
+            key: b"a".to_vec(),
+            range_end: b"b".to_vec(),
+        }),
+    };
+    auth.role_grant_permission(grant).await.expect("a grant");
+    auth.enable(AuthEnableRequest {}).await.expect("it is on");
+    let root = login(&client, "root").await;
+    (server, root)
+}
+
+async fn login(client: &Client, name: &str) -> Client {
+    let login = AuthenticateRequest {
+        name: name.into(),
+        password: PASSWORD.into(),
+    };
+    let token = client.auth().authenticate(login).await.expect("a token");
+    client.with_token(Some(token.token.parse().expect("text")))
+}
+
+#[tokio::test]
+async fn revoked_permission_ends_reads_and_shared_watches() {
+    let dir = TempDir::new("proxy-rights");
+    let (server, root) = start_with_auth(dir.path(), &[]).await;
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    put(&root, "a").await;
+    let reader = login(&proxy.client().await, "reader").await;
+    let mut watchers = [watch(&reader, 0).await, watch(&reader, 0).await];
+    for _ in 0..10 {
+        let found = reader.kv().range(range(true)).await.expect("a range");
+        assert_eq!(found.count, 1);
+    }
+    let written = put(&root, "a").await;
+    for watcher in &mut watchers {
+        assert_eq!(revisions(watcher, 1).await, [written]);
+    }
+    let revoke = AuthUserRevokeRoleRequest {
+        name: "reader".into(),
+        role: "reader".into(),
+    };
+    root.auth().user_revoke_role(revoke).await.expect("revoked");
+    for serializable in [true, false] {
+        let refused = reader.kv().range(range(serializable)).await;
+        assert!(refused.is_err_and(|error| error.is(ApiError::PermissionDenied)));
+    }
+    put(&root, "a").await;
+    for watcher in &mut watchers {
+        let ended = tokio::time::timeout(TIMEOUT, watcher.next()).await;
+        let ended = ended.expect("in time").expect("an end").expect("no error");
+        assert!(ended.canceled && ended.events.is_empty(), "{ended:?}");
+        assert!(ended.cancel_reason.ends_with("permission denied"));
+    }
+}
+
+/// One keep-alive stream, on which the test sends renewals one at a time.
+struct KeepAliveStream {
+    asks: tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>,
+    answers: futures_util::stream::BoxStream<'static, kv_client::Result<LeaseKeepAliveResponse>>,
+}
+
+impl KeepAliveStream {
+    fn open(client: &Client) -> KeepAliveStream {
+        let (asks, requests) = tokio::sync::mpsc::channel(1);
+        let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
+        KeepAliveStream {
+            asks,
+            answers: client.lease().renewals(requests),
+        }
+    }
+
+    async fn renew(&mut self, id: i64) -> kv_client::Result<i64> {
+        let ask = LeaseKeepAliveRequest { id };
+        self.asks.send(ask).await.expect("an open stream");
+        let answer = tokio::time::timeout(TIMEOUT, self.answers.next()).await;
+        let answer = answer.expect("in time").expect("an answer");
+        answer.map(|answer| answer.ttl)
+    }
+}
+
+#[tokio::test]
+async fn expired_token_cannot_renew_on_a_new_stream() {
+    let dir = TempDir::new("proxy-token");
+    let (server, root) = start_with_auth(dir.path(), &["--auth-token-ttl=5"]).await;
+    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
+    root.lease().grant(grant).await.expect("a lease");
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let reader = login(&proxy.client().await, "reader").await;
+    let mut early = KeepAliveStream::open(&reader);
+    assert_eq!(early.renew(7).await, Ok(60));
+    // The second renewal opens the proxy's shared stream, which is the last use of the token.
+    assert_eq!(early.renew(7).await, Ok(60));
+    // Polling the token would extend it. So wait for a lease that has the same TTL and starts later.
+    let root = login(&connect(&server.client_url()).await, "root").await;
+    let control = LeaseGrantRequest { ttl: 5, id: 8 };
+    root.lease().grant(control).await.expect("a lease");
+    eventually("the control lease expires", async || {
+        // As on a member, an open stream outlives its token.
+        assert_eq!(early.renew(7).await, Ok(60));
+        metric(&server, "etcd_debugging_server_lease_expired_total").await >= 1.0
+    })
+    .await;
+    let refused = reader.kv().range(range(false)).await;
+    assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
+    let refused = KeepAliveStream::open(&reader).renew(7).await;
+    assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
+    assert_eq!(early.renew(7).await, Ok(60));
+}
+
+#[tokio::test]
+async fn slow_watcher_blocks_no_other_and_misses_no_event() {
+    let dir = TempDir::new("proxy-slow");
+    let server = Server::start(dir.path(), &[]);
+    let proxy = Proxy::before(&server, dir.path(), &[]);
+    let writer = proxy.client().await;
+    let (slow, quick) = (proxy.client().await, proxy.client().await);
+    let request = WatchCreateRequest {
+        key: b"a".to_vec(),
+        ..Default::default()
+    };
+    // The slow client buffers only one response.
+    let (output, mut unread) = Output::new(1, 1 << 20);
+    let slow = slow.watch();
+    slow.feed(request, output).expect("a watch");
+    let created = unread.recv().await.expect("open").expect("no error");
+    assert!(created.created);
+    let mut quick = watch(&quick, 0).await;
+    let mut written = Vec::new();
+    // Write more than can be in flight to a client, plus several times the history that the proxy keeps per range.
+    for _ in 0..200 {
+        let request = PutRequest {
+            key: b"a".to_vec(),
+            value: vec![7; 64 << 10],
+            ..Default::default()
+        };
+        let answer = writer.kv().put(request).await.expect("a put");
+        let revision = answer.header.expect("a header").revision;
+        assert_eq!(revisions(&mut quick, 1).await, [revision]);
+        written.push(revision);
+    }
+    let mut seen = Vec::new();
+    while seen.len() < written.len() {
+        let response = tokio::time::timeout(TIMEOUT, unread.recv()).await;
+        let response = response.expect("in time").expect("open").expect("no error");
+        let events = response.events.into_iter().filter_map(|event| event.kv);
+        seen.extend(events.map(|kv| kv.mod_revision));
+    }
+    assert_eq!(seen, written);
+}

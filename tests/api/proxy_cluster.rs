@@ -1,0 +1,199 @@
+//! Three members behind a proxy. If one member fails, the proxy's clients notice only higher latency.
+
+use std::time::Duration;
+
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::MoveLeaderRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_client::Client;
+
+use crate::api::proxy::Proxy;
+use crate::api::proxy::TIMEOUT;
+use crate::api::proxy::connect;
+use crate::api::proxy::metric;
+use crate::api::proxy::put;
+use crate::api::proxy::read_in_json;
+use crate::api::proxy::revisions;
+use crate::api::proxy::watch;
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::eventually;
+use crate::harness::eventually_within;
+
+/// Returns the index of the leader.
+pub async fn leader(servers: &[Server]) -> usize {
+    eventually("a leader", async || {
+        for (at, server) in servers.iter().enumerate() {
+            let client = connect(&server.client_url()).await;
+            let status = client.maintenance().status(StatusRequest {}).await;
+            let status = status.expect("a status");
+            let id = status.header.expect("a header").member_id;
+            if status.leader == id {
+                return Some(at);
+            }
+        }
+        None
+    })
+    .await
+}
+
+async fn calls(server: &Server, method: &str) -> f64 {
+    let labels =
+        format!(r#"grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#);
+    metric(server, &format!("grpc_server_started_total{{{labels}}}")).await
+}
+
+#[tokio::test]
+async fn writes_go_to_the_leader_and_reads_to_all_nearby_members() {
+    let dir = TempDir::new("proxy-leader");
+    let servers = Server::start_cluster(dir.path(), 3, &[]);
+    let proxy = Proxy::in_front_of(&servers, dir.path(), &[]);
+    let client = proxy.client().await;
+    for round in 0..2 {
+        // Retry, because the proxy may not know the leader yet.
+        eventually("twenty changes at the leader", async || {
+            let leads = leader(&servers).await;
+            let others = async || {
+                let mut sum = 0.0;
+                for server in servers
+                    .iter()
+                    .filter(|it| !std::ptr::eq(*it, &servers[leads]))
+                {
+                    sum += calls(server, "Put").await;
+                }
+                sum
+            };
+            let before = others().await;
+            for _ in 0..20 {
+                put(&client, "a").await;
+            }
+            others().await == before
+        })
+        .await;
+        if round == 0 {
+            eventually("another leader", async || {
+                let leads = leader(&servers).await;
+                let next = connect(&servers[(leads + 1) % 3].client_url()).await;
+                let next = next.maintenance().status(StatusRequest {}).await;
+                let header = next.expect("a status").header.expect("a header");
+                let current = connect(&servers[leads].client_url()).await;
+                let request = MoveLeaderRequest {
+                    target_id: header.member_id,
+                };
+                let moved = current.maintenance().move_leader(request).await;
+                moved.is_ok()
+            })
+            .await;
+        }
+    }
+    eventually("reads at every member", async || {
+        read(&client).await;
+        let mut all = servers.iter();
+        let mut asked = true;
+        while let (true, Some(server)) = (asked, all.next()) {
+            asked = calls(server, "Range").await > 0.0;
+        }
+        asked
+    })
+    .await;
+}
+
+async fn read(client: &Client) -> i64 {
+    let request = RangeRequest {
+        key: b"a".to_vec(),
+        ..Default::default()
+    };
+    let answer = client.kv().range(request).await.expect("a range");
+    answer.kvs.first().map_or(0, |kv| kv.mod_revision)
+}
+
+/// How the leader fails.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    Killed,
+    /// Stopped with SIGSTOP: its connections stay open, but it does not respond.
+    Paused,
+}
+
+/// The leader fails while there are readers, a writer, watchers and a lease. Only a write in flight may get an error,
+/// and no client waits for the old leader to return.
+#[tokio::test]
+async fn leader_failure_causes_only_a_short_delay() {
+    let dir = TempDir::new("proxy-failover");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let proxy = Proxy::in_front_of(&servers, dir.path(), &[]);
+    let client = proxy.client().await;
+    let first = put(&client, "a").await;
+    let mut watchers = Vec::new();
+    for _ in 0..6 {
+        watchers.push(watch(&proxy.client().await, first).await);
+    }
+    let grant = LeaseGrantRequest { ttl: 20, id: 7 };
+    client.lease().grant(grant).await.expect("a lease");
+    let mut renewals = client.lease().keep_alive(7);
+    for fault in [Fault::Killed, Fault::Paused] {
+        let lost = leader(&servers).await;
+        let reader = tokio::spawn({
+            let client = proxy.client().await;
+            async move {
+                let mut last = 0;
+                loop {
+                    let seen = read(&client).await;
+                    assert!(seen >= last, "{seen} after {last}");
+                    last = seen;
+                }
+            }
+        });
+        match fault {
+            Fault::Killed => servers[lost].kill(),
+            Fault::Paused => servers[lost].signal("-STOP"),
+        }
+        // The following checks must all pass while the old leader is still down.
+        eventually_within(TIMEOUT, "a change without the old leader", async || {
+            let request = PutRequest {
+                key: b"a".to_vec(),
+                ..Default::default()
+            };
+            let client = client.with_timeout(Some(Duration::from_secs(2)));
+            client.kv().put(request).await.is_ok()
+        })
+        .await;
+        let written = put(&client, "a").await;
+        assert_eq!(read(&client).await, written);
+        for _ in 0..9 {
+            assert_eq!(read_in_json(&proxy.address).await.status(), 200);
+        }
+        for watcher in &mut watchers {
+            while revisions(watcher, 1).await != [written] {}
+        }
+        let renewed = tokio::time::timeout(TIMEOUT, renewals.next()).await;
+        assert_eq!(renewed.expect("in time").expect("a lease").id, 7);
+        assert!(!reader.is_finished(), "{:?} after {fault:?}", reader.await);
+        reader.abort();
+        match fault {
+            Fault::Killed => servers[lost].restart(),
+            Fault::Paused => servers[lost].signal("-CONT"),
+        }
+    }
+}
+
+/// Without a quorum, only a serializable read can succeed.
+#[tokio::test]
+async fn serializable_ordering_also_applies_to_a_namespace() {
+    let dir = TempDir::new("ordering");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    let flags = ["--namespace=/n/", "--experimental-serializable-ordering"];
+    let proxy = Proxy::in_front_of(&servers[..1], dir.path(), &flags);
+    let client = proxy.client().await;
+    put(&client, "a").await;
+    servers[1].kill();
+    let request = RangeRequest {
+        key: b"a".to_vec(),
+        serializable: true,
+        ..Default::default()
+    };
+    let client = client.with_timeout(Some(Duration::from_secs(1)));
+    assert!(client.kv().range(request).await.is_err());
+}

@@ -1,0 +1,649 @@
+//! Tests of `kv doctor` against real clusters that are full, without quorum, misconfigured, slow, overloaded or
+//! unprotected.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::io::Write;
+use std::net::Shutdown;
+use std::net::TcpListener;
+use std::net::TcpStream;
+use std::time::Duration;
+
+use kv_api::etcdserverpb::AlarmRequest;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::HashKvRequest;
+use kv_api::etcdserverpb::HashKvResponse;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_client::Client;
+use kv_client::Config;
+use prost::Message;
+use serde_json::Value;
+
+use crate::api::tls::Authority;
+use crate::api::tls::files;
+use crate::api::tls::named;
+use crate::api::tls::replace;
+use crate::api::tls::secure;
+use crate::cli::first_use::run;
+use crate::cli::first_use::text;
+use crate::cluster::replication::corrupt_files;
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::ask_until;
+use crate::harness::fuse_disk::LossyDisk;
+use crate::harness::initial_cluster;
+use crate::harness::inject_delay;
+use crate::harness::wait_within;
+
+/// A timeout that is long enough for a slow machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A shell prefix that points commands at a cluster.
+struct Target(String);
+
+impl Target {
+    fn of<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Target {
+        let urls: Vec<String> = servers.into_iter().map(Server::client_url).collect();
+        Target(format!("export ETCDCTL_ENDPOINTS={}; ", urls.join(",")))
+    }
+
+    fn sh(&self, line: &str) -> String {
+        text(&run(&format!("{}{line}", self.0), false))
+    }
+
+    /// Returns the names of the conditions that `kv doctor` reports.
+    fn conditions(&self) -> BTreeSet<String> {
+        let output = run(&format!("{}kv doctor -w json", self.0), false);
+        let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+        let findings = report["findings"].as_array().expect("findings").iter();
+        let names = findings.map(|it| it["condition"].as_str().expect("a name").to_string());
+        let names: BTreeSet<String> = names.collect();
+        let is_broken = report.to_string().contains("\"broken\"");
+        assert_eq!(output.status.success(), !is_broken, "{report}");
+        names
+    }
+
+    /// Runs `kv doctor` until it has reported each of these conditions at least once.
+    fn wait_for(&self, wanted: &[&str]) {
+        let mut missing: BTreeSet<&str> = wanted.iter().copied().collect();
+        wait_within(TIMEOUT, "the doctor reports all conditions", || {
+            let last = self.conditions();
+            missing.retain(|name| !last.contains(*name));
+            missing
+                .is_empty()
+                .then_some(())
+                .ok_or_else(|| format!("no {missing:?}, but {last:?}"))
+        });
+    }
+}
+
+async fn client(server: &Server) -> Client {
+    let config = Config {
+        request_timeout: Some(TIMEOUT),
+        ..Config::new([server.client_url()])
+    };
+    Client::connect(config).await.expect("a client")
+}
+
+fn put(key: String) -> PutRequest {
+    PutRequest {
+        key: key.into_bytes(),
+        value: b"x".to_vec(),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn reports_a_nearly_full_and_a_full_store() {
+    let dir = TempDir::new("doctor-full");
+    let server = Server::start(dir.path(), &["--quota-backend-bytes=1000000"]);
+    let target = Target::of([&server]);
+    let alone = BTreeSet::from(["single-member".to_string()]);
+    // Retry, because the doctor would also report a single slow read.
+    ask_until(|| target.conditions(), |seen| *seen == alone);
+    target.sh("for n in 1 2 3 4 5 6 7 8 9; do head -c 95000 /dev/urandom | kv put key$n; done");
+    target.wait_for(&["nearly-full", "never-compacted"]);
+    target.sh(
+        "n=0; while head -c 95000 /dev/urandom | kv put more$n 2>/dev/null; do n=$((n+1)); done",
+    );
+    target.wait_for(&["no-space"]);
+}
+
+#[test]
+fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
+    let dir = TempDir::new("doctor-paste");
+    let flags = [
+        "--quota-backend-bytes=4000000",
+        "--compaction-batch-limit=1",
+        "--compaction-sleep-interval=100ms",
+    ];
+    let server = Server::start(dir.path(), &flags);
+    let mut target = Target::of([&server]);
+    target.0 += "export ETCDCTL_COMMAND_TIMEOUT=300s; ";
+    let put = "head -c 95000 /dev/urandom | kv put key";
+    target.sh(&format!("while {put}; do :; done"));
+    let report = ask_until(|| target.sh("kv doctor"), |it| it.contains("alarm NOSPACE"));
+    let lines = report.lines().map(str::trim);
+    let commands = lines
+        .skip_while(|line| !line.contains("kv compaction"))
+        .take(3);
+    let commands = Vec::from_iter(commands.map(|line| line.trim_start_matches("fix:")));
+    // The commands must also reach the cluster in a shell that does not name it.
+    let shown = target.sh(&format!(
+        "(unset ETCDCTL_ENDPOINTS\n{}); {put}",
+        commands.join("\n")
+    ));
+    assert!(shown.contains("\nOK\n"), "{report}{shown}");
+}
+
+#[test]
+fn reports_unreachable_members_and_lost_quorum() {
+    let dir = TempDir::new("doctor-lost");
+    let quick = ["--heartbeat-interval=50", "--election-timeout=500"];
+    let mut servers = Server::start_cluster(dir.path(), 3, &quick);
+    let target = Target::of(&servers);
+    servers[2].kill();
+    target.wait_for(&["unreachable", "no-redundancy"]);
+    servers[1].kill();
+    target.wait_for(&["no-quorum"]);
+
+    // Without a quorum, these proposals cannot be committed.
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let client = runtime.block_on(client(&servers[0]));
+    for number in 0..2000 {
+        let kv = client.kv();
+        runtime.spawn(async move {
+            loop {
+                let _ = kv.put(put(format!("key{number}"))).await;
+            }
+        });
+    }
+    target.wait_for(&["proposals-wait", "proposals-fail"]);
+    runtime.shutdown_background();
+}
+
+#[test]
+fn damage_is_repaired_without_a_wait_for_the_disk_and_then_reported() {
+    let dir = TempDir::new("doctor-damage");
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
+    servers[2].kill();
+    corrupt_files(&servers[2].data_dir().join("member/wal"));
+    servers[2].restart();
+    assert!(
+        !servers[2].log().contains("mounted"),
+        "{}",
+        servers[2].log()
+    );
+    Target::of(&servers).wait_for(&["damaged"]);
+}
+
+#[test]
+fn reports_a_lost_quorum_although_the_login_fails() {
+    let dir = TempDir::new("doctor-login");
+    let mut servers = Server::start_cluster(dir.path(), 3, &[]);
+    let mut target = Target::of(&servers);
+    let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
+    ask_until(
+        || target.sh(enable),
+        |it| it.contains("Enabled") || it.contains("user name is empty"),
+    );
+    target.0 += "export ETCDCTL_USER=root:secret; ";
+    servers[0].kill();
+    servers[1].kill();
+    let survivor = format!(
+        "continue with {}, which is at revision 1",
+        servers[2].client_url()
+    );
+    ask_until(
+        || target.sh("kv doctor"),
+        |it| it.contains("broken: No quorum") && it.contains(&survivor),
+    );
+}
+
+#[test]
+fn names_the_reason_why_a_running_member_does_not_answer() {
+    let dir = TempDir::new("doctor-waits");
+    let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
+    let target = Target::of(&servers);
+    let reports = |words: &str| ask_until(|| target.sh("kv doctor"), |it| it.contains(words));
+    reports("3 of 3 members answer");
+    servers[2].signal("-STOP");
+    reports("it accepts connections, but does not serve clients");
+    servers[2].kill();
+    std::fs::remove_dir_all(servers[2].data_dir()).expect("a data directory");
+    servers[2].spawn();
+    reports("it runs, but has no usable data");
+
+    // A member of another cluster of two, which has no quorum.
+    servers[2].kill();
+    let other = TempDir::new("doctor-waits-other");
+    let second = Server::prepare_member(other.path(), 1, &["--initial-cluster-token=other"]);
+    let mut foreign = servers.pop().expect("a member");
+    foreign.add_flag(format!(
+        "--data-dir={}",
+        other.path().join("data").display()
+    ));
+    foreign.add_flag("--name=m0".into());
+    foreign.add_flag("--initial-cluster-token=other".into());
+    servers.iter().for_each(|server| server.signal("-STOP"));
+    let mut pair = Server::found(vec![foreign, second]);
+    pair.iter_mut().for_each(Server::kill);
+    pair[0].spawn();
+    servers.iter().for_each(|server| server.signal("-CONT"));
+    reports("its data belongs to another cluster");
+}
+
+#[test]
+fn reports_misconfigured_members() {
+    let dir = TempDir::new("doctor-odd");
+    let mut servers: Vec<Server> = (0..2)
+        .map(|number| {
+            Server::prepare_member(dir.path(), number, &["--strict-reconfig-check=false"])
+        })
+        .collect();
+    let elsewhere = format!("http://127.0.0.2:{}", servers[1].client_port());
+    servers[1].add_flag(format!("--advertise-client-urls={elsewhere}"));
+    let mut servers = Server::found(servers);
+    let target = Target::of(&servers);
+    target.wait_for(&[
+        "even-members",
+        "wrong-address",
+        "local-address",
+        "unguarded",
+    ]);
+
+    let added = target.sh("kv member add later --learner --peer-urls=http://127.0.0.1:1");
+    assert!(added.contains("added as learner"), "{added}");
+    target.wait_for(&["never-started", "learner"]);
+
+    let id = |name: &str| {
+        let line = format!("kv member list | grep ' {name},' | cut -d, -f1");
+        target.sh(&line).trim().to_string()
+    };
+    for name in ["m1", "m0", "m1", "m0", "m1"] {
+        target.sh(&format!("kv move-leader {}", id(name)));
+    }
+    target.wait_for(&["elections"]);
+    servers[1].stop();
+    servers[1].add_flag("--name=m0".into());
+    servers[1].restart();
+    target.wait_for(&["same-name"]);
+
+    let began = target.sh("kv downgrade enable 3.6");
+    assert!(began.contains("Downgrade enable success"), "{began}");
+    target.wait_for(&["downgrade"]);
+}
+
+#[test]
+fn reports_an_overloaded_member() {
+    let dir = TempDir::new("doctor-overrun");
+    let small = vec!["prlimit".into(), "--nofile=2000:2000".into()];
+    let mut server = Server::prepare(dir.path(), &[]).behind(small);
+    server.restart();
+    let target = Target::of([&server]);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let writer = runtime.block_on(client(&server));
+    runtime.block_on(async {
+        for page in 0..100 {
+            let keys = (0..120).map(|key| put(format!("/logs/{page}/{key}")));
+            let success = keys.map(|put| RequestOp {
+                request: Some(Request::RequestPut(put)),
+            });
+            let request = TxnRequest {
+                success: success.collect(),
+                ..Default::default()
+            };
+            writer.kv().txn(request).await.expect("a transaction");
+        }
+    });
+    target.wait_for(&["heavy-prefix"]);
+
+    let unread = runtime.block_on(async {
+        let all = WatchCreateRequest {
+            key: vec![0],
+            range_end: vec![0],
+            ..Default::default()
+        };
+        let reader = client(&server).await;
+        reader.watch().create(all).await.expect("a watch")
+    });
+    let writers = tokio::runtime::Runtime::new().expect("a runtime");
+    keep_writing(&writers, &writer, 64);
+    target.wait_for(&["watchers-behind"]);
+    writers.shutdown_background();
+    drop(unread);
+
+    for _ in 0..64 {
+        let lease = writer.lease();
+        runtime.spawn(async move {
+            let request = LeaseGrantRequest { ttl: 60, id: 0 };
+            while lease.grant(request).await.is_ok() {}
+        });
+    }
+    target.wait_for(&["lease-storm"]);
+    runtime.shutdown_background();
+
+    let address = ("127.0.0.1", server.client_port());
+    let files = format!("/proc/{}/fd", server.pid());
+    let open = std::fs::read_dir(&files).expect("its files").count();
+    // Use over 80% of the file descriptors, but stay below the connection limit: the doctor has to connect too.
+    let idle = (open..1620).map(|_| TcpStream::connect(address).expect("a connection"));
+    let idle: Vec<TcpStream> = idle.collect();
+    target.wait_for(&["few-files"]);
+    drop(idle);
+}
+
+#[test]
+fn reports_a_slow_disk() {
+    let dir = TempDir::new("doctor-slow");
+    let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
+        return println!("left out: no FUSE here");
+    };
+    let mut server = Server::start(disk.path(), &["--backend-batch-interval=100ms"]);
+    let target = Target::of([&server]);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let writer = runtime.block_on(client(&server));
+    disk.slow_down(Duration::from_millis(300));
+    keep_writing(&runtime, &writer, 8);
+    target.wait_for(&["slow-log", "slow-storage"]);
+    runtime.shutdown_background();
+    disk.slow_down(Duration::ZERO);
+    server.kill();
+}
+
+#[test]
+fn reports_a_slow_network_and_a_lagging_member() {
+    let dir = TempDir::new("doctor-far");
+    // The doctor measures lag in log entries, and concurrent writes share one entry. To build up lag, use few writers,
+    // no fsync, and a network that needs half a second per entry.
+    let near = Server::prepare_member(dir.path(), 0, &["--unsafe-no-fsync"]);
+    let near = Server::found(vec![near]).remove(0);
+    let mut far = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
+    far.set_advertised_peer_port(between(far.peer_port(), |bytes| {
+        inject_delay(Duration::from_millis(100 + bytes.len() as u64 / 10));
+    }));
+    far.add_flag(initial_cluster([&near, &far]));
+    let target = Target::of([&near, &far]);
+    target.sh(&format!(
+        "kv member add m1 --learner --peer-urls={}",
+        far.peer_url()
+    ));
+    far.restart();
+    target.wait_for(&["slow-network"]);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let writer = runtime.block_on(client(&near));
+    keep_writing(&runtime, &writer, 2);
+    target.wait_for(&["lagging"]);
+    runtime.shutdown_background();
+}
+
+/// A proxy falsifies the first member's responses: its clock, its version and the hash of its data.
+#[test]
+fn reports_differing_clocks_versions_and_hashes() {
+    let dir = TempDir::new("doctor-time");
+    let servers = Server::start_cluster(dir.path(), 3, &[]);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let answer = runtime.block_on(async {
+        let maintenance = client(&servers[0]).await.maintenance();
+        let request = HashKvRequest { revision: 1 };
+        maintenance.hash_kv(request).await.expect("a hash")
+    });
+    let hash = HashKvResponse {
+        hash: answer.hash,
+        ..Default::default()
+    };
+    let hash = hash.encode_to_vec();
+    let port = between(servers[0].client_port(), move |bytes| {
+        overwrite(bytes, &hash, |after| after[1] ^= 1);
+        overwrite(bytes, b"3.7.", |after| after[..4].copy_from_slice(b"3.6."));
+        let then = jiff::Timestamp::now() - jiff::SignedDuration::from_hours(1);
+        let printer = jiff::fmt::rfc2822::DateTimePrinter::new();
+        let date = printer.timestamp_to_rfc9110_string(&then).expect("a date");
+        let line = format!("Date: {date}");
+        overwrite(bytes, b"Date: ", |after| {
+            if let Some(old) = after.get_mut(..line.len()) {
+                old.copy_from_slice(line.as_bytes());
+            }
+        });
+    });
+    let urls = servers[1..].iter().map(Server::client_url);
+    let urls: Vec<String> = urls.collect();
+    let endpoints = format!("http://127.0.0.1:{port},{}", urls.join(","));
+    let target = Target(format!("export ETCDCTL_ENDPOINTS={endpoints}; "));
+    target.wait_for(&["clock", "versions-differ", "data-differs"]);
+}
+
+/// Keeps putting 4 KiB values from `together` concurrent writers until the runtime shuts down.
+fn keep_writing(runtime: &tokio::runtime::Runtime, writer: &Client, together: usize) {
+    for number in 0..together {
+        let kv = writer.kv();
+        runtime.spawn(async move {
+            let request = PutRequest {
+                value: vec![b'x'; 4096],
+                ..put(format!("key{number}"))
+            };
+            while kv.put(request.clone()).await.is_ok() {}
+        });
+    }
+}
+
+/// Starts a TCP proxy to a local port and returns the proxy's port. `pass` can change or delay the bytes in both
+/// directions.
+pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let own = listener.local_addr().expect("an address").port();
+    std::thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
+                continue;
+            };
+            let copies = [&client, &server].map(|it| it.try_clone().expect("a socket"));
+            for (from, to) in copies.into_iter().zip([server, client]) {
+                let pass = pass.clone();
+                std::thread::spawn(move || forward(from, to, pass));
+            }
+        }
+    });
+    own
+}
+
+fn forward(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
+    let mut buffer = vec![0; 16 << 10];
+    while let Ok(length @ 1..) = from.read(&mut buffer) {
+        pass(&mut buffer[..length]);
+        if to.write_all(&buffer[..length]).is_err() {
+            break;
+        }
+    }
+    let _ = to.shutdown(Shutdown::Both);
+}
+
+/// Calls `change` at each occurrence of `words`, with the bytes from there to the end.
+fn overwrite(bytes: &mut [u8], words: &[u8], change: impl Fn(&mut [u8])) {
+    let starts = bytes.windows(words.len());
+    let places: Vec<usize> = starts
+        .enumerate()
+        .filter_map(|(at, window)| (window == words).then_some(at))
+        .collect();
+    for at in places {
+        change(&mut bytes[at..]);
+    }
+}
+
+#[test]
+fn reports_endpoints_of_different_clusters() {
+    let dirs = [TempDir::new("doctor-one"), TempDir::new("doctor-other")];
+    let servers = dirs.each_ref().map(|dir| Server::start(dir.path(), &[]));
+    let target = Target::of(&servers);
+    target.wait_for(&["clusters-differ", "leaders-differ"]);
+}
+
+#[test]
+fn reports_plaintext_passwords_and_the_corrupt_alarm() {
+    let dir = TempDir::new("doctor-corrupt");
+    let mut server = Server::prepare(dir.path(), &[]);
+    // Passwords sent to the usual loopback address are not reported. The doctor treats 127.0.0.2 as a network address.
+    let port = server.client_port();
+    let urls = format!("http://127.0.0.1:{port},http://127.0.0.2:{port}");
+    server.add_flag(format!("--listen-client-urls={urls}"));
+    server.add_flag(format!("--advertise-client-urls=http://127.0.0.2:{port}"));
+    server.restart();
+    let target = Target::of([&server]);
+    target.sh("kv user add root:secret; kv user grant-role root root; kv auth enable");
+    target.wait_for(&["unknown-caller"]);
+    let root = Target(format!("{}export ETCDCTL_USER=root:secret; ", target.0));
+    root.wait_for(&["plain-passwords"]);
+    target.sh("kv --user=root:secret auth disable");
+
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(async {
+        let maintenance = client(&server).await.maintenance();
+        let raise = AlarmRequest {
+            action: AlarmAction::Activate.into(),
+            member_id: 0,
+            alarm: AlarmType::Corrupt.into(),
+        };
+        maintenance.alarm(raise).await.expect("an alarm");
+    });
+    target.wait_for(&["corrupt"]);
+}
+
+/// A command whose certificate is rejected must fail without waiting for its timeout, because a retry would fail too.
+#[test]
+fn rejected_certificates_are_reported_at_once() {
+    let dir = TempDir::new("doctor-tls");
+    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let own = files(dir.path(), "server", &ours, &ours);
+    let mut server = Server::prepare(dir.path(), &[]);
+    secure(&mut server, &own);
+    let peer = server.peer_url().replace("http", "https");
+    server.add_flag(format!("--initial-cluster=default={peer}"));
+    server.restart();
+
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let sign = |name: &str, authority: &Authority, params| {
+        let (cert, key) = (path(&format!("{name}.crt")), path(&format!("{name}.key")));
+        authority.sign(params, &cert, &key);
+        format!("--cert={cert} --key={key}")
+    };
+    let valid = || named("alice", &["127.0.0.1"]);
+    let (mut expired, mut early) = (valid(), valid());
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    early.not_before = rcgen::date_time_ymd(3000, 1, 1);
+    let trusted = &own.trusted_ca;
+    let unknown = path("theirs.ca");
+    replace(&unknown, &theirs.pem);
+    let cases = [
+        (
+            trusted,
+            String::new(),
+            "Pass a certificate and its key:  --cert=",
+        ),
+        (
+            trusted,
+            sign("expired", &ours, expired),
+            "expired.crt: issued by ours, valid from ",
+        ),
+        (
+            trusted,
+            sign("early", &ours, early),
+            "valid from 3000-01-01",
+        ),
+        (
+            trusted,
+            sign("foreign", &theirs, valid()),
+            "does not trust the CA that issued the client certificate",
+        ),
+        (
+            &unknown,
+            sign("good", &ours, valid()),
+            "was issued by a CA that this client does not trust",
+        ),
+    ];
+    let url = server.client_url().replace("http", "https");
+    for (authority, certificate, wanted) in cases {
+        let flags =
+            format!("--endpoints={url} --cacert={authority} {certificate} --command-timeout=1h");
+        for command in ["get x", "doctor"] {
+            let output = run(&format!("timeout 60 kv {command} {flags}"), false);
+            let shown = text(&output);
+            assert!(shown.contains(wanted), "{command} {flags}: {shown}");
+            assert_eq!(output.status.code(), Some(1), "{command} {flags}: {shown}");
+        }
+    }
+}
+
+#[test]
+fn reports_a_peer_certificate_from_another_ca() {
+    let dir = TempDir::new("doctor-peers");
+    let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
+    let own = files(dir.path(), "own", &ours, &ours);
+    let foreign = files(dir.path(), "foreign", &theirs, &theirs);
+    let mut servers: Vec<Server> = (0..3)
+        .map(|number| Server::prepare_member(dir.path(), number, &[]))
+        .collect();
+    let cluster = initial_cluster(&servers).replace("http", "https");
+    for (number, server) in servers.iter_mut().enumerate() {
+        secure(server, &own);
+        server.add_flag(cluster.clone());
+        if number == 2 {
+            server.add_flag(format!("--peer-cert-file={}", foreign.cert));
+            server.add_flag(format!("--peer-key-file={}", foreign.key));
+            server.add_flag(format!("--peer-trusted-ca-file={}", foreign.trusted_ca));
+        }
+        server.spawn();
+    }
+    for server in &mut servers[..2] {
+        server.wait_ready_or_end().expect("a member that runs");
+    }
+    let flags = format!(
+        "--cacert={} --cert={} --key={}",
+        own.trusted_ca, own.cert, own.key
+    );
+    let url = servers[0].client_url().replace("http", "https");
+    let target = Target(format!(
+        "kv() {{ command kv \"$@\" {flags} --endpoints={url}; }}; "
+    ));
+    target.wait_for(&["peer-certificates"]);
+
+    // The rejected member retries many times a second, but its rejection is logged only once a minute.
+    let log = servers[0].log();
+    let rejected = log.lines().filter(|line| {
+        line.contains("rejected connection on peer endpoint")
+            && line.contains("unknown certificate authority")
+    });
+    assert!((1..4).contains(&rejected.count()), "{log}");
+}
+
+#[test]
+fn reports_an_expiring_certificate_and_low_disk_space() {
+    let dir = TempDir::new("doctor-disk");
+    let made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=member";
+    let path = dir.path().display();
+    let files = format!("-keyout {path}/key.pem -out {path}/cert.pem");
+    run(&format!("{made} {files}"), false);
+
+    // Mount a small file system that exists only as long as the server runs.
+    std::fs::create_dir(dir.path().join("data")).expect("a directory");
+    let mount = format!("mount -t tmpfs -o size=300m none {path}/data && exec \"$@\"");
+    let words = ["unshare", "-rm", "sh", "-c", &mount, "-"];
+    let flags = [
+        format!("--cert-file={path}/cert.pem"),
+        format!("--key-file={path}/key.pem"),
+    ];
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    let mut server = Server::prepare(dir.path(), &flags).behind(words.map(String::from).to_vec());
+    let url = format!("https://127.0.0.1:{}", server.client_port());
+    server.add_flag(format!("--listen-client-urls={url}"));
+    server.add_flag(format!("--advertise-client-urls={url}"));
+    server.restart();
+    let flags = "export ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true";
+    let target = Target(format!("export ETCDCTL_ENDPOINTS={url}; {flags}; "));
+    target.wait_for(&["certificate", "disk-full"]);
+}

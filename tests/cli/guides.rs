@@ -1,0 +1,282 @@
+//! Runs the commands in the guides and compares their output. Each guide gets its own network namespace, where all
+//! ports are free.
+
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::process::Stdio;
+
+use crate::harness::TempDir;
+use crate::harness::binary;
+use crate::packaging::install;
+
+/// True if a line of output matches the line in the guide, in which `…` matches any text.
+fn matches_pattern(shown: &str, wanted: &str) -> bool {
+    let mut parts = wanted.split('…');
+    let first = parts.next().unwrap_or_default();
+    let Some(mut rest) = shown.strip_prefix(first) else {
+        return false;
+    };
+    let mut last = None;
+    for part in parts {
+        last = Some(part);
+        let Some(at) = rest.find(part) else {
+            return false;
+        };
+        rest = &rest[at + part.len()..];
+    }
+    match last {
+        // The text after the last `…` must be at the end of the line.
+        Some(last) => last.is_empty() || rest.is_empty() || shown.ends_with(last),
+        None => rest.is_empty(),
+    }
+}
+
+/// Builds a script that prints and then runs each command of a page. A line that starts with `> ` continues the
+/// command.
+fn script(before: &str, lines: &[&str]) -> String {
+    let mut script = format!("PATH=$PATH:/usr/sbin:/sbin ip link set lo up\n{before}\n");
+    let mut lines = lines.iter().peekable();
+    while let Some(line) = lines.next() {
+        let Some(command) = line.strip_prefix("$ ") else {
+            continue;
+        };
+        let (mut shown, mut whole) = (line.to_string(), command.to_string());
+        while let Some(more) = lines.next_if(|line| line.starts_with("> ")) {
+            write!(shown, "\n{more}").expect("a string");
+            write!(whole, "\n{}", &more[2..]).expect("a string");
+        }
+        let shown = shown.replace('\'', r"'\''");
+        writeln!(script, "printf '%s\\n' '{shown}'\n{whole}").expect("a string");
+    }
+    script
+}
+
+/// Returns the lines of all indented blocks that contain a command. A block may contain empty lines.
+fn typed(page: &str) -> Vec<&str> {
+    let is_text = |line: &&str| !line.is_empty() && !line.starts_with("    ");
+    let lines: Vec<&str> = page.lines().collect();
+    let blocks = lines.split(is_text);
+    let indented = blocks.map(|block| block.iter().filter_map(|line| line.strip_prefix("    ")));
+    let blocks = indented.map(Iterator::collect::<Vec<&str>>);
+    blocks
+        .filter(|block| block.iter().any(|line| line.starts_with("$ ")))
+        .flatten()
+        .collect()
+}
+
+fn read(path: &str) -> String {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    fs::read_to_string(page).expect("a page")
+}
+
+/// Runs a guide, with long timeouts: on a busy machine, starting a server and logging in take longer.
+fn run_guide(name: &str) {
+    let page = read(&format!("docs/guides/{name}"));
+    let timeouts = "export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s";
+    run_page(&page, timeouts);
+}
+
+/// Runs `before` and the commands of a page in their own directory and network namespace, for at most ten minutes, and
+/// compares the output.
+fn run_page(page: &str, before: &str) {
+    let typed = typed(page);
+    assert!(typed.len() > 5, "{typed:?}");
+    let dir = TempDir::new("guide");
+    let programs = binary().parent().expect("a directory").to_path_buf();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let output = Command::new("timeout")
+        .args([
+            // Use SIGKILL, because the first process of a PID namespace ignores other signals.
+            "--signal=KILL",
+            "600",
+            "unshare",
+            "-rn",
+            "--pid",
+            "--fork",
+            "--kill-child",
+            "--mount-proc",
+            "bash",
+            "-c",
+            &script(before, &typed),
+        ])
+        .current_dir(dir.path())
+        .env("PATH", format!("{}:{path}", programs.display()))
+        .stdin(Stdio::null())
+        .output()
+        .expect("timeout");
+    let shown = String::from_utf8_lossy(&output.stdout);
+    let shown: Vec<&str> = shown.lines().filter(|line| !line.is_empty()).collect();
+    let all = shown.len() == typed.len();
+    let differs = typed
+        .iter()
+        .zip(&shown)
+        .position(|(wanted, shown)| !matches_pattern(shown, wanted));
+    assert!(
+        all && differs.is_none(),
+        "line {differs:?}\n{}\n{}",
+        shown.join("\n"),
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
+
+/// Returns commands that simulate a machine without kv and etcd, with a release in the current directory.
+fn empty_machine() -> String {
+    let machine = "mount -t tmpfs none /usr/local/bin; mount -t tmpfs none /usr/local/share
+        PATH=/usr/local/bin:/usr/bin:/bin; sudo() { \"$@\"; }
+        for path in $(type -pa etcd etcdctl etcdutl benchmark); do mount --bind /dev/null $path; done
+        export ETCDCTL_COMMAND_TIMEOUT=60s";
+    format!("{}\n{machine}", install::create_release())
+}
+
+#[test]
+fn install_guide_works() {
+    run_page(&read("docs/guides/install.md"), &empty_machine());
+}
+
+#[test]
+fn readme_install_section_works() {
+    let readme = read("README.md");
+    let section = readme.split("## Install").nth(1);
+    let section = section.and_then(|text| text.split("\n## ").next());
+    run_page(section.expect("an installation"), &empty_machine());
+}
+
+#[test]
+fn backup_guide_works() {
+    run_guide("backup.md");
+}
+
+/// Runs a guide in which `etcd` and `etcdutl` are the real programs.
+fn run_guide_with_real_etcd(name: &str) {
+    let programs =
+        std::env::var("KV_REAL_ETCD").expect("KV_REAL_ETCD, which `make migration` sets");
+    let before = format!(
+        "export PATH={programs}/3.6:$PATH ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
+    );
+    run_page(&read(&format!("docs/guides/{name}")), &before);
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn back_to_real_etcd_guide_works() {
+    run_guide_with_real_etcd("back-to-etcd.md");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn cluster_from_real_etcd_guide_works() {
+    run_guide_with_real_etcd("cluster-from-etcd.md");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn tools_for_real_etcd_guide_works() {
+    run_guide_with_real_etcd("etcd-tools.md");
+}
+
+#[test]
+fn from_etcd_guide_works() {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let before = format!(
+        "tar -xzf '{root}/tests/migration/fixtures/3.6.tar.gz' --no-same-owner; mv early etcd-data; mv snapshot.db backup.db
+        export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
+    );
+    run_page(&read("docs/guides/from-etcd.md"), &before);
+}
+
+#[test]
+fn live_migration_guide_works() {
+    run_guide("live-migration.md");
+}
+
+#[test]
+fn members_guide_works() {
+    run_guide("members.md");
+}
+
+#[test]
+fn discovery_guide_works() {
+    run_guide("discovery.md");
+}
+
+#[test]
+fn certificates_guide_works() {
+    run_guide("certificates.md");
+}
+
+#[test]
+fn upgrade_guide_works() {
+    run_guide("upgrade.md");
+}
+
+#[test]
+fn monitoring_guide_works() {
+    run_guide("monitoring.md");
+}
+
+#[test]
+fn systemd_guide_works() {
+    run_guide("systemd.md");
+}
+
+#[test]
+fn clients_guide_works() {
+    run_guide("clients.md");
+}
+
+#[test]
+fn clients_guide_shows_the_tested_programs() {
+    let page = read("docs/guides/clients.md");
+    let programs = [
+        ("go", "go/main.go"),
+        ("python", "python/main.py"),
+        ("java", "java/Main.java"),
+        ("js", "node/main.js"),
+        ("rust", "rust/src/main.rs"),
+    ];
+    for (language, path) in programs {
+        let program = read(&format!("tests/clients/{path}"));
+        let block = format!("```{language}\n{program}```\n");
+        assert!(page.contains(&block), "the page shows another {path}");
+    }
+}
+
+#[test]
+fn undo_guide_works() {
+    run_guide("undo.md");
+}
+
+#[test]
+fn users_guide_works() {
+    run_guide("users.md");
+}
+
+#[test]
+fn console_guide_works() {
+    run_guide("console.md");
+}
+
+#[test]
+fn containers_guide_works() {
+    run_guide("containers.md");
+}
+
+#[test]
+fn kubernetes_guide_works() {
+    run_guide("kubernetes.md");
+}
+
+#[test]
+fn readme_local_cluster_section_works() {
+    let readme = read("README.md");
+    let section = readme.split("## A cluster on your machine").nth(1);
+    let other = section.and_then(|text| text.split("In another terminal").nth(1));
+    let other = other.and_then(|text| text.split("\n## ").next());
+    // Set a command timeout that outlasts an election on a busy machine. The README's read without a quorum waits that
+    // long.
+    let first = "export ETCDCTL_COMMAND_TIMEOUT=15s; kv local up --members 3 >up.log & \
+        until grep -q Ready: up.log; do sleep 0.1; done";
+    run_page(other.expect("another terminal"), first);
+}

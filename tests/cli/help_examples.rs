@@ -1,0 +1,158 @@
+//! Every command of `kv` has examples in its help, and they work.
+
+use std::fmt::Write;
+use std::process::Command;
+use std::process::Stdio;
+
+use crate::cli::first_use::run;
+use crate::cli::first_use::text;
+use crate::cli::first_use::without_colours;
+use crate::harness::TempDir;
+use crate::harness::binary;
+
+const EXAMPLES: &str = include_str!("../../src/cli/examples.txt");
+
+/// The examples that run until they are stopped, each with a command that succeeds once the example works.
+#[rustfmt::skip]
+const UNTIL_STOPPED: &[(&str, &str)] = &[
+    ("kv server --port", "kv put a b --endpoints=localhost:4000"),
+    ("kv server", "kv put a b"),
+    ("kv discovery serve", "grep -q 'ready to serve' out"),
+    ("kv watch", "kv put config/color red && grep -q PUT out"),
+    ("kv log --follow", "grep -q REVISION out"),
+    ("kv elect", "grep -q host-1 out"),
+    ("kv make-mirror", "kv get config/color --endpoints=localhost:4000 | grep red"),
+    ("kv adopt follow --from", "grep -q Equal out"),
+    ("kv console", "grep -q token= out"),
+    ("kv proxy", "kv get owner --endpoints=127.0.0.1:23790 | grep alice"),
+    ("kv check perf", "kv keys /etcdctl-check-perf/ | grep -a ."),
+    ("kv check datascale", "kv keys /etcdctl-check-datascale/ | grep -a ."),
+];
+
+/// Commands that prepare an example, as a user would run them in another terminal.
+const BEFORE: &[(&str, &str)] = &[
+    (
+        "kv adopt check etcd-data",
+        concat!(
+            "tar --no-same-owner -xzf '",
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/migration/fixtures/3.6.tar.gz'; mv early etcd-data; mv snapshot.db etcd-snapshot.db"
+        ),
+    ),
+    (
+        "kv make-mirror",
+        "kv server --port=4000 --data-dir=second.etcd 2>second.log &",
+    ),
+    (
+        "kv adopt follow --from",
+        "kv server --port=5000 --data-dir=copy.etcd 2>copy.log &",
+    ),
+    (
+        "kv member promote",
+        "env $(grep -E '^ETCD_(NAME|INITIAL_CLUSTER)' added | tr -d '\"') kv server --port=12379 2>infra4.log &",
+    ),
+];
+
+/// `retry` runs a line until it succeeds, because elections and membership changes take time.
+const FUNCTIONS: &str = r#"
+ip link set lo up
+export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s ETCD_BCRYPT_COST=4
+retry() {
+    local end=$((SECONDS + 90))
+    until eval "$1" >"$2" 2>&1; do
+        [ $SECONDS -lt $end ] || { echo "failed: $1"; tail -n 20 out "$2"; exit 1; }
+        sleep 0.1
+    done
+}
+"#;
+
+fn example_lines() -> impl Iterator<Item = &'static str> {
+    let lines = EXAMPLES.lines().skip_while(|line| !line.starts_with('['));
+    lines.filter(|line| !line.is_empty() && !line.starts_with(['[', '#']))
+}
+
+fn script() -> String {
+    let mut script = FUNCTIONS.to_string();
+    for line in example_lines() {
+        let find = |table: &[(&str, &'static str)]| {
+            let row = table.iter().find(|(start, _)| line.starts_with(start));
+            row.map(|(_, command)| *command)
+        };
+        let retry = |line: &str, file| format!("retry '{}' {file}", line.replace('\'', r"'\''"));
+        let step = match find(UNTIL_STOPPED) {
+            // Start the cluster for all later examples in the background. It is killed when the test's namespace ends.
+            None if line == "kv local up" => {
+                format!("{line} >up.log &\n{}", retry("grep Ready: up.log", "probe"))
+            }
+            None if line.starts_with("kv member add") => retry(line, "added"),
+            None => retry(line, "out"),
+            Some(probe) => {
+                let probe = retry(probe, "probe");
+                format!(": >out; {line} >out 2>&1 &\n{probe}\nkill $!; wait $!")
+            }
+        };
+        let before = find(BEFORE).unwrap_or_default();
+        writeln!(script, "{before}\n{step}").expect("a string");
+    }
+    script + "echo finished"
+}
+
+/// The examples use the default ports, so they run in their own network namespace.
+#[test]
+fn all_examples_work() {
+    let dir = TempDir::new("help-examples");
+    let programs = binary().parent().expect("a directory").to_path_buf();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let output = Command::new("timeout")
+        .args(["--signal=KILL", "600", "unshare", "-rn", "--pid", "--fork"])
+        .args(["--kill-child", "--mount-proc", "bash", "-c", &script()])
+        .current_dir(dir.path())
+        .env("PATH", format!("{}:{path}", programs.display()))
+        .stdin(Stdio::null())
+        .output()
+        .expect("timeout");
+    assert_eq!(output.stdout, b"finished\n", "{}", text(&output));
+}
+
+/// Returns the entries below the headings of `help` that `is_wanted` selects, without continuation lines.
+fn entries(help: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
+    let sections = help.split("\n\n").filter_map(|it| it.split_once('\n'));
+    let sections = sections.filter(|(heading, _)| is_wanted(heading));
+    let lines = sections.flat_map(|(_, text)| text.lines());
+    let lines = lines.filter_map(|line| line.strip_prefix("  "));
+    lines.filter(|line| !line.starts_with(' ')).collect()
+}
+
+#[test]
+fn every_help_has_a_tested_example_and_fits_80_columns() {
+    let mut pending = vec!["kv".to_string()];
+    let mut count = 0;
+    while let Some(command) = pending.pop() {
+        let output = run(&format!("stty cols 80; {command} --help"), true);
+        let help = without_colours(&text(&output));
+        assert!(output.status.success(), "{command}: {help}");
+        let too_long = help.lines().find(|line| line.chars().count() > 80);
+        assert_eq!(too_long, None, "{command}");
+
+        let lists_commands = |heading: &str| match command.as_str() {
+            "kv" => heading.starts_with("Programs"),
+            _ => heading.to_lowercase().contains("commands"),
+        };
+        let below = entries(&help, lists_commands);
+        let mut examples = entries(&help, |heading| heading == "Examples:");
+        examples.retain(|line| !line.starts_with('#'));
+        let short = command.replace("kv ctl", "kv");
+        let runs_it = |line: &&str| line.replace("kv ctl", "kv").contains(&short);
+        assert!(
+            examples.iter().any(runs_it),
+            "add an example of `{command}` to src/cli/examples.txt"
+        );
+        for line in examples {
+            assert!(example_lines().any(|it| it == line), "not tested: {line}");
+        }
+        let names = below.iter().filter_map(|line| line.split(' ').next());
+        pending.extend(names.map(|name| format!("{command} {name}")));
+        count += 1;
+    }
+    assert!(count > 90, "{count}");
+}

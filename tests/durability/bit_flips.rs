@@ -1,0 +1,390 @@
+//! After a bit flip in any file of a member, the member never serves wrong data.
+//!
+//! A member is filled with data, then stopped or killed. Each flip is made on a copy of its data directory. The member
+//! may refuse to start, fail the reads that reach the damage, or not notice it if the bit was unused.
+//!
+//! `KV_FLIPS` sets the number of flips per engine, and `SEED` repeats a run. With `KV_FLIPS_REPORT`, wrong
+//! responses are counted and do not fail the test, so that another program can be measured in the same way.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write;
+use std::net::TcpStream;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::LeaseGrantRequest;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::lease_client::LeaseClient;
+use kv_api::etcdserverpb::watch_client::WatchClient;
+use kv_api::mvccpb::KeyValue;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::api::proxy::TIMEOUT;
+use crate::durability::disk_faults::files_below;
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::eventually;
+use crate::harness::test_seed;
+
+const KEYS: usize = 150;
+const WRITES: usize = 1500;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outcome {
+    Harmless,
+    Refused,
+    ReadFailed,
+    WrongData,
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime")
+        .block_on(work)
+}
+
+/// Writes values of several sizes, deletions and leases, and compacts part of the history.
+async fn load(channel: Channel) {
+    let mut kv = KvClient::new(channel.clone());
+    let mut leases = LeaseClient::new(channel);
+    let lease = leases
+        .lease_grant(LeaseGrantRequest { ttl: 36_000, id: 7 })
+        .await
+        .expect("a lease")
+        .into_inner()
+        .id;
+    for write in 0..WRITES {
+        let key = format!("key/{:04}", fastrand::usize(..KEYS)).into_bytes();
+        if write % 20 == 19 {
+            let request = DeleteRangeRequest {
+                key,
+                ..Default::default()
+            };
+            kv.delete_range(request).await.expect("a deletion");
+            continue;
+        }
+        let size = [10, 100, 1000, 6000][fastrand::usize(..4)];
+        let letters = std::iter::repeat_with(|| fastrand::alphanumeric() as u8);
+        let request = PutRequest {
+            key,
+            value: letters.take(size).collect(),
+            lease: if write % 7 == 0 { lease } else { 0 },
+            ..Default::default()
+        };
+        kv.put(request).await.expect("a put");
+        if write == WRITES / 2 {
+            let request = CompactionRequest {
+                revision: write as i64 / 2,
+                physical: true,
+            };
+            kv.compact(request).await.expect("a compaction");
+        }
+    }
+}
+
+/// Reads all keys at the current revision and at an older one.
+async fn read_all(channel: Channel) -> Result<Vec<Vec<KeyValue>>, Status> {
+    let mut kv = KvClient::new(channel);
+    let mut found = Vec::new();
+    for revision in [0, WRITES as i64 / 2] {
+        let request = RangeRequest {
+            key: b"k".into(),
+            range_end: b"l".into(),
+            revision,
+            ..Default::default()
+        };
+        let call = tokio::time::timeout(Duration::from_secs(20), kv.range(request));
+        let answer = call
+            .await
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+        found.push(answer?.into_inner().kvs);
+    }
+    Ok(found)
+}
+
+fn copy(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    let copied = Command::new("cp")
+        .args(["-a", "--sparse=always"])
+        .args([from, to])
+        .status();
+    assert!(copied.expect("cp runs").success());
+}
+
+/// Groups the non-empty files by kind: WAL segments are one group, and each kind of engine file is another.
+fn kinds(dir: &Path) -> BTreeMap<PathBuf, Vec<PathBuf>> {
+    let mut kinds: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
+    for path in files_below(dir) {
+        if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
+            let parent = path.parent().unwrap_or(dir).to_path_buf();
+            let alone = parent.ends_with("snap") || parent.ends_with("db");
+            let kind = if alone { path.clone() } else { parent };
+            kinds.entry(kind).or_default().push(path);
+        }
+    }
+    kinds
+}
+
+/// Flips one bit in a random file of a random kind, not in the zeros at its end. Returns a description of the flip.
+fn flip(dir: &Path) -> String {
+    let kinds = kinds(dir);
+    let kind = fastrand::usize(..kinds.len());
+    let files = kinds.values().nth(kind).expect("a kind of file");
+    let path = &files[fastrand::usize(..files.len())];
+    let bytes = fs::read(path).expect("a readable file");
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) + 1;
+    let (offset, bit) = (fastrand::usize(..end), fastrand::u8(..8));
+    let file = fs::File::options().write(true).open(path);
+    let file = file.expect("a file to damage");
+    file.write_all_at(&[bytes[offset] ^ 1 << bit], offset as u64)
+        .expect("a writable file");
+    let name = path.strip_prefix(dir).unwrap_or(path);
+    format!("bit {bit} at {offset} of {}", name.display())
+}
+
+fn try_flip(
+    engine: &str,
+    saved: &Path,
+    dir: &Path,
+    expected: &[Vec<KeyValue>],
+) -> (Outcome, String) {
+    let mut server = Server::prepare(dir, &[&format!("--storage-engine={engine}")]);
+    copy(saved, &server.data_dir());
+    let what = flip(&server.data_dir());
+    server.spawn();
+    if let Err(status) = server.wait_ready_or_end() {
+        assert!(!status.success(), "{what}: ended as if all were well");
+        return (Outcome::Refused, what);
+    }
+    let found = block_on(async { read_all(server.channel()).await });
+    let outcome = match found {
+        Err(_) => Outcome::ReadFailed,
+        Ok(found) if found == expected => Outcome::Harmless,
+        Ok(_) => Outcome::WrongData,
+    };
+    (outcome, what)
+}
+
+fn flip_bits(engine: &str) {
+    let number = |name: &str| {
+        let text = std::env::var(name).ok()?;
+        Some(text.parse::<u64>().expect("a number"))
+    };
+    let flips = number("KV_FLIPS").unwrap_or(16);
+    println!("engine {engine}, {flips} flips");
+    fastrand::seed(test_seed());
+    let dir = TempDir::new("flips");
+    for part in ["whole", "flipped"] {
+        fs::create_dir_all(dir.path().join(part)).expect("a directory");
+    }
+    let mut server = Server::start(
+        &dir.path().join("whole"),
+        &[
+            &format!("--storage-engine={engine}"),
+            "--snapshot-count=200",
+            "--index-checkpoint-records=100",
+        ],
+    );
+    block_on(async { load(server.channel()).await });
+    let expected = block_on(async { read_all(server.channel()).await }).expect("an answer");
+    let (killed, stopped) = (dir.path().join("killed"), dir.path().join("stopped"));
+    server.kill();
+    copy(&server.data_dir(), &killed);
+    server.restart();
+    server.stop();
+    copy(&server.data_dir(), &stopped);
+    let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();
+    for round in 0..flips {
+        let saved = if round % 2 == 0 { &killed } else { &stopped };
+        let (outcome, what) = try_flip(engine, saved, &dir.path().join("flipped"), &expected);
+        if std::env::var_os("KV_FLIPS_REPORT").is_some() {
+            println!("{outcome:?}: {what}");
+        } else {
+            assert_ne!(outcome, Outcome::WrongData, "wrong data was served: {what}");
+        }
+        *outcomes.entry(outcome).or_default() += 1;
+    }
+    println!("{flips} flips: {outcomes:?}");
+}
+
+#[test]
+fn flipped_bits_are_never_served_on_sled() {
+    flip_bits("sled");
+}
+
+#[test]
+fn flipped_bits_are_never_served_on_redb() {
+    flip_bits("redb");
+}
+
+/// Writes a checkpoint at each stop, so that the next start does not read the records.
+const CHECKPOINTS: &[&str] = &["--index-checkpoint-records=1", "--snapshot-count=20"];
+
+/// Returns random bytes, which compression leaves as they are.
+fn value_of(key: u8, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::with_seed(key.into()).fill(&mut value);
+    value
+}
+
+async fn put(server: &Server, key: u8, bytes: usize) -> Result<(), Status> {
+    let request = PutRequest {
+        key: vec![key],
+        value: value_of(key, bytes),
+        ..PutRequest::default()
+    };
+    KvClient::new(server.channel()).put(request).await.map(drop)
+}
+
+async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
+    let request = RangeRequest {
+        key: vec![key],
+        ..RangeRequest::default()
+    };
+    let found = KvClient::new(server.channel()).range(request).await?;
+    Ok(found.into_inner().kvs[0].value.to_vec())
+}
+
+/// A stream of one empty request that requires a leader.
+fn stream_with_leader<T: Default>() -> tonic::Request<tokio_stream::Once<T>> {
+    let mut request = tonic::Request::new(tokio_stream::once(T::default()));
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().expect("ASCII"));
+    request
+}
+
+/// Writes the keys 0 to 99, stops the member, and flips a bit of key 50 in sled's files.
+async fn damage_leaf(server: &mut Server) {
+    for key in 0..100 {
+        put(server, key, 4000).await.expect("a put");
+    }
+    server.stop();
+    let part = &value_of(50, 4000)[1000..1032];
+    let files = files_below(&server.data_dir().join("member/snap"));
+    for path in files {
+        let mut bytes = fs::read(&path).expect("a readable file");
+        while let Some(at) = bytes.windows(part.len()).position(|it| it == part) {
+            bytes[at] ^= 1;
+            fs::write(&path, &bytes).expect("a writable file");
+        }
+    }
+}
+
+#[tokio::test]
+async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
+    let dir = TempDir::new("leaf-alone");
+    let mut server = Server::start(dir.path(), CHECKPOINTS);
+    damage_leaf(&mut server).await;
+    for _ in 0..2 {
+        server.restart();
+        get(&server, 50).await.expect_err("it is damaged");
+        for key in (0..30).chain(70..100) {
+            let found = get(&server, key).await.expect("another leaf");
+            assert_eq!(found, value_of(key, 4000));
+        }
+        let refused = put(&server, 0, 1).await.expect_err("it is read-only");
+        assert!(refused.message().contains("crc mismatch"), "{refused}");
+        let probe = TcpStream::connect(("127.0.0.1", server.client_port()));
+        let mut probe = probe.expect("a connection");
+        probe
+            .write_all(b"GET /health HTTP/1.0\r\n\r\n")
+            .expect("sent");
+        let health = std::io::read_to_string(probe).expect("a response");
+        assert!(health.contains("DAMAGED"), "{health}");
+        server.stop();
+    }
+}
+
+#[tokio::test]
+async fn member_with_a_damaged_leaf_votes_again_after_a_failed_repair() {
+    let dir = TempDir::new("leaf-unrepaired");
+    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
+    let damaged = &mut servers[1];
+    damage_leaf(damaged).await;
+    // The member has found the damage while the others had a quorum.
+    fs::write(damaged.data_dir().join("damaged"), "suspected").expect("a note");
+    damaged.spawn();
+    damaged
+        .wait_ready_or_end()
+        .expect_err("it cannot be replaced");
+    damaged.restart();
+    eventually("a quorum", async || put(&servers[0], 0, 1).await.is_ok()).await;
+}
+
+/// The replay of the log buffers a put, and then finds the damage, so that this put cannot be flushed.
+#[tokio::test]
+async fn member_whose_log_depends_on_a_damaged_leaf_votes_after_a_restart() {
+    let dir = TempDir::new("leaf-replayed");
+    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
+    let [healthy, damaged] = &mut servers[..] else {
+        panic!("two members");
+    };
+    damage_leaf(damaged).await;
+    damaged.restart();
+    damaged.logged("a stored record is damaged").await;
+    let keep_value = PutRequest {
+        key: vec![50],
+        ignore_value: true,
+        ..PutRequest::default()
+    };
+    let mut kv = KvClient::new(healthy.channel());
+    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
+    eventually("a put", async || kv.put(keep_value.clone()).await.is_ok()).await;
+    damaged.logged("cannot apply a log entry").await;
+    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
+    damaged.kill();
+    damaged.spawn();
+    eventually("a quorum", async || put(healthy, 0, 1).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
+    let dir = TempDir::new("leaf-needed");
+    let mut servers = Server::start_cluster(dir.path(), 3, CHECKPOINTS);
+    let [healthy, damaged, away] = &mut servers[..] else {
+        panic!("three members");
+    };
+    away.stop();
+    damage_leaf(damaged).await;
+    damaged.restart();
+    damaged.logged("a stored record is damaged").await;
+    let write = async |bytes| put(healthy, 0, bytes).await.is_ok();
+    eventually("the write buffer is full", async || {
+        write(1 << 20).await && damaged.log().contains("cannot apply a log entry")
+    })
+    .await;
+    eventually("the quorum still writes", async || write(1).await).await;
+    assert!(!damaged.log().contains("restarting this member"));
+    let mut watches = WatchClient::new(damaged.channel());
+    eventually("watches are refused", async || {
+        let refused = watches.watch(stream_with_leader()).await;
+        refused.is_err_and(|it| it.message().contains("no leader"))
+    })
+    .await;
+    let plain = watches.watch(stream_with_leader().into_inner()).await;
+    let mut plain = plain.expect("it needs no leader").into_inner();
+    let ended = tokio::time::timeout(TIMEOUT, plain.message()).await;
+    let ended = ended.expect("in time").expect_err("the stream ends");
+    assert!(ended.message().contains("use another member"), "{ended}");
+    let mut leases = LeaseClient::new(damaged.channel());
+    eventually("renewals are forwarded", async || {
+        leases.lease_keep_alive(stream_with_leader()).await.is_ok()
+    })
+    .await;
+
+    away.restart();
+    let repaired = eventually("a repair", async || get(damaged, 50).await.ok()).await;
+    assert_eq!(repaired, value_of(50, 4000));
+}

@@ -1,0 +1,715 @@
+//! Corrupt files, full disks and locked or read-only directories.
+//!
+//! A member that refuses to start logs one clear line that names the file, exits with a non-zero status, and leaves the
+//! data unchanged.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Child;
+use std::process::Command;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_api::error::Unlisted;
+use kv_api::etcdserverpb::AuthenticateRequest;
+use kv_api::etcdserverpb::CompactionRequest;
+use kv_api::etcdserverpb::DefragmentRequest;
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::etcdserverpb::DeleteRangeResponse;
+use kv_api::etcdserverpb::PutRequest;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::RequestOp;
+use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::auth_client::AuthClient;
+use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::request_op::Request;
+use tonic::Status;
+
+use crate::cli::first_use::run;
+use crate::cli::first_use::text;
+use crate::cluster::replication::corrupt_files;
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::ask_until;
+use crate::harness::wait_until;
+
+const ENGINES: [&str; 2] = ["sled", "redb"];
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime.expect("a runtime").block_on(work)
+}
+
+/// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
+fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
+    block_on(async {
+        let mut kv = KvClient::new(server.channel());
+        for n in from..to {
+            let key = format!("key-{n:06}").into_bytes();
+            let value = vec![b'a' + (n % 26) as u8; bytes];
+            if let Err(status) = kv
+                .put(PutRequest {
+                    key,
+                    value,
+                    ..Default::default()
+                })
+                .await
+            {
+                return (n - from, Some(status));
+            }
+        }
+        (to - from, None)
+    })
+}
+
+fn count(server: &Server) -> i64 {
+    block_on(async {
+        let request = RangeRequest {
+            key: vec![0],
+            range_end: vec![0],
+            count_only: true,
+            ..Default::default()
+        };
+        KvClient::new(server.channel())
+            .range(request)
+            .await
+            .expect("a count")
+            .into_inner()
+            .count
+    })
+}
+
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir).expect("a readable directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            files.extend(files_below(&path));
+        } else {
+            files.push(path);
+        }
+    }
+    files.sort();
+    files
+}
+
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    files_below(dir)
+        .into_iter()
+        .filter(|path| path.file_name().is_some_and(|name| name != "LOCK"))
+        .map(|path| (path.clone(), fs::read(&path).expect("readable")))
+        .collect()
+}
+
+/// Reads the files below `dir`, except sled's metadata journal. sled compacts that journal when it opens, before it can
+/// detect a damaged value.
+fn values(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = contents(dir);
+    files.retain(|path, _| {
+        !path
+            .parent()
+            .is_some_and(|parent| parent.ends_with("db/metadata"))
+    });
+    files
+}
+
+/// Asserts that the files below `dir` are unchanged, ignoring the empty lock files.
+fn assert_untouched(dir: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
+    assert_same(before, &contents(dir));
+}
+
+fn assert_same(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Vec<u8>>) {
+    let paths = before.keys().chain(after.keys());
+    let changed: BTreeSet<&PathBuf> = paths
+        .filter(|path| before.get(*path) != after.get(*path))
+        .collect();
+    assert!(changed.is_empty(), "a refused start changed {changed:?}");
+}
+
+/// Starts the server and expects a non-zero exit status and a log line that contains all parts of `says`.
+fn assert_refused(server: &mut Server, says: &[&str]) {
+    server.spawn();
+    let status = server.wait_exit(Duration::from_secs(60));
+    assert!(
+        !status.success(),
+        "started on damaged data:\n{}",
+        server.log()
+    );
+    let log = server.log();
+    let clear = log
+        .lines()
+        .any(|line| says.iter().all(|part| line.contains(part)));
+    assert!(clear, "no line says {says:?}:\n{log}");
+    assert!(
+        !log.contains("RUST_BACKTRACE"),
+        "a panic is not a clear line:\n{log}"
+    );
+}
+
+fn newest_wal(server: &Server) -> PathBuf {
+    let wal = server.data_dir().join("member/wal");
+    let mut segments = files_below(&wal);
+    segments.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    segments.pop().expect("a segment")
+}
+
+fn flip_bit(path: &Path, offset: u64) {
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .expect("a file to damage");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).expect("a byte there");
+    file.write_all_at(&[byte[0] ^ 0x10], offset)
+        .expect("a writable file");
+}
+
+#[test]
+fn wal_corruption_is_reported_with_the_file_name() {
+    for engine in ENGINES {
+        let dir = TempDir::new("wal-flip");
+        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={engine}")]);
+        assert_eq!(fill(&server, 0, 300, 100).0, 300);
+        server.kill();
+        let segment = newest_wal(&server);
+        // Flip a bit in the middle of the log: the 300 entries have over 100 bytes each, so valid entries follow this
+        // offset.
+        flip_bit(&segment, 12_345);
+        let before = contents(&server.data_dir());
+        let name = segment
+            .file_name()
+            .expect("a name")
+            .to_string_lossy()
+            .into_owned();
+        assert_refused(&mut server, &[&name, "damaged"]);
+        assert_untouched(&server.data_dir(), &before);
+        flip_bit(&segment, 12_345);
+        server.restart();
+        assert_eq!(count(&server), 300);
+    }
+}
+
+#[test]
+fn truncated_engine_file_is_refused() {
+    for engine in ENGINES {
+        let dir = TempDir::new("engine-cut");
+        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={engine}")]);
+        assert_eq!(fill(&server, 0, 500, 1000).0, 500);
+        server.stop();
+        let largest = files_below(&server.data_dir().join("member/snap"))
+            .into_iter()
+            .max_by_key(|path| fs::metadata(path).expect("a file").len())
+            .expect("an engine file");
+        let len = fs::metadata(&largest).expect("a file").len();
+        let file = fs::File::options()
+            .write(true)
+            .open(&largest)
+            .expect("a file to cut");
+        file.set_len(len / 2).expect("a shorter file");
+        let before = values(&server.data_dir());
+        assert_refused(&mut server, &["member/snap/db"]);
+        assert_same(&before, &values(&server.data_dir()));
+    }
+}
+
+#[test]
+fn data_of_another_program_is_refused_and_left_alone() {
+    let cases: [(&str, &[u8]); 2] = [
+        (
+            "member/wal/0000000000000000-0000000000000000.wal",
+            &[4, 0, 0, 0, 0, 0, 0, 132],
+        ),
+        (
+            "member/snap/db",
+            &[
+                0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0xed, 0xda, 0x0c, 0xed,
+            ],
+        ),
+    ];
+    for (file, bytes) in cases {
+        let dir = TempDir::new("foreign");
+        let mut server = Server::prepare(dir.path(), &[]);
+        let path = server.data_dir().join(file);
+        fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        fs::write(&path, [bytes, &[0; 4096][..]].concat()).expect("a foreign file");
+        let before = contents(&server.data_dir());
+        assert_refused(&mut server, &[file]);
+        assert_untouched(&server.data_dir(), &before);
+    }
+}
+
+#[test]
+fn engine_is_not_opened_by_another_engine() {
+    for (first, second) in [("sled", "redb"), ("redb", "sled")] {
+        let dir = TempDir::new("other-engine");
+        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={first}")]);
+        assert_eq!(fill(&server, 0, 10, 10).0, 10);
+        server.stop();
+        let mut other = Server::prepare(dir.path(), &[&format!("--storage-engine={second}")]);
+        assert_refused(&mut other, &["member/snap/db", first]);
+        server.restart();
+        assert_eq!(count(&server), 10);
+    }
+}
+
+#[test]
+fn second_process_waits_for_the_data_directory_lock() {
+    let dir = TempDir::new("two");
+    let mut first = Server::start(dir.path(), &[]);
+    let elsewhere = TempDir::new("two-log");
+    let data = format!("--data-dir={}", first.data_dir().display());
+    let mut second = Server::prepare(elsewhere.path(), &[&data]);
+    second.spawn();
+    ask_until(
+        || second.log(),
+        |log| log.contains("in use by another process"),
+    );
+    assert_eq!(fill(&first, 0, 1, 10).0, 1, "the first server suffered");
+    first.kill();
+    second.wait_ready_or_end().expect("it is free now");
+    assert_eq!(fill(&second, 0, 1, 10).0, 1);
+}
+
+/// A separate mount namespace with an empty file system of limited size on `dir`.
+struct SmallDisk {
+    holder: Child,
+}
+
+impl SmallDisk {
+    fn new(dir: &Path, mebibytes: u32) -> SmallDisk {
+        let script = format!(
+            "mount -t tmpfs -o size={mebibytes}m none '{0}' && touch '{0}/mounted' && exec sleep 600 </dev/null >/dev/null 2>&1",
+            dir.display()
+        );
+        let holder = Command::new("unshare")
+            .args(["-rm", "sh", "-c", &script])
+            .spawn()
+            .expect("unshare");
+        let disk = SmallDisk { holder };
+        let marker = disk.outside_path(dir).join("mounted");
+        wait_until("the disk is mounted", || marker.exists());
+        disk
+    }
+
+    /// Returns the path under which `path` is reachable from outside the namespace.
+    fn outside_path(&self, path: &Path) -> PathBuf {
+        let inside = path.strip_prefix("/").expect("an absolute path");
+        PathBuf::from(format!("/proc/{}/root", self.holder.id())).join(inside)
+    }
+
+    fn enter(&self) -> Vec<String> {
+        let pid = self.holder.id().to_string();
+        ["nsenter", "-t", &pid, "-U", "-m", "--preserve-credentials"]
+            .map(String::from)
+            .to_vec()
+    }
+
+    /// Runs a command in the namespace and returns its output.
+    fn run(&self, words: &[&str]) -> String {
+        let enter = self.enter();
+        let mut inside = Command::new(&enter[0]);
+        let output = inside.args(&enter[1..]).args(words).output();
+        let output = output.expect("nsenter");
+        assert!(output.status.success(), "{words:?} failed");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
+    }
+}
+
+/// Writes to a file until the disk is full.
+fn fill_disk(filler: &Path) {
+    let mut file = fs::OpenOptions::new();
+    let file = file.create(true).append(true).open(filler);
+    let mut file = file.expect("a filler");
+    while std::io::Write::write_all(&mut file, &[0; 1 << 12]).is_ok() {}
+}
+
+async fn delete(server: &Server, key: Vec<u8>, range_end: Vec<u8>) -> DeleteRangeResponse {
+    let request = DeleteRangeRequest {
+        key,
+        range_end,
+        ..Default::default()
+    };
+    let deleted = KvClient::new(server.channel()).delete_range(request).await;
+    deleted.expect("deleted").into_inner()
+}
+
+async fn compact(server: &Server, revision: i64) {
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    let done = KvClient::new(server.channel()).compact(request).await;
+    done.expect("compacted");
+}
+
+async fn defragment(server: &Server) -> Result<(), Status> {
+    let mut maintenance = MaintenanceClient::new(server.channel());
+    let done = maintenance.defragment(DefragmentRequest {}).await;
+    done.map(drop)
+}
+
+/// Prepares a server whose data is on a disk of this size.
+fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBuf, Server) {
+    let small = dir.join("small");
+    fs::create_dir(&small).expect("a mount point");
+    let disk = SmallDisk::new(&small, mebibytes);
+    let data = format!("--data-dir={}", small.join("data").display());
+    let flags = [data.as_str(), &format!("--storage-engine={engine}")];
+    let server = Server::prepare(dir, &flags).behind(disk.enter());
+    let filler = disk.outside_path(&small).join("filler");
+    (disk, filler, server)
+}
+
+/// Waits until the member has noticed that its disk is full. It sends no writes, which would need space.
+fn wait_for_space_alarm(server: &Server) {
+    let errors = async || {
+        let mut maintenance = MaintenanceClient::new(server.channel());
+        let status = maintenance.status(StatusRequest {}).await;
+        status.expect("a status").into_inner().errors
+    };
+    ask_until(
+        || block_on(errors()),
+        |errors| errors.iter().any(|error| error.contains("NOSPACE")),
+    );
+}
+
+/// Repeats a put until it succeeds (`is_accepted`) or fails (otherwise).
+fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
+    wait_until("the wanted result of a put", || {
+        let (done, refusal) = fill(server, 0, 1, 10);
+        ((done == 1) == is_accepted).then_some(refusal)
+    })
+}
+
+#[test]
+fn a_full_disk_refuses_writes_and_loses_nothing() {
+    for engine in ENGINES {
+        let dir = TempDir::new("full");
+        let (_disk, filler, mut server) = on_small_disk(dir.path(), engine, 128);
+        server.restart();
+        assert_eq!(fill(&server, 0, 98, 10_000).0, 98);
+        // Flush now, so that the next flush is a second away. A disk that fills during one restarts the member.
+        block_on(defragment(&server)).expect("flushed");
+        assert_eq!(fill(&server, 98, 100, 10_000).0, 2);
+        fill_disk(&filler);
+        wait_for_space_alarm(&server);
+        let refusal = put_until(&server, false).expect("a refusal");
+        let is_right = refusal.message().ends_with("database space exceeded");
+        assert!(is_right, "{engine}: {refusal}");
+
+        server.kill();
+        server.restart();
+        assert_eq!(count(&server), 100, "{engine}");
+        block_on(async {
+            let deleted = delete(&server, vec![0], vec![0]).await;
+            assert_eq!(deleted.deleted, 100, "{engine}");
+            compact(&server, deleted.header.expect("a header").revision).await;
+            defragment(&server).await.expect("defragmented");
+        });
+        fs::remove_file(&filler).expect("space again");
+        put_until(&server, true);
+    }
+}
+
+#[test]
+fn a_full_disk_refuses_a_large_deletion_and_takes_small_ones() {
+    let dir = TempDir::new("full-deletion");
+    let (_disk, filler, mut server) = on_small_disk(dir.path(), "sled", 128);
+    server.restart();
+    let key = |number: usize| format!("key-{number:06}").into_bytes();
+    let put = |number| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: key(number),
+            ..Default::default()
+        })),
+    };
+    block_on(async {
+        let mut kv = KvClient::new(server.channel());
+        for first in (0..70_000).step_by(100) {
+            let txn = TxnRequest {
+                success: (first..first + 100).map(put).collect(),
+                ..Default::default()
+            };
+            kv.txn(txn).await.expect("written");
+        }
+        defragment(&server).await.expect("flushed");
+    });
+    fill_disk(&filler);
+    wait_for_space_alarm(&server);
+    block_on(async {
+        let all = DeleteRangeRequest {
+            key: vec![0],
+            range_end: vec![0],
+            ..Default::default()
+        };
+        let refused = KvClient::new(server.channel()).delete_range(all).await;
+        let refusal = refused.expect_err("too many keys");
+        assert!(
+            refusal.message().contains("not enough disk space"),
+            "{refusal}"
+        );
+        let deleted = delete(&server, key(0), key(2000)).await;
+        compact(&server, deleted.header.expect("a header").revision).await;
+    });
+    assert_eq!(count(&server), 68_000);
+}
+
+#[test]
+fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
+    for engine in ENGINES {
+        let dir = TempDir::new("no-space");
+        let (disk, filler, mut server) = on_small_disk(dir.path(), engine, 64);
+        server.restart();
+        assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
+        // Flush everything first. If the storage engine ran out of space during a write, the member would restart and
+        // wait instead of serving.
+        block_on(defragment(&server)).expect("all is written");
+        let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
+        let reserved = || fs::metadata(&reserve).expect("a reserve").len();
+        wait_until("the member has a reserve", || reserved() > 0);
+        wait_until("the member frees its reserve", || {
+            let is_freed = reserved() == 0;
+            fill_disk(&filler);
+            is_freed
+        });
+        wait_for_space_alarm(&server);
+        put_until(&server, false);
+        block_on(async {
+            delete(&server, b"key-000000".into(), Vec::new()).await;
+            // Take the space that the member has freed meanwhile.
+            fill_disk(&filler);
+            let refusal = defragment(&server).await.expect_err("no space");
+            let is_right = refusal.message().ends_with("no space left on device");
+            assert!(is_right, "{engine}: {refusal}");
+        });
+        assert_eq!(count(&server), 99, "{engine}");
+
+        server.stop();
+        server.spawn();
+        ask_until(
+            || server.log(),
+            |log| log.contains("this member waits for free space"),
+        );
+        fs::remove_file(&filler).expect("space again");
+        server.wait_ready_or_end().expect("there is space");
+        assert_eq!(count(&server), 99, "{engine}");
+        put_until(&server, true);
+    }
+}
+
+/// A compaction needs free space, because a storage engine writes each changed page to a new location before it frees
+/// the old one.
+#[test]
+fn disk_filled_by_data_has_space_for_a_compaction() {
+    for engine in ENGINES {
+        let dir = TempDir::new("compaction");
+        let (_disk, _, mut server) = on_small_disk(dir.path(), engine, 64);
+        server.restart();
+        block_on(async {
+            let mut random = fastrand::Rng::with_seed(1);
+            let kv = KvClient::new(server.channel());
+            let mut keys = 0;
+            loop {
+                // Every second put overwrites the same key, so that a compaction has versions to delete.
+                let puts = (0..100).map(|n| PutRequest {
+                    key: format!("key-{}", if n % 2 == 0 { 0 } else { keys + n }).into(),
+                    value: std::iter::repeat_with(|| random.u8(..))
+                        .take(1000)
+                        .collect(),
+                    ..Default::default()
+                });
+                let puts = puts.map(|put| {
+                    let mut kv = kv.clone();
+                    async move { kv.put(put).await }
+                });
+                if join_all(puts).await.iter().any(Result::is_err) {
+                    break;
+                }
+                keys += 100;
+            }
+            let versions = delete(&server, b"key-0".into(), Vec::new()).await;
+            compact(&server, versions.header.expect("a header").revision).await;
+            let all = delete(&server, vec![0], vec![0]).await;
+            compact(&server, all.header.expect("a header").revision).await;
+            defragment(&server).await.expect("defragmented");
+        });
+        put_until(&server, true);
+        assert!(!server.log().contains("restarting this member"), "{engine}");
+    }
+}
+
+/// Three members with passwords. The disk of the last one is full, and it has missed a write.
+struct OneFullDisk {
+    servers: Vec<Server>,
+    /// A shell prefix with all endpoints and the password.
+    shell: String,
+    _disk: SmallDisk,
+}
+
+impl OneFullDisk {
+    fn new(dir: &Path) -> OneFullDisk {
+        let (disk, filler, mut small) = on_small_disk(dir, "sled", 200);
+        small.add_flag("--name=m2".into());
+        let [first, second] = [0, 1].map(|number| Server::prepare_member(dir, number, &[]));
+        let servers = Server::found(vec![first, second, small]);
+        let urls = Vec::from_iter(servers.iter().map(Server::client_url));
+        let shell = format!(
+            "export ETCDCTL_ENDPOINTS={} ETCDCTL_USER=root:secret ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s; ",
+            urls.join(",")
+        );
+        let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
+        let shown = text(&run(&format!("{shell}{enable}"), false));
+        assert!(shown.contains("Authentication Enabled"), "{shown}");
+        let write = format!(
+            "{shell}export ETCDCTL_ENDPOINTS={}; kv put k v; curl -s {}/health",
+            urls[0], urls[2]
+        );
+        // Fill the disk again, because the member frees its reserve.
+        let fill_and_write = || {
+            fill_disk(&filler);
+            text(&run(&write, false))
+        };
+        ask_until(fill_and_write, |shown| {
+            shown.starts_with("OK") && shown.contains(Unlisted::DiskFull.text())
+        });
+        OneFullDisk {
+            servers,
+            shell,
+            _disk: disk,
+        }
+    }
+
+    /// Runs each command several times, so that the full member gets logins, and tokens that it does not know.
+    fn assert_commands_succeed(&self, program: &str) {
+        let read = "printf '\\nget k\\n\\n\\n' | $ctl txn";
+        // The watch requires a leader. Its command ends it after the first event.
+        let watch = "$ctl watch k --rev=1 -- sh -c 'kill $PPID' | grep -q PUT";
+        for command in ["$ctl put k v", "$ctl get k", read, watch] {
+            // etcdctl starts its timeout before it reads the environment.
+            let line = format!(
+                "{}unset ETCDCTL_COMMAND_TIMEOUT; ctl=\"{program} --command-timeout=60s\"; {command}",
+                self.shell
+            );
+            for _ in 0..4 {
+                let output = run(&line, false);
+                assert!(output.status.success(), "{command}: {}", text(&output));
+            }
+        }
+    }
+}
+
+#[test]
+fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
+    let dir = TempDir::new("full-login");
+    let cluster = OneFullDisk::new(dir.path());
+    // etcd's client repeats a login or a write only after this error.
+    let retried = "there is no connection available";
+    block_on(async {
+        let login = AuthenticateRequest {
+            name: "root".into(),
+            password: "secret".into(),
+        };
+        let [healthy, full] = [0, 2].map(|at| cluster.servers[at].channel());
+        let refused = AuthClient::new(full.clone())
+            .authenticate(login.clone())
+            .await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+        // A watch that requires a leader logs in with this header.
+        let mut strict = tonic::Request::new(login.clone());
+        strict
+            .metadata_mut()
+            .insert("hasleader", "true".parse().expect("a header"));
+        let refused = AuthClient::new(full.clone()).authenticate(strict).await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+        let token = AuthClient::new(healthy).authenticate(login).await;
+        let token = token.expect("a login").into_inner().token;
+        let mut put = tonic::Request::new(PutRequest {
+            key: "k".into(),
+            ..Default::default()
+        });
+        let token = token.parse().expect("a header");
+        put.metadata_mut().insert("token", token);
+        let refused = KvClient::new(full).put(put).await;
+        assert_eq!(refused.expect_err("a full disk").message(), retried);
+    });
+    cluster.assert_commands_succeed("kv");
+    let doctor = || text(&run(&format!("{}kv doctor", cluster.shell), false));
+    ask_until(doctor, |it| {
+        it.contains("broken: The disk of m2 is nearly full")
+    });
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn real_etcdctl_with_a_password_avoids_a_member_with_a_full_disk() {
+    let dir = TempDir::new("full-etcdctl");
+    OneFullDisk::new(dir.path()).assert_commands_succeed("$KV_REAL_ETCD/3.7/etcdctl");
+}
+
+/// The WAL directory is a mount point, so it cannot be renamed.
+#[test]
+fn member_with_a_corrupt_separate_wal_dir_is_replaced_once() {
+    let dir = TempDir::new("log-elsewhere");
+    let log = dir.path().join("log");
+    fs::create_dir(&log).expect("a mount point");
+    let disk = SmallDisk::new(&log, 200);
+    let flag = format!("--wal-dir={}", log.display());
+    let mut servers: Vec<Server> = (0..2)
+        .map(|number| Server::prepare_member(dir.path(), number, &[]))
+        .collect();
+    let flags = [&flag, "--wait-for-disk=0s"];
+    servers.push(Server::prepare_member(dir.path(), 2, &flags).behind(disk.enter()));
+    let mut servers = Server::found(servers);
+    assert_eq!(fill(&servers[0], 0, 50, 100).0, 50);
+    let rejoined = "joined the cluster again under a new ID";
+    for replaced in [true, false] {
+        servers[2].kill();
+        if replaced {
+            corrupt_files(&disk.outside_path(&log));
+        }
+        servers[2].restart();
+        assert_eq!(count(&servers[2]), 50);
+        assert_eq!(servers[2].log().contains(rejoined), replaced);
+    }
+}
+
+#[test]
+fn corrupt_member_is_not_replaced_if_the_quorum_needs_it() {
+    let dir = TempDir::new("one-of-two");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    assert_eq!(fill(&servers[0], 0, 50, 100).0, 50);
+    servers[1].kill();
+    let member = servers[1].data_dir().join("member");
+    corrupt_files(&member.join("wal"));
+    let before = values(&member);
+    assert_refused(&mut servers[1], &["damaged", "no quorum without it"]);
+    assert!(before == values(&member), "a refused start changed files");
+}
+
+#[test]
+fn read_only_data_directory_is_reported() {
+    let dir = TempDir::new("read-only");
+    let small = dir.path().join("small");
+    fs::create_dir(&small).expect("a mount point");
+    let disk = SmallDisk::new(&small, 8);
+    disk.run(&["mount", "-o", "remount,ro", &small.display().to_string()]);
+    let data = format!("--data-dir={}", small.join("data").display());
+    let mut server = Server::prepare(dir.path(), &[&data]).behind(disk.enter());
+    assert_refused(&mut server, &["small/data", "read-only file system"]);
+}

@@ -1,0 +1,18 @@
+//! Integration tests: those that need several crates or a real process. They form one binary, so that they are linked
+//! only once. tests/README.md says what each module proves.
+
+mod api;
+mod checkpoint;
+mod cli;
+mod cluster;
+mod durability;
+#[allow(dead_code)]
+mod harness;
+mod machine;
+mod mvcc;
+mod mvcc_model;
+mod overload;
+mod packaging;
+#[allow(dead_code)]
+mod sim;
+mod wal;

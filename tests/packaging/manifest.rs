@@ -1,0 +1,75 @@
+//! Checks the Kubernetes manifest in `docs/deploy/` without a cluster. `make chart` checks it against the real schemas.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::harness::binary;
+
+/// The rendered Helm chart.
+const MANIFEST: &str = include_str!("../../docs/deploy/statefulset.yaml");
+/// One line for each object in the manifest, with the fields that it may have; `*` allows any field.
+const FIELDS: &str = include_str!("kubernetes.txt");
+
+fn documents() -> Vec<Value> {
+    let documents = serde_yaml_ng::Deserializer::from_str(MANIFEST);
+    let documents = documents.map(|document| Value::deserialize(document).expect("YAML"));
+    documents.collect()
+}
+
+/// Collects the fields that Kubernetes does not know in `found`.
+fn unknown(known: &BTreeMap<&str, &str>, value: &Value, path: &str, found: &mut Vec<String>) {
+    match value {
+        Value::Array(items) => {
+            let path = format!("{path}[]");
+            items
+                .iter()
+                .for_each(|item| unknown(known, item, &path, found));
+        }
+        Value::Object(fields) => {
+            let names = known.get(path).copied().unwrap_or_default();
+            for (name, value) in fields {
+                let path = format!("{path}.{name}");
+                if names != "*" && !names.split(' ').any(|known| known == name) {
+                    found.push(path.clone());
+                }
+                unknown(known, value, &path, found);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[test]
+fn manifest_uses_only_known_kubernetes_fields() {
+    let known = FIELDS.lines().filter_map(|line| line.split_once(": "));
+    let known: BTreeMap<&str, &str> = known.collect();
+    let mut found = Vec::new();
+    for document in documents() {
+        let kind = document["kind"].as_str().expect("a kind");
+        unknown(&known, &document, kind, &mut found);
+    }
+    assert!(found.is_empty(), "{found:?}");
+}
+
+#[test]
+fn manifest_uses_only_existing_server_flags() {
+    let help = Command::new(binary()).args(["server", "--help"]).output();
+    let help = String::from_utf8(help.expect("the program").stdout).expect("text");
+    let documents = documents();
+    let command = documents.iter().find_map(|document| {
+        document
+            .pointer("/spec/template/spec/containers/0/command")?
+            .as_array()
+    });
+    let flags = command.expect("a command").iter().skip(1);
+    let flags: Vec<&str> = flags.filter_map(Value::as_str).collect();
+    assert!(flags.len() > 5, "{flags:?}");
+    for flag in flags {
+        let name = flag.split('=').next().unwrap_or_default();
+        let known = help.split_whitespace().any(|word| word == name);
+        assert!(known, "{name}");
+    }
+}

@@ -1,0 +1,132 @@
+//! Checks that the simulation detects the bugs listed in `tests/sim/injected_bugs.txt`.
+//!
+//! The sources contain none of them. `make mistakes` injects them into a copy of the tree, enables one at a time, and
+//! runs seeds until a checker fails.
+
+use std::fs;
+use std::path::Path;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+
+use super::run::each;
+use super::run::output_text;
+use super::run::run;
+use crate::harness::number;
+
+const LIST: &str = include_str!("injected_bugs.txt");
+
+/// Default number of seeds within which each bug must be detected.
+const SEEDS: u64 = 50;
+
+/// Code that is added to the copy. It returns true for the bug that `KV_MISTAKE` names.
+const SWITCH_CODE: &str = r#"
+pub fn is_made(mistake: &str) -> bool {
+    static NAME: std::sync::LazyLock<String> =
+        std::sync::LazyLock::new(|| std::env::var("KV_MISTAKE").unwrap_or_default());
+    *NAME == mistake
+}
+"#;
+
+struct Bug {
+    name: &'static str,
+    file: &'static str,
+    original: String,
+    injected: String,
+}
+
+impl Bug {
+    fn read(text: &'static str) -> Bug {
+        let mut lines = text.lines();
+        let title = lines.next().and_then(|line| line.split_once(": "));
+        let (name, _) = title.expect("a name and what is wrong");
+        let file = lines.next().expect("a file");
+        let side = |sign: char| {
+            let lines = lines.clone().filter_map(|line| line.strip_prefix(sign));
+            lines.collect::<Vec<_>>().join("\n")
+        };
+        Bug {
+            name,
+            file,
+            original: side('-'),
+            injected: side('+').replace("MADE", &format!("crate::is_made({name:?})")),
+        }
+    }
+}
+
+fn all() -> Vec<Bug> {
+    let blocks = LIST.trim().split("\n\n");
+    blocks.skip(1).map(Bug::read).collect()
+}
+
+#[test]
+fn each_bug_matches_exactly_one_source_location() {
+    for bug in all() {
+        let source = fs::read_to_string(bug.file).expect("readable source");
+        let times = source.matches(&bug.original).count();
+        assert_eq!(times, 1, "{} in {}", bug.name, bug.file);
+        assert_ne!(bug.original, bug.injected);
+    }
+}
+
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("readable directory") {
+        let path = entry.expect("readable entry").path();
+        let name = path.file_name().expect("a name");
+        if path.is_dir() {
+            copy(&path, &to.join(name));
+        } else {
+            fs::copy(&path, to.join(name)).expect("a copy");
+        }
+    }
+}
+
+#[test]
+#[ignore = "writes a source tree with all injected bugs to KV_MISTAKES_DIR: make mistakes"]
+fn inject_into_a_copy() {
+    let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
+    let to = Path::new(&to);
+    for name in [".cargo", "proto", "src", "tests"] {
+        copy(Path::new(name), &to.join(name));
+    }
+    for name in ["Cargo.toml", "Cargo.lock", "README.md"] {
+        fs::copy(name, to.join(name)).expect("a copy");
+    }
+    let change = |file: &str, change: &dyn Fn(String) -> String| {
+        let path = to.join(file);
+        let source = fs::read_to_string(&path).expect("readable source");
+        fs::write(&path, change(source)).expect("a writable copy");
+    };
+    for bug in all() {
+        change(bug.file, &|source| {
+            source.replacen(&bug.original, &bug.injected, 1)
+        });
+    }
+    change("src/lib.rs", &|source| source + SWITCH_CODE);
+}
+
+/// At most 5% of the bugs may go undetected.
+#[test]
+#[ignore = "needs the source tree with the injected bugs: make mistakes"]
+fn simulation_detects_injected_bugs() {
+    let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
+    let (bugs, missed) = (all(), AtomicU64::new(0));
+    each(0..bugs.len() as u64, |at| {
+        let name = bugs[at as usize].name;
+        let runs = (1..=seeds).map(|seed| (seed, run(seed, &[("KV_MISTAKE", name)])));
+        let mut failures = runs.filter(|(_, output)| !output.status.success());
+        let Some((seed, output)) = failures.next() else {
+            missed.fetch_add(1, Ordering::Relaxed);
+            return println!("{name}: missed by {seeds} seeds");
+        };
+        let text = output_text(&output);
+        let mut lines = text
+            .lines()
+            .skip_while(|line| !line.contains(" panicked at "));
+        let reason = lines.nth(1).unwrap_or_default();
+        println!("{name}: seed {seed}: {reason:.150}");
+    });
+    let (missed, all) = (missed.into_inner(), bugs.len() as u64);
+    println!("{} of {all} mistakes noticed", all - missed);
+    assert!(missed * 20 <= all);
+}

@@ -1,0 +1,128 @@
+//! Runs each seed in its own process, so that only the seed determines what happens.
+//!
+//! `KV_SIM_SEEDS=1000` runs 1,000 seeds instead of the default, starting at `KV_SIM_FIRST`. To repeat one seed and
+//! print every injected fault, run
+//! `KV_SIM_SEED=7 cargo test --test integration -- sim::run::one_seed --exact --ignored --nocapture`. `KV_SIM_LOG=info` also
+//! prints the members' logs. `KV_SIM_HISTORY=path` saves the clients' history if it is not linearizable.
+
+use std::process::Command;
+use std::process::Output;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tracing::Level;
+
+use super::determinism;
+use super::world::World;
+use crate::harness::number;
+
+/// Default number of seeds.
+const SEEDS: u64 = 50;
+
+/// A seed that takes longer than this is in an endless loop.
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The prefix of the output line with the result of a run.
+const TRACE: &str = "trace ";
+
+pub fn run(seed: u64, environment: &[(&str, &str)]) -> Output {
+    let program = std::env::current_exe().expect("this program");
+    let mut command = Command::new(program);
+    command.args(["sim::run::one_seed", "--exact", "--ignored", "--nocapture"]);
+    command.env("KV_SIM_SEED", seed.to_string());
+    command.env("KV_SIM_QUIET", "1");
+    command.env("RUST_BACKTRACE", "0");
+    command.envs(environment.iter().copied());
+    command.output().expect("it runs")
+}
+
+pub fn output_text(output: &Output) -> String {
+    let text = [&output.stdout[..], &output.stderr[..]].concat();
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+fn trace(output: &Output) -> Option<String> {
+    let text = output_text(output);
+    let line = text.lines().find(|line| line.starts_with(TRACE));
+    line.map(str::to_string)
+}
+
+/// Calls `work` for each number in the range, with one thread per CPU.
+pub fn each(numbers: std::ops::Range<u64>, work: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(numbers.start);
+    let work = || {
+        loop {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if number >= numbers.end {
+                return;
+            }
+            work(number);
+        }
+    };
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(work);
+        }
+    });
+}
+
+#[test]
+fn clusters_are_linearizable_and_recover_under_faults() {
+    let first = number("KV_SIM_FIRST").unwrap_or(1);
+    let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
+    let failed = Mutex::new(Vec::new());
+    each(first..first + seeds, |seed| {
+        let output = run(seed, &[]);
+        if !output.status.success() {
+            let report = format!("seed {seed}:\n{}", output_text(&output));
+            eprintln!("{report}");
+            failed.lock().push(seed);
+        }
+    });
+    let failed = failed.into_inner();
+    println!("{seeds} seeds from {first} on, {} failed", failed.len());
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+}
+
+#[test]
+fn same_seed_gives_the_same_trace() {
+    let traces = [7, 7].map(|seed| trace(&run(seed, &[])));
+    assert!(traces[0].is_some());
+    assert_eq!(traces[0], traces[1]);
+}
+
+#[test]
+#[ignore = "child process of the other simulation tests; needs KV_SIM_SEED"]
+fn one_seed() {
+    let seed = number("KV_SIM_SEED").expect("KV_SIM_SEED says which");
+    let verbose = std::env::var_os("KV_SIM_QUIET").is_none();
+    if let Ok(level) = std::env::var("KV_SIM_LOG") {
+        let level: Level = level.parse().expect("KV_SIM_LOG is a level");
+        let logs = tracing_subscriber::fmt().with_max_level(level);
+        let logs = logs.without_time().with_ansi(false);
+        logs.with_writer(std::io::stderr).init();
+    }
+    // Exit at a panic, as a release build does. Unwinding could wait for the simulated thread that has panicked.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        std::process::exit(101);
+    }));
+    thread::spawn(|| {
+        thread::sleep(SEED_TIMEOUT);
+        eprintln!("still running after {SEED_TIMEOUT:?}");
+        std::process::exit(1);
+    });
+    let verdict = determinism::begin(seed, move || World::new(seed, verbose).run());
+    // Start a new line: with a single CPU, the test runner has already printed the test's name on this one.
+    println!("\n{TRACE}{:016x}: {}", verdict.trace, verdict.summary);
+    assert!(
+        verdict.violations.is_empty(),
+        "{}",
+        verdict.violations.join("\n")
+    );
+}
