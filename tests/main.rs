@@ -2,17 +2,12 @@
 //! only once. tests/README.md says what each module proves.
 
 mod api;
-mod checkpoint;
 mod cli;
 mod cluster;
 mod durability;
 #[allow(dead_code)]
 mod harness;
-mod machine;
-mod mvcc;
-mod mvcc_model;
 mod overload;
 mod packaging;
 #[allow(dead_code)]
 mod sim;
-mod wal;

@@ -5,4 +5,6 @@ pub mod cluster;
 pub mod lease;
 pub mod machine;
 pub mod mvcc;
+#[cfg(test)]
+mod testing;
 pub mod v2;

@@ -7,7 +7,7 @@ use crate::cli::first_use as usability;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
-use crate::harness::transcript;
+use kv_runtime::testing::transcript;
 
 /// IDs are derived from the peer URL and the token, so both are fixed. This token gives a very high member ID, so that
 /// the member always comes last in member lists.

@@ -37,8 +37,8 @@ use prost::Message;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
-use crate::harness::transcript;
 use crate::harness::wait_until;
+use kv_runtime::testing::transcript;
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
 fn run(dir: &Path, words: &[&str]) -> String {

@@ -1,8 +1,6 @@
 //! Test helpers that wait for conditions, and that start, kill, stop and restart real servers on loopback.
 
 pub mod fuse_disk;
-pub mod transcript;
-pub mod transcript_command;
 
 use std::fmt::Debug;
 use std::fmt::Display;

@@ -20,6 +20,8 @@ pub mod founding;
 mod query;
 mod read;
 pub mod snapshot;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,6 +32,8 @@ pub mod record;
 mod sorted;
 pub mod store;
 pub mod stream;
+#[cfg(test)]
+mod tests;
 pub mod txn;
 pub mod values;
 

@@ -1,6 +1,17 @@
 //! Restarting from an index checkpoint plus the later records gives the same state as reading all records. This holds
 //! for every later flush of the tables, regardless of what was compacted and reclaimed since the checkpoint.
 
+use crate::lease::LeaseId;
+use crate::machine::Command;
+use crate::machine::Context;
+use crate::machine::Machine;
+use crate::machine::Options;
+use crate::machine::command;
+use crate::mvcc::Audit;
+use crate::mvcc::Checkpoint;
+use crate::mvcc::Loaded;
+use crate::mvcc::Progress;
+use crate::mvcc::audit::Next;
 use kv_api::etcdserverpb::CompactionRequest;
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::etcdserverpb::LeaseGrantRequest;
@@ -16,17 +27,6 @@ use kv_base::tables::Engine;
 use kv_base::tables::Pair;
 use kv_base::tables::Table;
 use kv_base::tables::View;
-use kv_state::lease::LeaseId;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
-use kv_state::machine::Options;
-use kv_state::machine::command;
-use kv_state::mvcc::Audit;
-use kv_state::mvcc::Checkpoint;
-use kv_state::mvcc::Loaded;
-use kv_state::mvcc::Progress;
-use kv_state::mvcc::audit::Next;
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 

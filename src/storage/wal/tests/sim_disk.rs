@@ -1,24 +1,24 @@
-//! Golden tests of the write-ahead log on a simulated disk, in `tests/golden/wal`.
+//! Golden tests of the write-ahead log on a simulated disk, in `transcripts/`.
 
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc;
 
+use crate::testing::sim_disk::Failure;
+use crate::testing::sim_disk::SimDisk;
+use crate::wal::Entry;
+use crate::wal::Options;
+use crate::wal::Position;
+use crate::wal::Recovered;
+use crate::wal::Wal;
 use bytes::Bytes;
-use kv_storage::testing::sim_disk::Failure;
-use kv_storage::testing::sim_disk::SimDisk;
-use kv_storage::wal::Entry;
-use kv_storage::wal::Options;
-use kv_storage::wal::Position;
-use kv_storage::wal::Recovered;
-use kv_storage::wal::Wal;
 
-use crate::harness::transcript;
+use kv_runtime::testing::transcript;
 
 #[test]
 fn transcripts_match_the_golden_texts() {
-    transcript::replay("tests/golden/wal", || {
+    transcript::replay("wal/tests/transcripts", || {
         let mut fixture = Fixture {
             disk: SimDisk::new(1),
             wal: None,
@@ -150,7 +150,7 @@ impl Fixture {
         self.wait(|wal, done| wal.append(Vec::new(), false, done))
     }
 
-    fn wait(&self, act: impl FnOnce(&Wal, kv_storage::wal::Done)) -> String {
+    fn wait(&self, act: impl FnOnce(&Wal, crate::wal::Done)) -> String {
         let (sender, reply) = mpsc::channel();
         act(
             self.wal(),

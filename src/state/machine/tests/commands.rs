@@ -1,11 +1,29 @@
 //! Tests of the state machine without consensus: commands go in; replies, events and table writes come out.
 //!
-//! The golden files are in `tests/golden/machine`. Seeded tests apply the same log to two machines and compare them.
+//! The golden files are in `transcripts/`. Seeded tests apply the same log to two machines and compare them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::auth::Who;
+use crate::lease::LeaseId;
+use crate::lease::Renewal;
+use crate::machine::Command;
+use crate::machine::Context;
+use crate::machine::Effect;
+use crate::machine::Machine;
+use crate::machine::Options;
+use crate::machine::Outcome;
+use crate::machine::Reply;
+use crate::machine::command;
+use crate::machine::command::Quota;
+use crate::machine::founding;
+use crate::machine::snapshot;
+use crate::mvcc::Event;
+use crate::mvcc::EventType;
+use crate::mvcc::Progress;
+use crate::v2;
 use kv_api::authpb::Permission;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::AlarmRequest;
@@ -54,29 +72,11 @@ use kv_base::tables::Engine;
 use kv_base::tables::Pair;
 use kv_base::tables::Table;
 use kv_base::tables::View;
-use kv_state::auth::Who;
-use kv_state::lease::LeaseId;
-use kv_state::lease::Renewal;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Effect;
-use kv_state::machine::Machine;
-use kv_state::machine::Options;
-use kv_state::machine::Outcome;
-use kv_state::machine::Reply;
-use kv_state::machine::command;
-use kv_state::machine::command::Quota;
-use kv_state::machine::founding;
-use kv_state::machine::snapshot;
-use kv_state::mvcc::Event;
-use kv_state::mvcc::EventType;
-use kv_state::mvcc::Progress;
-use kv_state::v2;
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 
-use crate::harness::transcript;
-use crate::mvcc::read_ranges;
+use crate::testing::read_ranges;
+use kv_runtime::testing::transcript;
 
 const TABLES: [Table; 7] = [
     Table::Meta,
@@ -279,7 +279,7 @@ fn proposal_of(who: &Who, command: Command) -> Proposal {
 
 #[test]
 fn transcripts_match_the_golden_texts() {
-    transcript::replay("tests/golden/machine", || {
+    transcript::replay("machine/tests/transcripts", || {
         let options = Options {
             cache_bytes: 1 << 20,
             quota: Quota::from_flag(100_000),

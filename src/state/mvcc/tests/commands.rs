@@ -1,4 +1,4 @@
-//! Golden tests of the MVCC store, in `tests/golden/mvcc`.
+//! Golden tests of the MVCC store, in `transcripts/`.
 //!
 //! Keys are written `a`, `[a,c)`, `[a,)` (from `a` on) or `a*` (prefix). A transaction is written
 //! `txn COMPARE & COMPARE ? OP ; OP : OP`, and a comparison `TARGET KEY OPERATOR OPERAND`. A nested transaction is
@@ -8,6 +8,14 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use crate::mvcc;
+use crate::mvcc::Chunks;
+use crate::mvcc::Pin;
+use crate::mvcc::Progress;
+use crate::mvcc::Store;
+use crate::mvcc::Values;
+use crate::mvcc::txn;
+use crate::mvcc::txn::Fill;
 use kv_api::error::ApiError;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::Compare;
@@ -15,9 +23,7 @@ use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RangeStreamResponse;
 use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::TxnResponse;
 use kv_api::etcdserverpb::compare::TargetUnion;
@@ -28,26 +34,20 @@ use kv_api::mvccpb::KeyValue;
 use kv_base::tables::Batch;
 use kv_base::tables::Engine;
 use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_state::mvcc;
-use kv_state::mvcc::Chunks;
-use kv_state::mvcc::Pin;
-use kv_state::mvcc::Progress;
-use kv_state::mvcc::RangeScan;
-use kv_state::mvcc::Store;
-use kv_state::mvcc::Values;
-use kv_state::mvcc::txn;
-use kv_state::mvcc::txn::Fill;
 use kv_storage::engine::memory::Memory;
-use prost::Message;
 
-use crate::harness::transcript;
-use crate::harness::transcript_command::Line;
-use crate::harness::transcript_command::unescape;
+use super::line::Line;
+use super::line::unescape;
+use crate::testing::load_values;
+use crate::testing::next_chunk;
+use crate::testing::read_ranges;
+use crate::testing::read_txn;
+use kv_base::tables::View;
+use kv_runtime::testing::transcript;
 
 #[test]
 fn transcripts_match_the_golden_texts() {
-    transcript::replay("tests/golden/mvcc", || {
+    transcript::replay("mvcc/tests/transcripts", || {
         let mut fixture = Fixture::new();
         move |command| fixture.run(&mut Line::parse(command))
     });
@@ -603,45 +603,6 @@ fn range(response: &RangeResponse) -> String {
     out
 }
 
-/// Loads the values on which a command depends.
-pub fn load_values(
-    store: &Store,
-    tables: &Memory,
-    stored: &[(&[u8], &[u8])],
-) -> Result<Values, Error> {
-    let mut values = store.values(stored).load(tables);
-    match values.take_refused().pop_first() {
-        Some((_, refusal)) => Err(refusal),
-        None => Ok(values),
-    }
-}
-
-/// Executes a read-only transaction to completion.
-pub fn read_txn(
-    store: &Store,
-    tables: &Memory,
-    request: &TxnRequest,
-) -> Result<TxnResponse, Error> {
-    let values = store.values(&txn::stored(request)).load(tables);
-    let begun = store.read_txn(request, values)?;
-    let (mut response, ranges) = begun.expect("the same store");
-    response.fill(&mut read_ranges(store, tables, ranges)?.into_iter());
-    Ok(response)
-}
-
-/// Executes range scans to completion.
-pub fn read_ranges(
-    store: &Store,
-    tables: &Memory,
-    ranges: Vec<RangeScan>,
-) -> Result<Vec<RangeResponse>, Error> {
-    let read = |mut range: RangeScan| {
-        while range.step(store)? {}
-        Ok(range.finish(tables)?.into_response())
-    };
-    ranges.into_iter().map(read).collect()
-}
-
 fn print_txn(out: &mut String, indent: &str, response: &TxnResponse) {
     let verdict = if response.succeeded {
         "succeeded"
@@ -676,16 +637,4 @@ fn print_txn(out: &mut String, indent: &str, response: &TxnResponse) {
             Response::ResponseTxn(response) => print_txn(out, &indent, response),
         }
     }
-}
-
-/// Encodes the next chunk of a range stream and returns it decoded.
-pub fn next_chunk(chunks: &mut Chunks, view: &dyn View) -> Result<RangeResponse, Error> {
-    let header = ResponseHeader {
-        revision: chunks.began_at(),
-        ..ResponseHeader::default()
-    };
-    let encoded = chunks.encode(view, &header)?;
-    let message = RangeStreamResponse::decode(encoded.message());
-    let message = message.expect("a message");
-    Ok(message.range_response.expect("a response"))
 }

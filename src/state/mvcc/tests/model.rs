@@ -7,6 +7,18 @@
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
 
+use crate::mvcc::Audit;
+use crate::mvcc::Checkpoint;
+use crate::mvcc::Chunks;
+use crate::mvcc::HashKv;
+use crate::mvcc::Loaded;
+use crate::mvcc::Pin;
+use crate::mvcc::Progress;
+use crate::mvcc::Store;
+use crate::mvcc::Values;
+use crate::mvcc::audit::Next;
+use crate::mvcc::txn;
+use crate::mvcc::txn::Fill;
 use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::ApiError;
@@ -32,26 +44,14 @@ use kv_base::tables::Batch;
 use kv_base::tables::Engine;
 use kv_base::tables::Table;
 use kv_base::tables::View;
-use kv_state::mvcc::Audit;
-use kv_state::mvcc::Checkpoint;
-use kv_state::mvcc::Chunks;
-use kv_state::mvcc::HashKv;
-use kv_state::mvcc::Loaded;
-use kv_state::mvcc::Pin;
-use kv_state::mvcc::Progress;
-use kv_state::mvcc::Store;
-use kv_state::mvcc::Values;
-use kv_state::mvcc::audit::Next;
-use kv_state::mvcc::txn;
-use kv_state::mvcc::txn::Fill;
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 use prost::Message;
 
-use crate::mvcc::load_values;
-use crate::mvcc::next_chunk;
-use crate::mvcc::read_ranges;
-use crate::mvcc::read_txn;
+use crate::testing::load_values;
+use crate::testing::next_chunk;
+use crate::testing::read_ranges;
+use crate::testing::read_txn;
 
 const STEPS: usize = 5_000;
 

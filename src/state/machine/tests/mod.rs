@@ -1,0 +1,4 @@
+//! Tests of the state machine without consensus.
+
+mod checkpoints;
+mod commands;

@@ -1,0 +1,69 @@
+//! Reads that run to completion in one call, for the tests of this crate.
+
+use kv_api::error::Error;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::RangeStreamResponse;
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::TxnResponse;
+use kv_base::tables::View;
+use kv_storage::engine::memory::Memory;
+use prost::Message;
+
+use crate::mvcc::Chunks;
+use crate::mvcc::RangeScan;
+use crate::mvcc::Store;
+use crate::mvcc::Values;
+use crate::mvcc::txn;
+use crate::mvcc::txn::Fill;
+
+/// Loads the values on which a command depends.
+pub fn load_values(
+    store: &Store,
+    tables: &Memory,
+    stored: &[(&[u8], &[u8])],
+) -> Result<Values, Error> {
+    let mut values = store.values(stored).load(tables);
+    match values.take_refused().pop_first() {
+        Some((_, refusal)) => Err(refusal),
+        None => Ok(values),
+    }
+}
+
+/// Executes a read-only transaction to completion.
+pub fn read_txn(
+    store: &Store,
+    tables: &Memory,
+    request: &TxnRequest,
+) -> Result<TxnResponse, Error> {
+    let values = store.values(&txn::stored(request)).load(tables);
+    let begun = store.read_txn(request, values)?;
+    let (mut response, ranges) = begun.expect("the same store");
+    response.fill(&mut read_ranges(store, tables, ranges)?.into_iter());
+    Ok(response)
+}
+
+/// Executes range scans to completion.
+pub fn read_ranges(
+    store: &Store,
+    tables: &Memory,
+    ranges: Vec<RangeScan>,
+) -> Result<Vec<RangeResponse>, Error> {
+    let read = |mut range: RangeScan| {
+        while range.step(store)? {}
+        Ok(range.finish(tables)?.into_response())
+    };
+    ranges.into_iter().map(read).collect()
+}
+
+/// Encodes the next chunk of a range stream and returns it decoded.
+pub fn next_chunk(chunks: &mut Chunks, view: &dyn View) -> Result<RangeResponse, Error> {
+    let header = ResponseHeader {
+        revision: chunks.began_at(),
+        ..ResponseHeader::default()
+    };
+    let encoded = chunks.encode(view, &header)?;
+    let message = RangeStreamResponse::decode(encoded.message());
+    let message = message.expect("a message");
+    Ok(message.range_response.expect("a response"))
+}
