@@ -5,9 +5,7 @@ mod api;
 mod cli;
 mod cluster;
 mod durability;
-#[allow(dead_code)]
 mod harness;
 mod overload;
 mod packaging;
-#[allow(dead_code)]
 mod sim;

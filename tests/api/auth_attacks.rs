@@ -1,16 +1,12 @@
-//! Tests of specific attacks on authentication, and their fixture: a server with users and one caller of each kind.
+//! Tests of specific attacks on authentication.
 //!
 //! The matrix of all methods and all callers is in `auth_matrix.rs`.
 
-use std::io;
 use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
-use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -19,387 +15,29 @@ use base64::prelude::BASE64_STANDARD;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream;
-use http::Uri;
 use http::uri::PathAndQuery;
-use hyper_util::rt::TokioIo;
-use kv_api::authpb::Permission;
-use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::*;
-use kv_net::Dialer;
-use kv_net::Target;
-use kv_net::Url;
 use kv_net::rpc::Method;
-use kv_net::rpc::Shape;
 use prost::Message;
-use prost::bytes::Buf;
-use prost::bytes::BufMut;
 use tonic::Request;
 use tonic::Status;
 use tonic::client::Grpc;
-use tonic::codec::Codec;
-use tonic::codec::DecodeBuf;
-use tonic::codec::Decoder;
-use tonic::codec::EncodeBuf;
-use tonic::codec::Encoder;
 use tonic::transport::Channel;
-use tonic::transport::Endpoint;
 
-use crate::api::tls::Authority;
-use crate::api::tls::files;
-use crate::durability::disk_faults::files_below;
 use crate::harness::Server;
 use crate::harness::TempDir;
-use crate::harness::free_port;
+use crate::harness::auth::PASSWORD;
+use crate::harness::auth::World;
+use crate::harness::files::files_below;
 use crate::harness::number;
-
-/// A codec that leaves messages as bytes, so that one function can call every method.
-#[derive(Default)]
-struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Vec<u8>;
-    type Decode = Vec<u8>;
-    type Encoder = RawCodec;
-    type Decoder = RawCodec;
-
-    fn encoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-
-    fn decoder(&mut self) -> RawCodec {
-        RawCodec
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, item: Vec<u8>, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put_slice(&item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Vec<u8>>, Status> {
-        let mut message = vec![0; from.remaining()];
-        from.copy_to_slice(&mut message);
-        Ok(Some(message))
-    }
-}
-
-/// Sends one request message and returns the first response message.
-pub async fn call(
-    channel: &Channel,
-    method: Method,
-    token: Option<&str>,
-    message: Vec<u8>,
-) -> Result<Vec<u8>, Status> {
-    let mut grpc = Grpc::new(channel.clone());
-    grpc.ready().await.expect("a connection");
-    // A bidirectional stream stays open. All other methods need the end of the request stream.
-    let rest = match method.shape() {
-        Shape::Bidirectional => stream::pending().left_stream(),
-        _ => stream::empty().right_stream(),
-    };
-    let mut request = Request::new(stream::iter([message]).chain(rest));
-    if let Some(token) = token {
-        let token = token.parse().expect("a header value");
-        request.metadata_mut().insert("token", token);
-    }
-    let path = PathAndQuery::from_static(method.path());
-    let answers = grpc.streaming(request, path, RawCodec).await?;
-    let first = answers.into_inner().message().await?;
-    let first = first.ok_or_else(|| Status::unknown("no answer"))?;
-    match method {
-        Method::Watch => check_watch_created(first),
-        _ => Ok(first),
-    }
-}
-
-/// Turns a rejected watch into an error. The server reports the rejection in the first response, not as a status.
-fn check_watch_created(message: Vec<u8>) -> Result<Vec<u8>, Status> {
-    let response = WatchResponse::decode(&message[..]).expect("a response");
-    assert!(response.created);
-    match response.canceled {
-        true => Err(Status::unknown(response.cancel_reason)),
-        false => Ok(message),
-    }
-}
-
-/// A connector that uses TLS below a channel that is configured for plain HTTP.
-#[derive(Clone)]
-struct TlsConnector {
-    dialer: Dialer,
-    target: Target,
-}
-
-impl tower_service::Service<Uri> for TlsConnector {
-    type Response = TokioIo<kv_net::Stream>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let TlsConnector { dialer, target } = self.clone();
-        Box::pin(async move { Ok(TokioIo::new(dialer.connect(&target, true).await?)) })
-    }
-}
-
-/// Returns a channel to an https address that presents the dialer's client certificate.
-pub fn secure_channel(url: &str, dialer: Dialer) -> Channel {
-    let target = Url::parse(url).expect("an address").target();
-    Endpoint::from_static("http://kv").connect_with_connector_lazy(TlsConnector { dialer, target })
-}
-
-const PASSWORD: &str = "secret";
-
-/// A permission: its type, key and `range_end`.
-pub type Grant = (Type, &'static str, &'static str);
-
-/// The users and their permissions. Each user except `roleless` has a role of the same name.
-pub const USERS: [(&str, Option<Grant>); 8] = [
-    ("former", Some((Type::Readwrite, "app/", "app0"))),
-    ("roleless", None),
-    ("reader", Some((Type::Read, "app/", "app0"))),
-    ("writer", Some((Type::Write, "app/", "app0"))),
-    ("owner", Some((Type::Readwrite, "app/", "app0"))),
-    ("single", Some((Type::Readwrite, "app/a", ""))),
-    ("tail", Some((Type::Readwrite, "m", "\0"))),
-    ("root", None),
-];
-
-/// The initial keys and the leases they are attached to.
-const KEYS: [(&str, i64); 5] = [
-    ("app/a", 0),
-    ("app/held", 7),
-    ("app0", 0),
-    ("m/x", 0),
-    ("z/held", 8),
-];
-
-/// A client that authenticates with a token, with a certificate, or not at all.
-pub struct Caller {
-    pub name: &'static str,
-    pub channel: Channel,
-    pub token: Option<String>,
-}
-
-impl Caller {
-    pub async fn call(&self, method: Method, message: Vec<u8>) -> Result<Vec<u8>, Status> {
-        call(&self.channel, method, self.token.as_deref(), message).await
-    }
-}
-
-pub struct World {
-    _dir: TempDir,
-    pub server: Server,
-    pub channel: Channel,
-    pub callers: Vec<Caller>,
-}
-
-impl World {
-    /// Starts a server with users, keys and leases, and enables authentication. Callers with a certificate use TLS.
-    pub async fn new() -> World {
-        let dir = TempDir::new("auth");
-        let authority = Authority::new("ours");
-        let own = files(dir.path(), "server", &authority, &authority);
-        let mut server = Server::prepare(dir.path(), &["--bcrypt-cost=4"]);
-        let secure = format!("https://127.0.0.1:{}", free_port());
-        for flag in [
-            format!("--listen-client-urls={},{secure}", server.client_url()),
-            format!("--cert-file={}", own.cert),
-            format!("--key-file={}", own.key),
-            format!("--trusted-ca-file={}", own.trusted_ca),
-            "--client-cert-auth".into(),
-        ] {
-            server.add_flag(flag);
-        }
-        server.restart();
-        let channel = server.channel();
-        let plain = |name, token: Option<&str>| Caller {
-            name,
-            channel: channel.clone(),
-            token: token.map(str::to_string),
-        };
-        let mut world = World {
-            callers: vec![
-                plain("nobody", None),
-                plain("forged", Some("abcdefghijklmnop.1")),
-            ],
-            _dir: dir,
-            server,
-            channel,
-        };
-        for (name, grant) in USERS {
-            world.add_user(name, grant).await;
-        }
-        for id in [7, 8] {
-            let grant = LeaseGrantRequest { id, ttl: 6000 };
-            world.ask(Method::LeaseGrant, grant).await;
-        }
-        world.put_back().await;
-        world.ask(Method::AuthEnable, AuthEnableRequest {}).await;
-        for (name, _) in USERS {
-            let token = Some(world.login(name).await);
-            let channel = world.channel.clone();
-            let caller = Caller {
-                name,
-                channel,
-                token,
-            };
-            world.callers.push(caller);
-        }
-        for (name, common_name) in [("certificate", "owner"), ("stranger", "nosuch")] {
-            let files = files(world._dir.path(), common_name, &authority, &authority);
-            world.callers.push(Caller {
-                name,
-                channel: secure_channel(&secure, Dialer::new(files)),
-                token: None,
-            });
-        }
-        world.change_password("former").await;
-        world
-    }
-
-    /// Writes all initial keys again.
-    pub async fn put_back(&self) {
-        for (key, lease) in KEYS {
-            self.ask(Method::Put, put(key, lease, false)).await;
-        }
-    }
-
-    async fn add_user(&self, name: &str, grant: Option<Grant>) {
-        let user = AuthUserAddRequest {
-            name: name.into(),
-            password: PASSWORD.into(),
-            ..Default::default()
-        };
-        self.ask(Method::UserAdd, user).await;
-        if name == "roleless" {
-            return;
-        }
-        self.ask(Method::RoleAdd, AuthRoleAddRequest { name: name.into() })
-            .await;
-        if let Some((kind, key, end)) = grant {
-            self.ask(Method::RoleGrantPermission, allow(name, kind, key, end))
-                .await;
-        }
-        let grant = AuthUserGrantRoleRequest {
-            user: name.into(),
-            role: name.into(),
-        };
-        self.ask(Method::UserGrantRole, grant).await;
-    }
-
-    pub async fn change_password(&self, name: &str) {
-        let password = AuthUserChangePasswordRequest {
-            name: name.into(),
-            password: "new".into(),
-            ..Default::default()
-        };
-        self.ask(Method::UserChangePassword, password).await;
-    }
-
-    pub async fn login(&self, name: &str) -> String {
-        let answer = self.ask(Method::Authenticate, login(name, PASSWORD)).await;
-        AuthenticateResponse::decode(&answer[..])
-            .expect("a response")
-            .token
-    }
-
-    pub fn caller(&self, name: &str) -> Option<&Caller> {
-        self.callers.iter().find(|caller| caller.name == name)
-    }
-
-    fn token(&self, name: &str) -> Option<&str> {
-        self.caller(name)?.token.as_deref()
-    }
-
-    /// Calls a method that must succeed: as root, or anonymously before root has logged in.
-    pub async fn ask(&self, method: Method, request: impl Message) -> Vec<u8> {
-        let answer = call(
-            &self.channel,
-            method,
-            self.token("root"),
-            request.encode_to_vec(),
-        );
-        answer
-            .await
-            .unwrap_or_else(|status| panic!("{}: {status}", method.path()))
-    }
-}
-
-pub fn login(name: &str, password: &str) -> AuthenticateRequest {
-    AuthenticateRequest {
-        name: name.into(),
-        password: password.into(),
-    }
-}
-
-pub fn allow(role: &str, kind: Type, key: &str, end: &str) -> AuthRoleGrantPermissionRequest {
-    AuthRoleGrantPermissionRequest {
-        name: role.into(),
-        perm: Some(Permission {
-            perm_type: kind as i32,
-            key: key.into(),
-            range_end: end.into(),
-        }),
-    }
-}
-
-pub fn range(key: &str, end: &str) -> RangeRequest {
-    RangeRequest {
-        key: key.into(),
-        range_end: end.into(),
-        ..Default::default()
-    }
-}
-
-pub fn put(key: &str, lease: i64, prev_kv: bool) -> PutRequest {
-    PutRequest {
-        key: key.into(),
-        lease,
-        prev_kv,
-        ..Default::default()
-    }
-}
-
-pub fn watch(key: &str, end: &str) -> WatchCreateRequest {
-    WatchCreateRequest {
-        key: key.into(),
-        range_end: end.into(),
-        ..Default::default()
-    }
-}
-
-pub fn create(request: WatchCreateRequest) -> WatchRequest {
-    WatchRequest {
-        request_union: Some(watch_request::RequestUnion::CreateRequest(request)),
-    }
-}
-
-/// Encodes a result as one character: `.` served, `E` user name is empty, `T` invalid token, `D` permission denied, `!`
-/// any other error.
-pub fn letter(answer: &Result<Vec<u8>, Status>) -> char {
-    let Err(status) = answer else {
-        return '.';
-    };
-    let text = status.message();
-    match () {
-        () if text.contains("user name is empty") => 'E',
-        () if text.contains("invalid auth token") => 'T',
-        () if text.contains("permission denied") => 'D',
-        () => '!',
-    }
-}
+use crate::harness::rpc::RawCodec;
+use crate::harness::rpc::call;
+use crate::harness::rpc::create;
+use crate::harness::rpc::letter;
+use crate::harness::rpc::login;
+use crate::harness::rpc::put;
+use crate::harness::rpc::range;
+use crate::harness::rpc::watch;
 
 #[tokio::test]
 async fn password_change_invalidates_tokens() {

@@ -19,19 +19,19 @@ use tonic::Status;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::api::auth_attacks::allow;
-use crate::api::auth_attacks::call;
-use crate::api::auth_attacks::create;
-use crate::api::auth_attacks::letter;
-use crate::api::auth_attacks::login;
-use crate::api::auth_attacks::put;
-use crate::api::auth_attacks::range;
-use crate::api::auth_attacks::watch;
-use crate::api::single_member::get;
-use crate::api::v2;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::eventually;
+use crate::harness::http::get;
+use crate::harness::rpc::allow;
+use crate::harness::rpc::call;
+use crate::harness::rpc::create;
+use crate::harness::rpc::letter;
+use crate::harness::rpc::login;
+use crate::harness::rpc::put;
+use crate::harness::rpc::range;
+use crate::harness::rpc::watch;
+use crate::harness::v2;
 
 const PASSWORD: &str = "secret";
 

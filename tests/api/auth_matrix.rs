@@ -24,17 +24,17 @@ use kv_net::rpc::Method;
 use prost::Message;
 use request_op::Request;
 
-use crate::api::auth_attacks::Caller;
-use crate::api::auth_attacks::Grant;
-use crate::api::auth_attacks::USERS;
-use crate::api::auth_attacks::World;
-use crate::api::auth_attacks::allow;
-use crate::api::auth_attacks::create;
-use crate::api::auth_attacks::letter;
-use crate::api::auth_attacks::login;
-use crate::api::auth_attacks::put;
-use crate::api::auth_attacks::range;
-use crate::api::auth_attacks::watch;
+use crate::harness::auth::Caller;
+use crate::harness::auth::Grant;
+use crate::harness::auth::USERS;
+use crate::harness::auth::World;
+use crate::harness::rpc::allow;
+use crate::harness::rpc::create;
+use crate::harness::rpc::letter;
+use crate::harness::rpc::login;
+use crate::harness::rpc::put;
+use crate::harness::rpc::range;
+use crate::harness::rpc::watch;
 
 /// The test must check at least this many combinations of request and caller.
 const MIN_CELLS: usize = 5000;

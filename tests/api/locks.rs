@@ -22,10 +22,10 @@ use kv_api::v3lockpb::lock_client::LockClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::api::proxy_cluster::leader;
 use crate::harness::LONG_REQUESTS;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::cluster::leader;
 use crate::harness::eventually_within;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

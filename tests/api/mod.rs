@@ -1,15 +1,15 @@
 //! What clients get from a member or a proxy: gRPC, HTTP, the v2 API, authentication and TLS.
 
-pub mod auth_attacks;
-pub mod auth_consistency;
-pub mod auth_matrix;
-pub mod client_library;
-pub mod gateway;
-pub mod history_service;
-pub mod locks;
-pub mod proxy;
-pub mod proxy_cluster;
-pub mod single_member;
-pub mod tls;
-pub mod traces;
-pub mod v2;
+mod auth_attacks;
+mod auth_consistency;
+mod auth_matrix;
+mod client_library;
+mod gateway;
+mod history_service;
+mod locks;
+mod proxy;
+mod proxy_cluster;
+mod single_member;
+mod tls;
+mod traces;
+mod v2;

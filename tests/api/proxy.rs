@@ -1,13 +1,7 @@
 //! Clients of the gRPC proxy see the same behaviour as clients of a member, also when the member fails.
 
 use std::fs;
-use std::fs::File;
 use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use kv_api::authpb::Permission;
@@ -35,153 +29,25 @@ use kv_client::Client;
 use kv_client::Config;
 use kv_client::Endpoint;
 use kv_client::Output;
-use kv_client::Watcher;
 use kv_net::Dialer;
 use kv_net::tls::Options;
 
 use crate::harness::Server;
 use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::binary;
+use crate::harness::client::TIMEOUT;
+use crate::harness::client::connect;
+use crate::harness::client::metric;
+use crate::harness::client::put;
+use crate::harness::client::read_in_json;
+use crate::harness::client::revisions;
+use crate::harness::client::watch;
 use crate::harness::eventually;
 use crate::harness::eventually_within;
 use crate::harness::free_port;
-
-/// A timeout long enough for a slow machine. A passing test never waits this long.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Placeholder for the proxy's own address in its arguments.
-const OWN_ADDRESS: &str = "ITSELF";
-
-/// The log line that follows the readiness notification to systemd.
-const NOTIFIED: &str = "successfully notified init daemon";
-
-/// A proxy process, killed on drop.
-pub struct Proxy {
-    pub address: String,
-    log: PathBuf,
-    child: Child,
-}
-
-impl Proxy {
-    /// Starts `kv proxy` with these arguments, and waits until its log contains `ready`.
-    pub fn start(dir: &Path, words: &[&str], ready: &str) -> Proxy {
-        let address = format!("127.0.0.1:{}", free_port());
-        let log = dir.join(format!("proxy-{address}.log"));
-        let file = File::create(&log).expect("a log file");
-        let words = words.iter().map(|word| word.replace(OWN_ADDRESS, &address));
-        let child = Command::new(binary())
-            .arg("proxy")
-            .args(words)
-            .args(["--listen-addr", &address])
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().expect("a second handle"))
-            .stderr(file)
-            .spawn()
-            .expect("the proxy starts");
-        let proxy = Proxy {
-            address,
-            log,
-            child,
-        };
-        ask_until(|| proxy.log(), |log| log.contains(ready));
-        proxy
-    }
-
-    fn before(server: &Server, dir: &Path, words: &[&str]) -> Proxy {
-        Proxy::in_front_of([server], dir, words)
-    }
-
-    pub fn in_front_of<'a>(
-        servers: impl IntoIterator<Item = &'a Server>,
-        dir: &Path,
-        words: &[&str],
-    ) -> Proxy {
-        let urls: Vec<String> = servers.into_iter().map(Server::client_url).collect();
-        let endpoints = format!("--endpoints={}", urls.join(","));
-        Proxy::start(dir, &[&[&*endpoints], words].concat(), NOTIFIED)
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub fn port(&self) -> u16 {
-        let port = self.address.rsplit(':').next();
-        port.expect("a port").parse().expect("a number")
-    }
-
-    pub async fn client(&self) -> Client {
-        connect(&self.address).await
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.child.kill().expect("a process to kill");
-        self.child.wait().expect("a process to reap");
-    }
-}
-
-pub async fn connect(address: &str) -> Client {
-    let config = Config {
-        dial_timeout: TIMEOUT,
-        request_timeout: Some(TIMEOUT),
-        ..Config::new([address])
-    };
-    Client::connect(config).await.expect("a client")
-}
-
-pub async fn put(client: &Client, key: &str) -> i64 {
-    let request = PutRequest {
-        key: key.into(),
-        value: key.into(),
-        ..Default::default()
-    };
-    let response = client.kv().put(request).await.expect("a put");
-    response.header.expect("a header").revision
-}
-
-/// Watches the prefix `a` from `start_revision`, or from now if that is 0.
-pub async fn watch(client: &Client, start_revision: i64) -> Watcher {
-    let request = WatchCreateRequest {
-        key: b"a".to_vec(),
-        range_end: b"b".to_vec(),
-        start_revision,
-        ..Default::default()
-    };
-    client.watch().create(request).await.expect("a watch")
-}
-
-/// Returns the revisions of at least `count` next events.
-pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
-    let mut seen = Vec::new();
-    while seen.len() < count {
-        let response = tokio::time::timeout(TIMEOUT, watcher.next()).await;
-        let response = response.unwrap_or_else(|_| panic!("no more after {seen:?}"));
-        let response = response.expect("an open watch").expect("no error");
-        assert!(!response.canceled, "{response:?} after {seen:?}");
-        let events = response.events.into_iter().filter_map(|event| event.kv);
-        seen.extend(events.map(|kv| kv.mod_revision));
-    }
-    seen
-}
-
-/// Returns the value of one of a member's metrics.
-pub async fn metric(server: &Server, name: &str) -> f64 {
-    let endpoint = Config::new([server.client_url()]).endpoint(&server.client_url());
-    let text = endpoint.http_get("/metrics", TIMEOUT).await;
-    let text = text.expect("a page").text();
-    let line = text
-        .lines()
-        .find(|line| line.starts_with(&format!("{name} ")));
-    let value = line.and_then(|line| line.rsplit(' ').next());
-    value.expect("a value").parse().expect("a number")
-}
+use crate::harness::process::signal;
+use crate::harness::proxy::NOTIFIED;
+use crate::harness::proxy::OWN_ADDRESS;
+use crate::harness::proxy::Proxy;
 
 /// Waits until the proxy has received the client's pending requests. The proxy answers MemberList itself, even if the
 /// cluster is down.
@@ -503,10 +369,7 @@ async fn proxies_register_and_deregister_in_the_member_list() {
             .collect::<Vec<_>>()
     };
     eventually("both", async || known().await == ["one:1", "two:2"]).await;
-    let ended = Command::new("kill")
-        .arg(two.child.id().to_string())
-        .status();
-    assert!(ended.expect("kill runs").success());
+    signal("-TERM", two.pid());
     eventually("one alone", async || known().await == ["one:1"]).await;
 }
 
@@ -558,16 +421,6 @@ async fn serves_health_and_metrics_of_cluster_and_proxy() {
         health.starts_with(r#"{"health":"false","reason":"GET ERROR:"#),
         "{health}"
     );
-}
-
-/// Reads the key `a` through the JSON gateway.
-pub async fn read_in_json(address: &str) -> http::Response<hyper::body::Incoming> {
-    let question = http_body_util::Full::<bytes::Bytes>::from(r#"{"key":"YQ=="}"#);
-    let request = http::Request::post("/v3/kv/range").body(question);
-    let endpoint = Config::new([address]).endpoint(address);
-    let answer = endpoint.forward(request.expect("a request"));
-    let answer = tokio::time::timeout(TIMEOUT, answer).await;
-    answer.expect("in time").expect("an answer")
 }
 
 #[tokio::test]

@@ -9,35 +9,19 @@ use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_client::Client;
 
-use crate::api::proxy::Proxy;
-use crate::api::proxy::TIMEOUT;
-use crate::api::proxy::connect;
-use crate::api::proxy::metric;
-use crate::api::proxy::put;
-use crate::api::proxy::read_in_json;
-use crate::api::proxy::revisions;
-use crate::api::proxy::watch;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::client::TIMEOUT;
+use crate::harness::client::connect;
+use crate::harness::client::metric;
+use crate::harness::client::put;
+use crate::harness::client::read_in_json;
+use crate::harness::client::revisions;
+use crate::harness::client::watch;
+use crate::harness::cluster::leader;
 use crate::harness::eventually;
 use crate::harness::eventually_within;
-
-/// Returns the index of the leader.
-pub async fn leader(servers: &[Server]) -> usize {
-    eventually("a leader", async || {
-        for (at, server) in servers.iter().enumerate() {
-            let client = connect(&server.client_url()).await;
-            let status = client.maintenance().status(StatusRequest {}).await;
-            let status = status.expect("a status");
-            let id = status.header.expect("a header").member_id;
-            if status.leader == id {
-                return Some(at);
-            }
-        }
-        None
-    })
-    .await
-}
+use crate::harness::proxy::Proxy;
 
 async fn calls(server: &Server, method: &str) -> f64 {
     let labels =

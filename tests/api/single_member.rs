@@ -1,9 +1,5 @@
 //! Tests of a single server process: invalid flags, startup, basic client requests and shutdown.
 
-use std::future::Future;
-use std::io::Read;
-use std::io::Write;
-use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::os::unix::process::ExitStatusExt;
@@ -39,16 +35,13 @@ use tonic::transport::Channel;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::block_on;
 use crate::harness::eventually;
+use crate::harness::http::get;
+use crate::harness::http::http;
+use crate::harness::http::metric;
 use crate::harness::wait_until;
 use crate::harness::wait_within;
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime.expect("a runtime").block_on(work)
-}
 
 /// Service managers and shells set a soft limit of 1024 open files, which a process has to raise itself.
 #[test]
@@ -148,36 +141,6 @@ impl Watch {
         let message = self.responses.message().await;
         message.expect("no error").expect("another response")
     }
-}
-
-/// Sends one HTTP request on a new connection and returns the response.
-fn http(server: &Server, request: &str) -> String {
-    let address = server.client_url().replace("http://", "");
-    let mut stream = TcpStream::connect(address).expect("a connection");
-    stream
-        .set_read_timeout(Some(Duration::from_secs(10)))
-        .expect("a timeout");
-    stream.write_all(request.as_bytes()).expect("a request");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    answer
-}
-
-pub fn get(server: &Server, path: &str) -> String {
-    http(
-        server,
-        &format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
-    )
-}
-
-/// The value of a metric without labels.
-pub fn metric(server: &Server, name: &str) -> f64 {
-    let text = get(server, "/metrics");
-    let line = text
-        .lines()
-        .find(|line| line.split(' ').next() == Some(name));
-    let value = line.and_then(|line| line.split(' ').nth(1));
-    value.expect(name).parse().expect("a number")
 }
 
 /// `kv top` uses these counters to show the busiest clients.

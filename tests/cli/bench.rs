@@ -127,7 +127,7 @@ fn report(percentiles: usize) -> String {
 async fn only_the_name_benchmark_repeats_a_value() {
     let dir = TempDir::new("bench-values");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
-    let client = crate::api::proxy::connect(&server.client_url()).await;
+    let client = crate::harness::client::connect(&server.client_url()).await;
     for (name, distinct) in [("kv", 20), ("benchmark", 1)] {
         for load in [&["put", "--sequential-keys"][..], &["txn-put"]] {
             let words = [load, &["--total=20", "--key-space-size=20"]].concat();

@@ -1,20 +1,15 @@
 //! Shell completion: called as the completion scripts call it, and typed into the installed shells.
 
-use std::io::Read;
-use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Child;
 use std::process::Command;
-use std::process::Stdio;
-use std::sync::mpsc;
-use std::time::Duration;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::shell::Shell;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
@@ -134,70 +129,6 @@ fn keys_leases_members_and_users_are_completed_from_the_cluster() {
             let line = format!("{name} {at} {line}");
             assert_eq!(offered(dir.path(), &line), wanted, "{line}");
         }
-    }
-}
-
-/// A shell on a pseudo-terminal, and its output so far.
-pub struct Shell {
-    child: Child,
-    output: mpsc::Receiver<Vec<u8>>,
-    shown: String,
-}
-
-impl Shell {
-    pub fn start(command: &str, dir: &Path, endpoint: &str) -> Shell {
-        let path = std::env::var("PATH").unwrap_or_default();
-        let mut child = Command::new("script")
-            .args(["-qec", &format!("stty cols 200; {command}"), "/dev/null"])
-            .current_dir(dir)
-            .env("PATH", format!("{}:{path}", dir.display()))
-            .env("HOME", dir)
-            .env("PS1", "ready> ")
-            .env("TERM", "xterm")
-            .env("SHELL", "/bin/sh")
-            .env("ETCDCTL_ENDPOINTS", endpoint)
-            .env("ETCDCTL_COMMAND_TIMEOUT", "60s")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("a terminal");
-        let mut output = child.stdout.take().expect("its output");
-        let (sender, receiver) = mpsc::channel();
-        std::thread::spawn(move || {
-            let mut buffer = [0; 4096];
-            while let Ok(count @ 1..) = output.read(&mut buffer) {
-                let _ = sender.send(buffer[..count].to_vec());
-            }
-        });
-        Shell {
-            child,
-            output: receiver,
-            shown: String::new(),
-        }
-    }
-
-    /// Waits until the output contains `text`, and discards the output up to its end.
-    pub fn shows(&mut self, text: &str) {
-        while !self.shown.contains(text) {
-            match self.output.recv_timeout(Duration::from_secs(60)) {
-                Ok(bytes) => self.shown.push_str(&String::from_utf8_lossy(&bytes)),
-                Err(error) => panic!("no {text:?} ({error}): {:?}", self.shown),
-            }
-        }
-        let end = self.shown.find(text).unwrap_or_default() + text.len();
-        self.shown.drain(..end);
-    }
-
-    pub fn types(&mut self, text: &str) {
-        let input = self.child.stdin.as_mut().expect("a keyboard");
-        input.write_all(text.as_bytes()).expect("a running shell");
-    }
-}
-
-impl Drop for Shell {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -6,11 +6,11 @@ use std::process::Command;
 
 use kv_client::Config;
 
-use crate::api::tls::Authority;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
 use crate::harness::free_port;
+use crate::harness::tls::Authority;
 
 #[test]
 fn credentials_go_only_to_endpoints_that_cannot_reveal_them() {

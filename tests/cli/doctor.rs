@@ -2,10 +2,6 @@
 //! unprotected.
 
 use std::collections::BTreeSet;
-use std::io::Read;
-use std::io::Write;
-use std::net::Shutdown;
-use std::net::TcpListener;
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -25,20 +21,21 @@ use kv_client::Config;
 use prost::Message;
 use serde_json::Value;
 
-use crate::api::tls::Authority;
-use crate::api::tls::files;
-use crate::api::tls::named;
-use crate::api::tls::replace;
-use crate::api::tls::secure;
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
-use crate::cluster::replication::corrupt_files;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::ask_until;
+use crate::harness::files::corrupt_files;
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::initial_cluster;
 use crate::harness::inject_delay;
+use crate::harness::proxy::between;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
+use crate::harness::tls::Authority;
+use crate::harness::tls::files;
+use crate::harness::tls::named;
+use crate::harness::tls::replace;
+use crate::harness::tls::secure;
 use crate::harness::wait_within;
 
 /// A timeout that is long enough for a slow machine.
@@ -431,37 +428,6 @@ fn keep_writing(runtime: &tokio::runtime::Runtime, writer: &Client, together: us
             while kv.put(request.clone()).await.is_ok() {}
         });
     }
-}
-
-/// Starts a TCP proxy to a local port and returns the proxy's port. `pass` can change or delay the bytes in both
-/// directions.
-pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let own = listener.local_addr().expect("an address").port();
-    std::thread::spawn(move || {
-        for client in listener.incoming().map_while(Result::ok) {
-            let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
-                continue;
-            };
-            let copies = [&client, &server].map(|it| it.try_clone().expect("a socket"));
-            for (from, to) in copies.into_iter().zip([server, client]) {
-                let pass = pass.clone();
-                std::thread::spawn(move || forward(from, to, pass));
-            }
-        }
-    });
-    own
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
-    let mut buffer = vec![0; 16 << 10];
-    while let Ok(length @ 1..) = from.read(&mut buffer) {
-        pass(&mut buffer[..length]);
-        if to.write_all(&buffer[..length]).is_err() {
-            break;
-        }
-    }
-    let _ = to.shutdown(Shutdown::Both);
 }
 
 /// Calls `change` at each occurrence of `words`, with the bytes from there to the end.

@@ -4,12 +4,12 @@
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
 use crate::harness::free_port;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
 
 /// A directory with links named `kv` and `etcdctl`, and a shell prefix that points commands at the cluster.
 struct Fixture {

@@ -3,10 +3,10 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::cli::first_use as usability;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::shell;
 use kv_runtime::testing::transcript;
 
 /// IDs are derived from the peer URL and the token, so both are fixed. This token gives a very high member ID, so that
@@ -54,7 +54,7 @@ impl Fixture {
         // Long timeouts, for a busy machine.
         let timeouts = "ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s";
         let settings = format!("PATH={dir_path}:$PATH ETCDCTL_ENDPOINTS={endpoint} {timeouts}");
-        let output = usability::run(&format!("export {settings}; cd {dir_path}; {line}"), false);
+        let output = shell::run(&format!("export {settings}; cd {dir_path}; {line}"), false);
         self.with_placeholders(transcript::transcript_of(&output).replace(&endpoint, ENDPOINT))
     }
 

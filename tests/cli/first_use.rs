@@ -1,50 +1,14 @@
 //! What a new user sees: output at a terminal, errors without a server, and suggestions after a typing mistake.
 
-use std::process::Command;
-use std::process::Output;
-use std::process::Stdio;
-
-use crate::cli::completion::Shell;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::ask_until;
 use crate::harness::binary;
 use crate::harness::free_port;
-
-/// Runs a shell line with `kv` on the PATH. With `terminal`, it runs on a pseudo-terminal of 100 columns.
-pub fn run(line: &str, terminal: bool) -> Output {
-    let programs = binary().parent().expect("a directory").to_path_buf();
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = match terminal {
-        true => Command::new("script"),
-        false => Command::new("sh"),
-    };
-    let typed = format!("stty cols 100; {line}");
-    match terminal {
-        true => command.args(["-qec", &typed, "/dev/null"]),
-        false => command.args(["-c", line]),
-    };
-    command
-        .env("PATH", format!("{}:{path}", programs.display()))
-        .env("TERM", "xterm")
-        .env("SHELL", "/bin/sh")
-        .env_remove("NO_COLOR")
-        .stdin(Stdio::null())
-        .output()
-        .expect("a shell")
-}
-
-/// Returns stdout and stderr, with CRLF converted to LF.
-pub fn text(output: &Output) -> String {
-    let both = [&output.stdout[..], &output.stderr[..]].concat();
-    String::from_utf8_lossy(&both).replace("\r\n", "\n")
-}
-
-pub fn without_colours(text: &str) -> String {
-    let mut parts = text.split("\x1b[");
-    let first = parts.next().unwrap_or_default().to_string();
-    first + &String::from_iter(parts.map(|it| it.split_once('m').map_or(it, |(_, rest)| rest)))
-}
+use crate::harness::shell::Shell;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
+use crate::harness::shell::without_colours;
 
 #[test]
 fn usage_errors_suggest_the_right_command() {

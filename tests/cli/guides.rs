@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use crate::harness::TempDir;
 use crate::harness::binary;
-use crate::packaging::install;
+use crate::harness::release::create_release;
 
 /// True if a line of output matches the line in the guide, in which `…` matches any text.
 fn matches_pattern(shown: &str, wanted: &str) -> bool {
@@ -127,7 +127,7 @@ fn empty_machine() -> String {
         PATH=/usr/local/bin:/usr/bin:/bin; sudo() { \"$@\"; }
         for path in $(type -pa etcd etcdctl etcdutl benchmark); do mount --bind /dev/null $path; done
         export ETCDCTL_COMMAND_TIMEOUT=60s";
-    format!("{}\n{machine}", install::create_release())
+    format!("{}\n{machine}", create_release())
 }
 
 #[test]

@@ -4,11 +4,11 @@ use std::fmt::Write;
 use std::process::Command;
 use std::process::Stdio;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
-use crate::cli::first_use::without_colours;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
+use crate::harness::shell::without_colours;
 
 const EXAMPLES: &str = include_str!("../../src/cli/examples.txt");
 

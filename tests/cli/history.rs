@@ -16,9 +16,9 @@ use kv_client::history::Plan;
 use kv_client::history::Target;
 use kv_client::history::Undo;
 
-use crate::cli::kv_extensions::Fixture;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::shell::Fixture;
 use crate::harness::test_seed;
 
 /// Runs a shell line on a terminal of 80 columns, and types `input`.

@@ -1,57 +1,10 @@
 //! What `kv` accepts or rejects unlike `etcdctl` and `etcd`: aliases, `--ttl`, names, extra arguments, and `du`.
 
-use std::os::unix::fs::symlink;
-
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
 use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::ask_until;
-use crate::harness::binary;
 use crate::harness::free_port;
 use crate::harness::free_ports;
-
-/// Servers, and a directory with links for etcd's names.
-pub struct Fixture {
-    servers: Vec<Server>,
-    dir: TempDir,
-}
-
-impl Fixture {
-    pub fn new(members: usize) -> Fixture {
-        Fixture::with_flags(members, &[])
-    }
-
-    pub fn with_flags(members: usize, flags: &[&str]) -> Fixture {
-        let dir = TempDir::new("commands");
-        for name in ["etcdctl", "etcd"] {
-            symlink(binary(), dir.path().join(name)).expect("a link");
-        }
-        let servers = Server::start_cluster(dir.path(), members, flags);
-        Fixture { servers, dir }
-    }
-
-    /// Runs a shell line, and returns its exit code and its output.
-    fn sh(&self, line: &str) -> (i32, String) {
-        let endpoints = Vec::from_iter(self.servers.iter().map(Server::client_url)).join(",");
-        let dir = self.dir.path().display();
-        let settings =
-            format!("PATH={dir}:$PATH ETCDCTL_ENDPOINTS={endpoints} ETCDCTL_COMMAND_TIMEOUT=60s");
-        let output = run(&format!("export {settings}; cd {dir}; {line}"), false);
-        (output.status.code().unwrap_or(-1), text(&output))
-    }
-
-    /// Runs the lines in order. Each must exit with its code, and print its text.
-    pub fn check(&self, steps: &[(&str, i32, &str)]) {
-        for (line, code, wanted) in steps {
-            let shown = self.sh(line);
-            assert!(
-                shown.0 == *code && shown.1.contains(wanted),
-                "{line}: {shown:?}"
-            );
-        }
-    }
-}
+use crate::harness::shell::Fixture;
 
 #[test]
 fn extra_arguments_are_rejected_with_a_suggestion() {

@@ -17,6 +17,7 @@ use crate::harness::TempDir;
 use crate::harness::ask_until;
 use crate::harness::binary;
 use crate::harness::free_ports;
+use crate::harness::process::signal;
 use crate::harness::wait_within;
 
 /// A running `kv local up` and its output lines.
@@ -119,12 +120,6 @@ fn output_of(dir: &Path, word: &str, rest: &[&str]) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-fn signal(signal: &str, pid: u64) {
-    let mut command = Command::new("kill");
-    let sent = command.args([signal, &pid.to_string()]).status();
-    assert!(sent.expect("kill runs").success());
-}
-
 fn is_running(pid: u64) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
@@ -153,7 +148,7 @@ fn stopped_and_killed_members_restart_with_their_data() {
         assert_eq!(up.ctl(&["get", "greeting"]), "greeting\nhello\n");
     }
     let pid = up.pid(0);
-    signal("-INT", up.child.id().into());
+    signal("-INT", up.child.id());
     up.shows("infra1 | stopped");
     assert!(up.child.wait().expect("an end").success());
     assert!(!is_running(pid));

@@ -6,13 +6,13 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::thread;
 
-use crate::api::tls::Authority;
-use crate::api::v2::ask;
-use crate::api::v2::poll;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
 use crate::harness::free_port;
+use crate::harness::tls::Authority;
+use crate::harness::v2::ask;
+use crate::harness::v2::poll;
 
 const DOMAIN: &str = "kv.test";
 

@@ -22,10 +22,10 @@ use kv_storage::engine::is_bbolt;
 use kv_storage::engine::memory::Memory;
 use prost::Message;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
 
 /// Runs shell commands in the directory of `server`, and returns their output.
 fn shell(server: &Server, line: &str) -> String {
@@ -135,7 +135,7 @@ async fn a_snapshot_has_the_format_of_etcd_and_ignores_a_later_compaction() {
         &format!("kv put old 1; kv put old 2; kv compaction 3; {large}; {small}"),
     );
     let before = shell(&server, DATA);
-    let client = crate::api::proxy::connect(&server.client_url()).await;
+    let client = crate::harness::client::connect(&server.client_url()).await;
     let mut parts = client.maintenance().snapshot(None).await.expect("a stream");
     let compacted = shell(&server, "kv put b 2; kv compaction 39");
     assert!(compacted.contains("compacted revision"), "{compacted}");

@@ -5,9 +5,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::fs::File;
 use std::path::Path;
-use std::path::PathBuf;
-use std::process::Command;
-use std::process::Output;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -27,16 +24,19 @@ use kv_state::machine::Context;
 use kv_state::machine::Machine;
 
 use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::ask_until;
-use crate::harness::binary;
+use crate::harness::etcd_files::Fixture;
+use crate::harness::etcd_files::ROOT;
+use crate::harness::etcd_files::WAL;
+use crate::harness::etcd_files::assert_refused;
+use crate::harness::etcd_files::ctl;
+use crate::harness::files::contents;
+use crate::harness::files::edit;
 use crate::harness::number;
 use crate::harness::test_seed;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
-pub const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
-pub const ROOT: &str = "--user=root:secret";
 
 /// Output fields that are not compared, because they differ between two starts or between versions of etcd.
 const VOLATILE: [&str; 5] = [
@@ -47,50 +47,7 @@ const VOLATILE: [&str; 5] = [
     "\"ClientURL\"",
 ];
 
-/// A temporary directory with an unpacked archive of files that etcd wrote.
-pub struct Fixture(TempDir);
-
 impl Fixture {
-    pub fn new(name: &str) -> Fixture {
-        let fixture = Fixture(TempDir::new("import"));
-        let root = env!("CARGO_MANIFEST_DIR");
-        fixture.sh(&format!(
-            "tar --no-same-owner -xzf '{root}/tests/migration/fixtures/{name}.tar.gz'"
-        ));
-        fixture
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    fn sh(&self, line: &str) {
-        let mut shell = Command::new("sh");
-        let status = shell
-            .args(["-ec", line])
-            .current_dir(self.0.path())
-            .status();
-        assert!(status.expect("a shell").success(), "{line}");
-    }
-
-    pub fn kv(&self, words: &[&str]) -> Output {
-        let mut kv = Command::new(binary());
-        kv.args(words)
-            .current_dir(self.0.path())
-            .output()
-            .expect("kv runs")
-    }
-
-    /// Prepares a server on a copy of the directory `name`. Its peers are sockets in the working directory.
-    pub fn server(&self, name: &str) -> Server {
-        let home = format!("server-{}", fastrand::u32(..));
-        self.sh(&format!("mkdir {home}; cp -r {name} {home}/data"));
-        let wrapper = ["env", "-C", &self.0.path().to_string_lossy()].map(String::from);
-        let mut server = Server::prepare(&self.path(&home), &["--name=a", "--bcrypt-cost=4"]);
-        server.add_flag(format!("--initial-cluster=a={}", server.peer_url()));
-        server.behind(wrapper.into())
-    }
-
     /// Creates the data directory `replayed`: a copy of the fixture `late`, with an older database that lacks two
     /// thirds of the history.
     fn with_old_database(self) -> Fixture {
@@ -132,53 +89,9 @@ impl Fixture {
     }
 }
 
-pub fn ctl(server: &Server, words: &[&str]) -> String {
-    let output = Command::new(binary())
-        .args(words)
-        .arg(format!("--endpoints={}", server.client_url()))
-        .args(["--command-timeout=60s", "--dial-timeout=60s"])
-        .output()
-        .expect("kv runs");
-    assert!(
-        output.status.success(),
-        "{words:?}: {output:?}\n{}",
-        server.log()
-    );
-    String::from_utf8_lossy(&output.stdout).into()
-}
-
-/// The contents of all files below `dir`, and its empty directories.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = BTreeMap::from([(dir.into(), Vec::new())]);
-    for entry in fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => all.extend(contents(&path)),
-            false => drop(all.insert(path.clone(), fs::read(path).expect("a file"))),
-        }
-    }
-    all
-}
-
-pub fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(path).expect("a file");
-    change(&mut bytes);
-    fs::write(path, bytes).expect("a writable file");
-}
-
 fn position(bytes: &[u8], part: &[u8]) -> usize {
     let found = bytes.windows(part.len()).rposition(|it| it == part);
     found.expect("the bytes are in the file")
-}
-
-/// Asserts that `server` does not start, that it logs the `reason`, and that its directory stays the same.
-pub fn assert_refused(server: &mut Server, reason: &str) {
-    let before = contents(&server.data_dir());
-    server.spawn();
-    let status = server.wait_ready_or_end().expect_err(reason);
-    assert_eq!(status.code(), Some(1), "{}", server.log());
-    assert!(server.log().contains(reason), "{reason}: {}", server.log());
-    assert!(contents(&server.data_dir()) == before, "{reason}");
 }
 
 /// Returns the shell command that follows `text` in the log.

@@ -18,12 +18,12 @@ use kv_state::machine::Command;
 use kv_state::machine::Machine;
 use prost::Message;
 
-use crate::cluster::etcd_import::Fixture;
-use crate::cluster::etcd_import::ROOT;
-use crate::cluster::etcd_import::WAL;
-use crate::cluster::etcd_import::assert_refused;
-use crate::cluster::etcd_import::ctl;
-use crate::cluster::etcd_import::edit;
+use crate::harness::etcd_files::Fixture;
+use crate::harness::etcd_files::ROOT;
+use crate::harness::etcd_files::WAL;
+use crate::harness::etcd_files::assert_refused;
+use crate::harness::etcd_files::ctl;
+use crate::harness::files::edit;
 
 #[derive(Clone)]
 enum Step {

@@ -1,10 +1,7 @@
 //! `kv adopt follow` between real servers. The tests in `real_etcd` run the same migration with each version of etcd.
 
-use std::fs;
-use std::fs::File;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Child;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -41,16 +38,20 @@ use kv_net::Dialer;
 use kv_net::tls::Options;
 use tokio::task::JoinHandle;
 
-use crate::api::single_member::metric;
-use crate::api::tls;
-use crate::harness as support;
+use crate::harness::LONG_REQUESTS;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::ask_until;
 use crate::harness::binary;
 use crate::harness::eventually;
+use crate::harness::http::metric;
 use crate::harness::inject_delay;
 use crate::harness::inject_delay_async;
+use crate::harness::number;
+use crate::harness::process::Process;
+use crate::harness::process::signal;
+use crate::harness::test_seed;
+use crate::harness::tls;
 
 /// A cluster of one member, and a client that is root if authentication is on.
 struct Cluster {
@@ -70,7 +71,7 @@ struct Certificates {
 
 impl Cluster {
     async fn kv() -> Cluster {
-        Cluster::start(None, None, &[support::LONG_REQUESTS]).await
+        Cluster::start(None, None, &[LONG_REQUESTS]).await
     }
 
     async fn start(etcd: Option<&Path>, tls: Option<&Certificates>, flags: &[&str]) -> Cluster {
@@ -188,17 +189,13 @@ impl Cluster {
             .dir
             .path()
             .join(format!("follow-{}.log", fastrand::u32(..)));
-        let file = File::create(&log).unwrap();
-        let child = Command::new(binary())
+        let mut command = Command::new(binary());
+        command
             .args(["adopt", "follow", "--from", &self.url, "--to", &to.url])
             .args(&self.flags)
             .args(flags)
-            .env("TMPDIR", self.dir.path())
-            .stdout(file.try_clone().unwrap())
-            .stderr(file)
-            .spawn()
-            .unwrap();
-        Follow { child, log }
+            .env("TMPDIR", self.dir.path());
+        Follow(Process::spawn(&mut command, log))
     }
 }
 
@@ -213,18 +210,12 @@ fn put(key: &str, lease: i64) -> PutRequest {
 }
 
 /// A running `kv adopt follow`. Dropping it kills it.
-struct Follow {
-    child: Child,
-    log: PathBuf,
-}
+struct Follow(Process);
 
 impl Follow {
     /// Waits until the command has printed `text`, or has ended. Returns its output.
     fn until(&mut self, text: &str) -> String {
-        let read = || {
-            let has_ended = self.child.try_wait().unwrap().is_some();
-            (has_ended, fs::read_to_string(&self.log).unwrap())
-        };
+        let read = || (self.0.exited().is_some(), self.0.log());
         ask_until(read, |(has_ended, log)| *has_ended || log.contains(text)).1
     }
 
@@ -237,27 +228,13 @@ impl Follow {
     #[track_caller]
     fn ends(mut self, code: i32, text: &str) -> String {
         let log = self.until("\0");
-        assert_eq!(self.child.wait().unwrap().code(), Some(code), "{log}");
+        assert_eq!(self.0.exited().unwrap().code(), Some(code), "{log}");
         assert!(log.contains(text), "{log}");
         log
     }
 
     fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(
-            Command::new("kill")
-                .args([name, &pid])
-                .status()
-                .unwrap()
-                .success()
-        );
-    }
-}
-
-impl Drop for Follow {
-    fn drop(&mut self) {
-        self.child.kill().ok();
-        self.child.wait().ok();
+        signal(name, self.0.pid());
     }
 }
 
@@ -369,7 +346,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
         ("Blocking", "--cut-over", 20_000),
     ];
     for (text, flag, most_us) in phases {
-        for _ in 0..support::number("KILLS").unwrap_or(2) {
+        for _ in 0..number("KILLS").unwrap_or(2) {
             let mut follow = from.follow(to, &[flags, &[flag]].concat());
             let log = follow.until(text);
             assert!(!log.contains("Error"), "{log}");
@@ -380,7 +357,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
 
 /// Migrates to kv and back, under load, with TLS and authentication. If `etcd` is `None`, the old cluster is kv too.
 async fn there_and_back(etcd: Option<&Path>) {
-    let seed = support::test_seed();
+    let seed = test_seed();
     let (mut random, dir) = (fastrand::Rng::with_seed(seed), TempDir::new("follow-tls"));
     let authority = tls::Authority::new("authority");
     let [nobody, root] =
@@ -389,10 +366,10 @@ async fn there_and_back(etcd: Option<&Path>) {
     let long: &[&str] = if etcd.is_some() {
         &[]
     } else {
-        &[support::LONG_REQUESTS]
+        &[LONG_REQUESTS]
     };
     let old = Cluster::start(etcd, Some(&files), long).await;
-    let new = Cluster::start(None, Some(&files), &[support::LONG_REQUESTS]).await;
+    let new = Cluster::start(None, Some(&files), &[LONG_REQUESTS]).await;
     for line in [
         "user add root:secret",
         "role add root",
@@ -603,7 +580,7 @@ async fn interrupted_cut_over_is_cancelled_or_completed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn second_copy_with_the_same_cluster_id_does_not_take_over() {
     let flags = [
-        support::LONG_REQUESTS,
+        LONG_REQUESTS,
         "--initial-advertise-peer-urls=http://localhost:1",
         "--initial-cluster=default=http://localhost:1",
     ];
@@ -679,12 +656,7 @@ async fn compaction_past_the_copy_never_brings_a_key_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn follower_copies_compactions_and_revisions_above_the_request_limit() {
     let old = Cluster::kv().await;
-    let new = Cluster::start(
-        None,
-        None,
-        &[support::LONG_REQUESTS, "--max-request-bytes=1000"],
-    )
-    .await;
+    let new = Cluster::start(None, None, &[LONG_REQUESTS, "--max-request-bytes=1000"]).await;
     let mut follow = old.follow(&new, &[]);
     follow.prints("Equal at revision");
     old.put("a", 0).await.unwrap();
@@ -748,10 +720,7 @@ async fn stopped_return_blocks_writes_to_etcd_again() {
     follow.prints("Equal at revision");
     // Send SIGHUP and then SIGTERM, because the command ignores SIGHUP if the tests run under nohup.
     follow.signal("-HUP");
-    Command::new("kill")
-        .arg(follow.child.id().to_string())
-        .status()
-        .unwrap();
+    follow.signal("-TERM");
     follow.ends(5, "The copy rejects writes again");
     assert!(old.rejects_writes().await);
 }

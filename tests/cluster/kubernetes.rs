@@ -1,12 +1,9 @@
 //! Replays how kubeadm and Kamaji use etcd, with their flags, names and certificates.
 
-use std::fs::File;
 use std::net::TcpStream;
 use std::path::Path;
 use std::path::PathBuf;
-use std::process::Child;
 use std::process::Command;
-use std::process::Stdio;
 use std::time::Duration;
 
 use kv_api::authpb::UserAddOptions;
@@ -34,17 +31,18 @@ use kv_net::tls::Options;
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
 
-use crate::api::auth_attacks::allow;
-use crate::api::auth_attacks::put;
-use crate::api::auth_attacks::range;
-use crate::api::tls::Authority;
-use crate::api::tls::files;
-use crate::api::tls::named;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
 use crate::harness::eventually;
 use crate::harness::free_port;
+use crate::harness::process::Process;
+use crate::harness::rpc::allow;
+use crate::harness::rpc::put;
+use crate::harness::rpc::range;
+use crate::harness::tls::Authority;
+use crate::harness::tls::files;
+use crate::harness::tls::named;
 
 /// Timeout for a call. kubeadm itself waits two seconds and then retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,7 +58,7 @@ struct Pod {
     client_port: u16,
     peer_port: u16,
     metrics_port: u16,
-    child: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Pod {
@@ -76,7 +74,7 @@ impl Pod {
             metrics_port: free_port(),
             dir: own,
             name,
-            child: None,
+            process: None,
         };
         for kind in ["server", "peer"] {
             let hosts = [&*pod.name, "localhost", &*pod.ip, "127.0.0.1", "::1"];
@@ -140,14 +138,8 @@ impl Pod {
         }
         let link = self.dir.join("etcd");
         std::os::unix::fs::symlink(binary(), &link).expect("a link");
-        let log = File::create(self.dir.join("log")).expect("a file");
-        let child = Command::new(link)
-            .args(flags)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("a second handle"))
-            .stderr(log)
-            .spawn();
-        self.child = Some(child.expect("etcd starts"));
+        let log = self.dir.join("log");
+        self.process = Some(Process::spawn(Command::new(link).args(flags), log));
     }
 
     /// Probes as the kubelet does, over plain HTTP on localhost. Returns the status code.
@@ -165,15 +157,6 @@ impl Pod {
                 (self.probe(path).await? == 200).then_some(())
             })
             .await;
-        }
-    }
-}
-
-impl Drop for Pod {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            child.kill().ok();
-            child.wait().ok();
         }
     }
 }
@@ -284,8 +267,8 @@ async fn kubeadm_init_join_and_reset_work() {
     });
     assert_eq!(removed.await.members.len(), 2);
     let mut last = pods.pop().expect("a pod");
-    let child = last.child.as_mut().expect("it was started");
-    eventually("its end", async || child.try_wait().expect("a child")).await;
+    let process = last.process.as_mut().expect("it was started");
+    eventually("its end", async || process.exited()).await;
     client
         .kv()
         .put(put("/registry/b", 0, false))

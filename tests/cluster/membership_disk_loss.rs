@@ -12,12 +12,12 @@ use kv_net::Dialer;
 use kv_net::Url;
 use tokio::time::timeout;
 
-use crate::cluster::replication::count;
-use crate::cluster::replication::member_id;
-use crate::cluster::replication::put;
-use crate::cluster::replication::same_everywhere;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::cluster::count;
+use crate::harness::cluster::member_id;
+use crate::harness::cluster::put;
+use crate::harness::cluster::same_everywhere;
 use crate::harness::eventually;
 use crate::harness::free_port;
 use crate::harness::initial_cluster;

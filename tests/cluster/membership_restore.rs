@@ -3,51 +3,24 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use kv_api::etcdserverpb::MoveLeaderRequest;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use crate::cluster::replication::added;
-use crate::cluster::replication::count;
-use crate::cluster::replication::member_id;
-use crate::cluster::replication::put;
-use crate::cluster::replication::same_everywhere;
 use crate::harness::Server;
 use crate::harness::TempDir;
-use crate::harness::binary;
+use crate::harness::cluster::added;
+use crate::harness::cluster::count;
+use crate::harness::cluster::member_id;
+use crate::harness::cluster::put;
+use crate::harness::cluster::restore;
+use crate::harness::cluster::same_everywhere;
+use crate::harness::cluster::save;
 use crate::harness::eventually;
 use crate::harness::initial_cluster;
 
 /// The text that a member without a leader logs about members of another cluster.
 const OTHER_CLUSTER: &str = "other members belong to another cluster";
-
-fn run(words: &[&str]) {
-    let output = Command::new(binary()).args(words).output();
-    let output = output.expect("the program runs");
-    assert!(output.status.success(), "{words:?}: {output:?}");
-}
-
-pub fn save(server: &Server, file: &str) {
-    let endpoint = format!("--endpoints={}", server.client_url());
-    run(&["ctl", &endpoint, "snapshot", "save", file]);
-}
-
-/// Replaces the data directory of a stopped member with one restored from a snapshot.
-pub fn restore(servers: &[Server], number: usize, file: &str) {
-    let server = &servers[number];
-    fs::remove_dir_all(server.data_dir()).expect("a directory");
-    run(&[
-        "utl",
-        "snapshot",
-        "restore",
-        file,
-        &format!("--name=m{number}"),
-        &format!("--data-dir={}", server.data_dir().display()),
-        &format!("--initial-advertise-peer-urls={}", server.peer_url()),
-        &initial_cluster(servers),
-    ]);
-}
 
 /// Transfers leadership to a member. Each transfer also raises the term.
 async fn move_leader_to(servers: &[Server], number: usize) {

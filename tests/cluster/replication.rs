@@ -1,8 +1,6 @@
 //! Clusters of real members: acknowledged writes survive the loss of any member's process or files.
 
 use std::fs;
-use std::fs::OpenOptions;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 use std::time::Instant;
@@ -13,7 +11,6 @@ use kv_api::etcdserverpb::AlarmRequest;
 use kv_api::etcdserverpb::CompactionRequest;
 use kv_api::etcdserverpb::Compare;
 use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::HashKvRequest;
 use kv_api::etcdserverpb::LeaseKeepAliveRequest;
 use kv_api::etcdserverpb::MemberAddRequest;
 use kv_api::etcdserverpb::MemberListRequest;
@@ -30,69 +27,23 @@ use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
-use tonic::Status;
 
-use crate::api::proxy_cluster::leader;
-use crate::cli::doctor::between;
-use crate::durability::disk_faults::files_below;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::cluster::added;
+use crate::harness::cluster::count;
+use crate::harness::cluster::leader;
+use crate::harness::cluster::member_id;
+use crate::harness::cluster::put;
+use crate::harness::cluster::same_everywhere;
 use crate::harness::eventually;
+use crate::harness::files::corrupt_files;
+use crate::harness::files::files_below;
 use crate::harness::initial_cluster;
 use crate::harness::inject_delay;
 use crate::harness::process_state;
+use crate::harness::proxy::between;
 use crate::harness::wait_until;
-
-pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
-    let request = PutRequest {
-        key: key.into(),
-        value: key.repeat(20).into(),
-        ..Default::default()
-    };
-    let mut kv = KvClient::new(server.channel());
-    let answer = tokio::time::timeout(Duration::from_secs(10), kv.put(request)).await;
-    let answer = answer.map_err(|_| Status::deadline_exceeded("the test's own"))??;
-    Ok(answer.into_inner().header.unwrap_or_default().revision)
-}
-
-pub async fn count(server: &Server) -> Result<i64, Status> {
-    let request = RangeRequest {
-        key: vec![0],
-        range_end: vec![0],
-        count_only: true,
-        ..Default::default()
-    };
-    let mut kv = KvClient::new(server.channel());
-    Ok(kv.range(request).await?.into_inner().count)
-}
-
-/// Returns the compact revision of this member, and the hash of its own data up to `revision`.
-async fn hash(server: &Server, revision: i64) -> Result<(i64, u32), Status> {
-    let mut maintenance = MaintenanceClient::new(server.channel());
-    let answer = maintenance.hash_kv(HashKvRequest { revision }).await?;
-    let answer = answer.into_inner();
-    Ok((answer.compact_revision, answer.hash))
-}
-
-pub async fn member_id(server: &Server) -> Result<u64, Status> {
-    let mut maintenance = MaintenanceClient::new(server.channel());
-    let answer = maintenance.status(StatusRequest {}).await?.into_inner();
-    Ok(answer.header.unwrap_or_default().member_id)
-}
-
-/// Asserts that all members have the same hash at `revision`, once they have reached it.
-pub async fn same_everywhere(servers: &[Server], revision: i64) {
-    for server in &servers[1..] {
-        // A hash depends on the compact revision, which an automatic compaction can change between two calls.
-        let comparable = async || {
-            let first = hash(&servers[0], revision).await.ok()?;
-            let own = hash(server, revision).await.ok()?;
-            (own.0 == first.0).then_some((own, first))
-        };
-        let (own, first) = eventually("hashes with one compact revision", comparable).await;
-        assert_eq!(own, first, "{}", server.client_url());
-    }
-}
 
 #[tokio::test]
 async fn killing_each_member_loses_no_acknowledged_write() {
@@ -160,39 +111,6 @@ async fn assert_compare_only_txn_needs_quorum(servers: &[Server]) {
     }
     let compared = compared.await.expect("no panic");
     assert!(compared.expect("a majority again").into_inner().succeeded);
-}
-
-/// Flips one bit in every 512 bytes of each file below `place`.
-pub fn corrupt_files(place: &Path) {
-    for path in files_below(place) {
-        let length = fs::metadata(&path).expect("a file").len();
-        let file = OpenOptions::new().read(true).write(true).open(&path);
-        let file = file.expect("a file to damage");
-        for at in (0..length).step_by(512) {
-            let mut byte = [0];
-            file.read_exact_at(&mut byte, at).expect("a byte");
-            file.write_all_at(&[byte[0] ^ 0x10], at).expect("a byte");
-        }
-    }
-}
-
-/// Adds a member to the cluster and returns it, not yet started.
-pub async fn added(dir: &TempDir, servers: &[Server], flags: &[&str]) -> Server {
-    let flags = [flags, &["--initial-cluster-state=existing"]].concat();
-    let mut late = Server::prepare_member(dir.path(), servers.len(), &flags);
-    late.add_flag(initial_cluster(servers.iter().chain([&late])));
-    let addition = MemberAddRequest {
-        peer_ur_ls: vec![late.peer_url()],
-        is_learner: false,
-    };
-    // Retry: the addition is rejected until the members have been connected for a while.
-    let members = ClusterClient::new(servers[0].channel());
-    let add = async || {
-        let added = members.clone().member_add(addition.clone()).await;
-        added.ok()
-    };
-    eventually("an addition", add).await;
-    late
 }
 
 /// While the new member receives a snapshot, the log advances by more entries than the leader retains.

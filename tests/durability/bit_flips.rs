@@ -28,11 +28,12 @@ use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::api::proxy::TIMEOUT;
-use crate::durability::disk_faults::files_below;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::block_on;
+use crate::harness::client::TIMEOUT;
 use crate::harness::eventually;
+use crate::harness::files::files_below;
 use crate::harness::test_seed;
 
 const KEYS: usize = 150;
@@ -44,14 +45,6 @@ enum Outcome {
     Refused,
     ReadFailed,
     WrongData,
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
-        .block_on(work)
 }
 
 /// Writes values of several sizes, deletions and leases, and compacts part of the history.

@@ -31,22 +31,17 @@ use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
 use tonic::Status;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
-use crate::cluster::replication::corrupt_files;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::ask_until;
+use crate::harness::block_on;
+use crate::harness::files::corrupt_files;
+use crate::harness::files::files_below;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
 use crate::harness::wait_until;
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    runtime.expect("a runtime").block_on(work)
-}
 
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
@@ -85,20 +80,6 @@ fn count(server: &Server) -> i64 {
             .into_inner()
             .count
     })
-}
-
-pub fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(dir).expect("a readable directory") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            files.extend(files_below(&path));
-        } else {
-            files.push(path);
-        }
-    }
-    files.sort();
-    files
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

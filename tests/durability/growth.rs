@@ -15,9 +15,9 @@ use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::request_op::Request;
 use tonic::transport::Channel;
 
-use crate::durability::disk_faults::files_below;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::files::files_below;
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;

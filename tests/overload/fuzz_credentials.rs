@@ -13,16 +13,16 @@ use kv_net::tls::Acceptor;
 use kv_net::tls::Endpoint;
 use x509_parser::pem::parse_x509_pem;
 
-use crate::api::auth_attacks::World;
-use crate::api::auth_attacks::letter;
-use crate::api::tls::Authority;
-use crate::api::tls::ask;
-use crate::api::tls::files;
-use crate::api::tls::greet;
-use crate::api::tls::replace;
 use crate::harness::TempDir;
+use crate::harness::auth::World;
 use crate::harness::number;
+use crate::harness::rpc::letter;
 use crate::harness::test_seed;
+use crate::harness::tls::Authority;
+use crate::harness::tls::ask;
+use crate::harness::tls::files;
+use crate::harness::tls::greet;
+use crate::harness::tls::replace;
 
 /// Returns the seeded random generator and the time at which to stop.
 fn seed_and_deadline() -> (Rng, Instant) {
@@ -84,12 +84,8 @@ async fn mutated_tokens_are_rejected() {
         if plain == token || changed.parse::<http::HeaderValue>().is_err() {
             continue;
         }
-        let answer = crate::api::auth_attacks::call(
-            &root.channel,
-            Method::Status,
-            Some(&changed),
-            Vec::new(),
-        );
+        let answer =
+            crate::harness::rpc::call(&root.channel, Method::Status, Some(&changed), Vec::new());
         assert_eq!(letter(&answer.await), 'T', "{changed:?}");
         tried += 1;
         // The real token expires after five minutes without use.

@@ -46,10 +46,10 @@ use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::txn::MAX_DEPTH;
 
-use crate::cluster::replication::put;
-use crate::cluster::replication::same_everywhere;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::cluster::put;
+use crate::harness::cluster::same_everywhere;
 use crate::harness::eventually;
 use crate::harness::number;
 use crate::harness::test_seed;

@@ -17,17 +17,17 @@ use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
 
-use crate::api::proxy_cluster::leader;
-use crate::api::single_member::get;
-use crate::api::single_member::metric;
-use crate::cluster::replication::added;
-use crate::cluster::replication::count;
-use crate::cluster::replication::member_id;
-use crate::cluster::replication::put;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::cluster::added;
+use crate::harness::cluster::count;
+use crate::harness::cluster::leader;
+use crate::harness::cluster::member_id;
+use crate::harness::cluster::put;
 use crate::harness::eventually;
 use crate::harness::fuse_disk::LossyDisk;
+use crate::harness::http::get;
+use crate::harness::http::metric;
 use crate::harness::number;
 
 /// The number of puts in one transaction.

@@ -15,14 +15,14 @@ use kv_state::machine::snapshot;
 use prost::Message;
 use tonic::transport::Channel;
 
-use crate::api::auth_attacks::allow;
-use crate::api::auth_attacks::call;
-use crate::api::auth_attacks::login;
-use crate::api::auth_attacks::put;
 use crate::harness::LONG_REQUESTS;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::number;
+use crate::harness::rpc::allow;
+use crate::harness::rpc::call;
+use crate::harness::rpc::login;
+use crate::harness::rpc::put;
 
 const LEASE: i64 = 7;
 

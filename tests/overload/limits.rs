@@ -46,25 +46,19 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::api::auth_attacks::create;
-use crate::api::auth_attacks::put;
-use crate::api::auth_attacks::watch;
-use crate::api::proxy::Proxy;
-use crate::api::proxy::metric;
 use crate::harness::LONG_REQUESTS;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::block_on;
+use crate::harness::client::metric;
 use crate::harness::eventually;
 use crate::harness::eventually_within;
+use crate::harness::process::peak;
 use crate::harness::process_state;
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
-        .block_on(work)
-}
+use crate::harness::proxy::Proxy;
+use crate::harness::rpc::create;
+use crate::harness::rpc::put;
+use crate::harness::rpc::watch;
 
 /// One gRPC call on its own connection.
 struct Call<'a> {
@@ -553,19 +547,6 @@ fn send_raw(server: &Server, bytes: &[u8]) {
     let _ = stream.write_all(bytes);
     let mut answer = [0; 16 << 10];
     while matches!(stream.read(&mut answer), Ok(read) if read > 0) {}
-}
-
-/// Returns the server's peak resident memory in bytes.
-pub fn peak(server: &Server) -> usize {
-    peak_of(server.pid())
-}
-
-pub fn peak_of(pid: u32) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
-    let status = status.expect("the status of a process");
-    let line = status.lines().find(|line| line.starts_with("VmHWM:"));
-    let kib = line.and_then(|line| line.split_whitespace().nth(1));
-    kib.expect("a size").parse::<usize>().expect("a number") << 10
 }
 
 #[test]

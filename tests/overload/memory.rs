@@ -24,20 +24,20 @@ use kv_net::rpc::Encoding;
 use kv_net::rpc::message;
 use prost::Message;
 
-use crate::api::auth_attacks::create;
-use crate::api::auth_attacks::watch;
-use crate::api::proxy::Proxy;
-use crate::api::proxy::metric;
 use crate::harness::LONG_REQUESTS;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::client::metric;
 use crate::harness::eventually;
 use crate::harness::eventually_within;
 use crate::harness::free_port;
 use crate::harness::number;
+use crate::harness::process::peak;
+use crate::harness::process::peak_of;
+use crate::harness::proxy::Proxy;
+use crate::harness::rpc::create;
+use crate::harness::rpc::watch;
 use crate::harness::wait_until;
-use crate::overload::limits::peak;
-use crate::overload::limits::peak_of;
 
 /// After this time, a member closes any connection that is not read. Memory must be freed before that.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,11 +11,11 @@ use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::cluster::replication::put;
-use crate::cluster::replication::same_everywhere;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::cluster::put;
+use crate::harness::cluster::same_everywhere;
 use crate::harness::inject_delay;
 use crate::harness::number;
 

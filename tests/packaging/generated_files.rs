@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 use std::process::Stdio;
 
-use crate::cli::first_use::run;
-use crate::cli::first_use::text;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
+use crate::harness::shell::run;
+use crate::harness::shell::text;
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 

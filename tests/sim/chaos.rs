@@ -40,11 +40,11 @@ use super::transport::Transport;
 use super::watch_checker::WatchMessage;
 use super::workload;
 use super::workload::ClientContext;
-use crate::api::proxy::Proxy;
-use crate::cluster::replication::corrupt_files;
 use crate::harness::Server;
 use crate::harness::TempDir;
+use crate::harness::files::corrupt_files;
 use crate::harness::number;
+use crate::harness::proxy::Proxy;
 use crate::harness::test_seed;
 
 /// Default number of faults.

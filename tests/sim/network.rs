@@ -111,7 +111,6 @@ struct Links {
 
 /// An incoming connection.
 pub struct Arrival {
-    pub from: Host,
     pub purpose: u64,
     /// The ID of the member that the sender wants to reach.
     pub target_id: u64,
@@ -250,7 +249,6 @@ impl Network {
                 side,
             };
             let arrival = Arrival {
-                from,
                 purpose,
                 target_id,
                 end: end(1),

@@ -1,0 +1,157 @@
+//! Runs shell lines, with or without a terminal.
+
+use std::io::Read;
+use std::io::Write;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Child;
+use std::process::Command;
+use std::process::Output;
+use std::process::Stdio;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use crate::harness::Server;
+use crate::harness::TempDir;
+use crate::harness::binary;
+
+/// Runs a shell line with `kv` on the PATH. With `terminal`, it runs on a pseudo-terminal of 100 columns.
+pub fn run(line: &str, terminal: bool) -> Output {
+    let programs = binary().parent().expect("a directory").to_path_buf();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut command = match terminal {
+        true => Command::new("script"),
+        false => Command::new("sh"),
+    };
+    let typed = format!("stty cols 100; {line}");
+    match terminal {
+        true => command.args(["-qec", &typed, "/dev/null"]),
+        false => command.args(["-c", line]),
+    };
+    command
+        .env("PATH", format!("{}:{path}", programs.display()))
+        .env("TERM", "xterm")
+        .env("SHELL", "/bin/sh")
+        .env_remove("NO_COLOR")
+        .stdin(Stdio::null())
+        .output()
+        .expect("a shell")
+}
+
+/// Returns stdout and stderr, with CRLF converted to LF.
+pub fn text(output: &Output) -> String {
+    let both = [&output.stdout[..], &output.stderr[..]].concat();
+    String::from_utf8_lossy(&both).replace("\r\n", "\n")
+}
+
+pub fn without_colours(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next().unwrap_or_default().to_string();
+    first + &String::from_iter(parts.map(|it| it.split_once('m').map_or(it, |(_, rest)| rest)))
+}
+
+/// A shell on a pseudo-terminal, and its output so far.
+pub struct Shell {
+    pub child: Child,
+    output: mpsc::Receiver<Vec<u8>>,
+    shown: String,
+}
+
+impl Shell {
+    pub fn start(command: &str, dir: &Path, endpoint: &str) -> Shell {
+        let path = std::env::var("PATH").unwrap_or_default();
+        let mut child = Command::new("script")
+            .args(["-qec", &format!("stty cols 200; {command}"), "/dev/null"])
+            .current_dir(dir)
+            .env("PATH", format!("{}:{path}", dir.display()))
+            .env("HOME", dir)
+            .env("PS1", "ready> ")
+            .env("TERM", "xterm")
+            .env("SHELL", "/bin/sh")
+            .env("ETCDCTL_ENDPOINTS", endpoint)
+            .env("ETCDCTL_COMMAND_TIMEOUT", "60s")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("a terminal");
+        let mut output = child.stdout.take().expect("its output");
+        let (sender, receiver) = mpsc::channel();
+        std::thread::spawn(move || {
+            let mut buffer = [0; 4096];
+            while let Ok(count @ 1..) = output.read(&mut buffer) {
+                let _ = sender.send(buffer[..count].to_vec());
+            }
+        });
+        Shell {
+            child,
+            output: receiver,
+            shown: String::new(),
+        }
+    }
+
+    /// Waits until the output contains `text`, and discards the output up to its end.
+    pub fn shows(&mut self, text: &str) {
+        while !self.shown.contains(text) {
+            match self.output.recv_timeout(Duration::from_secs(60)) {
+                Ok(bytes) => self.shown.push_str(&String::from_utf8_lossy(&bytes)),
+                Err(error) => panic!("no {text:?} ({error}): {:?}", self.shown),
+            }
+        }
+        let end = self.shown.find(text).unwrap_or_default() + text.len();
+        self.shown.drain(..end);
+    }
+
+    pub fn types(&mut self, text: &str) {
+        let input = self.child.stdin.as_mut().expect("a keyboard");
+        input.write_all(text.as_bytes()).expect("a running shell");
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Servers, and a directory with links for etcd's names.
+pub struct Fixture {
+    pub servers: Vec<Server>,
+    dir: TempDir,
+}
+
+impl Fixture {
+    pub fn new(members: usize) -> Fixture {
+        Fixture::with_flags(members, &[])
+    }
+
+    pub fn with_flags(members: usize, flags: &[&str]) -> Fixture {
+        let dir = TempDir::new("commands");
+        for name in ["etcdctl", "etcd"] {
+            symlink(binary(), dir.path().join(name)).expect("a link");
+        }
+        let servers = Server::start_cluster(dir.path(), members, flags);
+        Fixture { servers, dir }
+    }
+
+    /// Runs a shell line, and returns its exit code and its output.
+    pub fn sh(&self, line: &str) -> (i32, String) {
+        let endpoints = Vec::from_iter(self.servers.iter().map(Server::client_url)).join(",");
+        let dir = self.dir.path().display();
+        let settings =
+            format!("PATH={dir}:$PATH ETCDCTL_ENDPOINTS={endpoints} ETCDCTL_COMMAND_TIMEOUT=60s");
+        let output = run(&format!("export {settings}; cd {dir}; {line}"), false);
+        (output.status.code().unwrap_or(-1), text(&output))
+    }
+
+    /// Runs the lines in order. Each must exit with its code, and print its text.
+    pub fn check(&self, steps: &[(&str, i32, &str)]) {
+        for (line, code, wanted) in steps {
+            let shown = self.sh(line);
+            assert!(
+                shown.0 == *code && shown.1.contains(wanted),
+                "{line}: {shown:?}"
+            );
+        }
+    }
+}
