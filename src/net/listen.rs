@@ -477,7 +477,8 @@ mod tests {
 
     #[test]
     fn unix_socket_in_use_is_replaced_only_with_reuse_port() {
-        let path = std::env::temp_dir().join(format!("kv-listen-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("a directory");
+        let path = temporary.path().join("socket");
         let url = Url::parse(&format!("unix://{}", path.display())).expect("an address");
         // A stale socket file, as a killed process leaves it.
         drop(UnixListener::bind(&path).expect("a socket"));

@@ -222,6 +222,7 @@ mod tests {
     use futures_util::StreamExt;
     use futures_util::stream;
     use http_body_util::combinators::UnsyncBoxBody;
+    use tempfile::TempDir;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;
     use tokio::net::UnixStream;
@@ -275,8 +276,8 @@ mod tests {
         String::from_utf8(text).unwrap()
     }
 
-    fn bind(name: &str) -> (PathBuf, Bound, Settings) {
-        let path = std::env::temp_dir().join(format!("kv-pool-{name}-{}:0", std::process::id()));
+    fn bind(dir: &TempDir) -> (PathBuf, Bound, Settings) {
+        let path = dir.path().join("socket:0");
         let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
         let settings = Settings {
             is_essential: false,
@@ -294,7 +295,8 @@ mod tests {
     async fn client_that_ignores_goaway_does_not_stay_on_the_accepting_thread() {
         // No thread runs this runtime.
         let blocked = kv_runtime::threads::runtime().unwrap();
-        let (path, bound, settings) = bind("goaway");
+        let dir = TempDir::new().unwrap();
+        let (path, bound, settings) = bind(&dir);
         let pool = Pool::new(std::slice::from_ref(blocked.handle()));
         let stop = CancellationToken::new();
         let served = tokio::spawn(pool.serve(bound, Arc::new(ThreadName), settings, stop.clone()));
@@ -319,7 +321,8 @@ mod tests {
     #[tokio::test]
     async fn pipelined_requests_do_not_keep_a_thread_from_its_other_sockets() {
         const CALLS: usize = 64;
-        let ((path, bound, settings), stop) = (bind("pipelined"), CancellationToken::new());
+        let dir = TempDir::new().unwrap();
+        let ((path, bound, settings), stop) = (bind(&dir), CancellationToken::new());
         let mut socket = UnixStream::connect(&path).await.unwrap();
         let requests = "GET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(CALLS);
         socket.write_all(requests.as_bytes()).await.unwrap();
@@ -344,7 +347,8 @@ mod tests {
         let threads = Threads::start(Handle::current(), 2).unwrap();
         let (unblock, blocked) = channel::<()>();
         threads.connections[0].spawn(async move { blocked.recv() });
-        let ((path, bound, settings), stop) = (bind("probes"), CancellationToken::new());
+        let dir = TempDir::new().unwrap();
+        let ((path, bound, settings), stop) = (bind(&dir), CancellationToken::new());
         let pool = Pool::new(&threads.connections[..1]);
         let served = pool.serve(bound, Arc::new(ThreadName), settings, stop.clone());
         let served = threads.monitor.spawn(served);

@@ -150,12 +150,13 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_cgroups_and_machine_applies() {
-        let root = std::env::temp_dir().join(format!("kv-cgroup-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("a directory");
+        let root = temporary.path();
         let write = |path: &str, text: &str| {
             let path = root.join(path);
             std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
             std::fs::write(path, text).expect("a file");
-            installed(&root)
+            installed(root)
         };
         assert_eq!(write("proc/self/cgroup", "4:memory:/c\n0::/a/b\n"), None);
         assert_eq!(write("proc/meminfo", "MemTotal:   8 kB\n"), Some(8192));
@@ -165,10 +166,9 @@ mod tests {
         let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(write(version_1, "4000\n"), Some(4000));
         write("sys/fs/cgroup/a/b/memory.stat", "anon 1\nsock 70\n");
-        assert_eq!(socket_bytes(&root), None);
+        assert_eq!(socket_bytes(root), None);
         write("sys/fs/cgroup/a/b/memory.max", "9000\n");
-        assert_eq!(socket_bytes(&root), Some(70));
-        std::fs::remove_dir_all(root).expect("removed");
+        assert_eq!(socket_bytes(root), Some(70));
     }
 
     #[test]

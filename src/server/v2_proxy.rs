@@ -488,7 +488,8 @@ mod tests {
 
     #[test]
     fn peer_urls_survive_a_restart() {
-        let dir = std::env::temp_dir().join(format!("kv-old-proxy-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let file = dir.join("proxy").join("cluster");
         assert!(known_peers(&file).expect("none yet").is_empty());
         let peers = urls(&json!([
@@ -503,6 +504,5 @@ mod tests {
             r#"{"PeerURLs":["http://127.0.0.1:1","http://127.0.0.1:2"]}"#
         );
         assert_eq!(known_peers(&file), Ok(peers));
-        fs::remove_dir_all(dir).expect("removed");
     }
 }

@@ -318,19 +318,14 @@ mod tests {
 
     use super::*;
 
-    fn scratch(name: &str) -> PathBuf {
-        let dir = std::env::temp_dir().join(format!("kv-disk-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&dir);
-        dir
-    }
-
     fn mode(path: &Path) -> u32 {
         fs::metadata(path).unwrap().permissions().mode() & 0o777
     }
 
     #[test]
     fn files_and_directories_are_private() {
-        let dir = scratch("modes");
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("modes");
         RealDisk.create_dir(&dir.join("a/b")).unwrap();
         RealDisk.create_dir(&dir.join("a/b")).unwrap();
         let file = RealDisk.open(&dir.join("a/b/f"), true).unwrap();
@@ -344,12 +339,12 @@ mod tests {
         assert_eq!(mode(&dir.join("a/b")), 0o700);
         assert_eq!(mode(&dir.join("a/b/f")), 0o600);
         assert_eq!(RealDisk.list(&dir.join("a")).unwrap(), [dir.join("a/b")]);
-        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
     fn second_lock_is_refused_in_one_line() {
-        let dir = scratch("lock");
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("lock");
         RealDisk.create_dir(&dir).unwrap();
         let lock = lock_dir(&dir).unwrap();
         let refused = lock_dir(&dir).err().unwrap().to_string();
@@ -359,18 +354,17 @@ mod tests {
         );
         drop(lock);
         lock_dir(&dir).unwrap();
-        fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]
     fn lock_is_released_even_if_a_child_process_shares_the_file() {
-        let dir = scratch("shared");
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().join("shared");
         RealDisk.create_dir(&dir).unwrap();
         let lock = lock_dir(&dir).unwrap();
         let held = lock._held.downcast_ref::<Locked>().unwrap();
         let _shared = held.0.try_clone().unwrap();
         drop(lock);
         lock_dir(&dir).unwrap();
-        fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -247,22 +247,6 @@ mod tests {
     use kv_base::tables::View;
     use kv_runtime::blocking::SimScheduler;
 
-    struct Scratch(PathBuf);
-
-    impl Drop for Scratch {
-        fn drop(&mut self) {
-            fs::remove_dir_all(&self.0).ok();
-        }
-    }
-
-    fn scratch(test: &str) -> Scratch {
-        let name = format!("kv-successor-{}-{test}", std::process::id());
-        let dir = std::env::temp_dir().join(name);
-        fs::remove_dir_all(&dir).ok();
-        fs::create_dir_all(&dir).expect("a directory");
-        Scratch(dir)
-    }
-
     fn tables(kind: Kind, dir: &Path) -> Tables {
         let engine = engine::open(kind, dir).expect("an engine");
         let fatal = Box::new(|fault| panic!("{fault}"));
@@ -285,20 +269,20 @@ mod tests {
     #[test]
     fn successor_replaces_the_engine() {
         for kind in [Kind::Memory, Kind::Sled, Kind::Redb] {
-            let dir = scratch(&kind.to_string());
-            let old = tables(kind, &dir.0);
+            let dir = tempfile::tempdir().expect("a directory");
+            let old = tables(kind, dir.path());
             put(&old, "old", 3);
             old.flush().expect("flushed");
             put(&old, "on its way", 4);
             let id = old.id();
 
-            let successor = Successor::create(kind, Arc::new(RealDisk), &dir.0).expect("made");
+            let successor = Successor::create(kind, Arc::new(RealDisk), dir.path()).expect("made");
             put(successor.tables(), "new", 90);
             let replaced = old.replace(successor.finish().expect("durable"));
             let replaced = replaced.expect("replaced");
             assert_eq!(keys(&old), ["new"], "{kind}");
             let left = || {
-                let files = fs::read_dir(&dir.0).expect("there");
+                let files = fs::read_dir(dir.path()).expect("there");
                 let names = files.map(|file| file.expect("readable").file_name());
                 let left = names.filter(|name| name.to_string_lossy().starts_with(STAGING_PREFIX));
                 left.count()
@@ -316,21 +300,21 @@ mod tests {
                 continue;
             }
             assert!(
-                recover(&RealDisk, &dir.0).expect("nothing to do"),
+                recover(&RealDisk, dir.path()).expect("nothing to do"),
                 "not forgotten yet"
             );
-            assert!(is_ahead(&RealDisk, &dir.0));
-            forget(&RealDisk, &dir.0).expect("forgotten");
-            assert!(!is_ahead(&RealDisk, &dir.0));
-            assert!(!recover(&RealDisk, &dir.0).expect("nothing to do"));
-            assert_eq!(keys(&tables(kind, &dir.0)), ["new", "newer"]);
+            assert!(is_ahead(&RealDisk, dir.path()));
+            forget(&RealDisk, dir.path()).expect("forgotten");
+            assert!(!is_ahead(&RealDisk, dir.path()));
+            assert!(!recover(&RealDisk, dir.path()).expect("nothing to do"));
+            assert_eq!(keys(&tables(kind, dir.path())), ["new", "newer"]);
         }
     }
 
     #[test]
     fn interrupted_replacement_is_completed_after_a_crash() {
-        let dir = scratch("crash");
-        let dir = &dir.0;
+        let dir = tempfile::tempdir().expect("a directory");
+        let dir = dir.path();
         let old = tables(Kind::Redb, dir);
         put(&old, "old", 3);
         old.close().expect("closed");
@@ -358,13 +342,14 @@ mod tests {
     #[test]
     fn unused_successor_leaves_no_files() {
         for kind in [Kind::Sled, Kind::Redb] {
-            let dir = scratch(&format!("unneeded-{kind}"));
-            let old = tables(kind, &dir.0);
+            let dir = tempfile::tempdir().expect("a directory");
+            let old = tables(kind, dir.path());
             put(&old, "old", 95);
-            let files = || fs::read_dir(&dir.0).expect("there").count();
+            let files = || fs::read_dir(dir.path()).expect("there").count();
             let before = files();
             let successor = || {
-                let successor = Successor::create(kind, Arc::new(RealDisk), &dir.0).expect("made");
+                let successor =
+                    Successor::create(kind, Arc::new(RealDisk), dir.path()).expect("made");
                 put(successor.tables(), "new", 90);
                 successor
             };
@@ -374,22 +359,22 @@ mod tests {
             assert_eq!(files(), before);
             old.close().expect("closed");
             drop(old);
-            assert!(!recover(&RealDisk, &dir.0).expect("nothing to do"));
-            assert_eq!(keys(&tables(kind, &dir.0)), ["old"]);
+            assert!(!recover(&RealDisk, dir.path()).expect("nothing to do"));
+            assert_eq!(keys(&tables(kind, dir.path())), ["old"]);
         }
     }
 
     #[test]
     fn files_that_a_failed_engine_keeps_open_take_no_space() {
-        let dir = scratch("open");
-        let staging = TempPath::new(Arc::new(RealDisk), &dir.0);
+        let dir = tempfile::tempdir().expect("a directory");
+        let staging = TempPath::new(Arc::new(RealDisk), dir.path());
         let slabs = staging.path.join("db/slabs");
         fs::create_dir_all(&slabs).expect("a directory");
         fs::write(slabs.join("64"), [7_u8; 1000]).expect("written");
         let open = fs::File::open(slabs.join("64")).expect("there");
         drop(staging);
         assert_eq!(open.metadata().expect("open").len(), 0);
-        assert_eq!(fs::read_dir(&dir.0).expect("there").count(), 0);
+        assert_eq!(fs::read_dir(dir.path()).expect("there").count(), 0);
     }
 
     /// Replaces the engine in `dir` with a new one. Returns false if a disk operation failed.

@@ -259,7 +259,7 @@ fn ctl(server: &Server, words: &str) -> String {
     let endpoint = format!("--endpoints={}", server.client_url());
     let words: Vec<&str> = words.split_whitespace().collect();
     run(
-        &std::env::temp_dir(),
+        TempDir::new("utl").path(),
         &[&["ctl", &endpoint, "--command-timeout=60s"], &words[..]].concat(),
     )
 }
@@ -277,7 +277,7 @@ fn restore(file: &Path, server: &Server, flags: &[&str]) -> String {
         format!("--initial-advertise-peer-urls={url}"),
     ];
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    run(&std::env::temp_dir(), &[&words[..], flags].concat())
+    run(TempDir::new("utl").path(), &[&words[..], flags].concat())
 }
 
 fn with_engines(test: impl Fn(&str)) {

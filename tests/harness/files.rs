@@ -6,8 +6,6 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
 
 pub fn files_below(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
@@ -57,28 +55,21 @@ pub fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// A temporary directory for one test. It is kept if the test fails.
-pub struct TempDir(PathBuf);
+pub struct TempDir(tempfile::TempDir);
 
 impl TempDir {
     pub fn new(name: &str) -> TempDir {
-        // Tests that seed their threads get equal random numbers. The counter keeps their directories apart.
-        static CREATED: AtomicU32 = AtomicU32::new(0);
-        let suffix = fastrand::u32(..).wrapping_add(CREATED.fetch_add(1, Ordering::Relaxed));
-        let unique = format!("kv-{name}-{}-{suffix}", std::process::id());
-        let path = std::env::temp_dir().join(unique);
-        fs::create_dir_all(&path).expect("a temporary directory");
-        TempDir(path)
+        let dir = tempfile::TempDir::with_prefix(format!("kv-{name}-"));
+        TempDir(dir.expect("a temporary directory"))
     }
 
     pub fn path(&self) -> &Path {
-        &self.0
+        self.0.path()
     }
 }
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.0);
-        }
+        self.0.disable_cleanup(std::thread::panicking());
     }
 }

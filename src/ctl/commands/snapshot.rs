@@ -315,8 +315,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_renamed_only_if_its_digest_matches() {
-        let name = format!("kv-snapshot-save-{}", std::process::id());
-        let target = std::env::temp_dir().join(name);
+        let temporary = tempfile::tempdir().expect("a directory");
+        let target = temporary.path().join("snapshot");
         let sent = [b's'; 1024];
         let digest = digest::digest(&digest::SHA256, &sent);
         for damaged in [true, false] {
@@ -340,8 +340,8 @@ mod tests {
 
     #[test]
     fn concurrent_saves_to_one_file_are_rejected() {
-        let name = format!("kv-snapshot-alone-{}", std::process::id());
-        let target = std::env::temp_dir().join(name);
+        let temporary = tempfile::tempdir().expect("a directory");
+        let target = temporary.path().join("snapshot");
         let left = target.with_extension("part");
         fs::write(&left, "by an earlier attempt").expect("written");
         let first = Part::create(&target).expect("a file");

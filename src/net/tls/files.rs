@@ -166,8 +166,8 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
 
     #[test]
     fn x509_v1_certificate_loads_only_with_its_own_key() {
-        let dir = std::env::temp_dir().join(format!("kv-old-certificate-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let path = |name: &str| dir.join(name).display().to_string();
         let (cert, key, other) = (path("cert"), path("key"), path("other"));
         let foreign = rcgen::KeyPair::generate().expect("a key").serialize_pem();
@@ -179,6 +179,5 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
         assert_eq!(read(&key), Ok(true));
         let refusal = "tls: private key does not match public key";
         assert_eq!(read(&other), Err(refusal.into()));
-        fs::remove_dir_all(dir).expect("removed");
     }
 }

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn changed_file_is_reloaded_and_an_invalid_one_is_ignored() {
-        let path = std::env::temp_dir().join(format!("kv-fresh-{}", std::process::id()));
+        let temporary = tempfile::tempdir().expect("a directory");
+        let path = temporary.path().join("number");
         let path = path.to_string_lossy().into_owned();
         let reads = Arc::new(AtomicUsize::new(0));
         let load = {
@@ -160,6 +161,5 @@ mod tests {
         let before = reads.load(Ordering::Relaxed);
         assert_eq!(*reloading.get(), 4);
         assert_eq!(reads.load(Ordering::Relaxed), before);
-        fs::remove_file(&path).expect("a file");
     }
 }

@@ -1,7 +1,6 @@
 //! Runs openraft's storage test suite, and tests the log's additional guarantees.
 
 use std::path::Path;
-use std::path::PathBuf;
 
 use futures_util::Stream;
 use futures_util::StreamExt;
@@ -34,27 +33,19 @@ use kv_storage::disk::Disk;
 use kv_storage::disk::RealDisk;
 use kv_storage::testing::sim_disk::SimDisk;
 use kv_storage::wal;
+use tempfile::TempDir;
 
-/// A temporary directory, removed on drop.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new() -> Scratch {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("kv-log-store-{}-{next}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::remove_dir_all(&path).ok();
-        Scratch(path)
-    }
-
-    fn open(&self, tail_bytes: usize) -> LogStore {
-        let options = wal::Options {
-            no_sync: true,
-            ..options()
-        };
-        open(Arc::new(RealDisk), &self.0, options, tail_bytes)
-    }
+fn open_in(scratch: &TempDir, tail_bytes: usize) -> LogStore {
+    let options = wal::Options {
+        no_sync: true,
+        ..options()
+    };
+    open(
+        Arc::new(RealDisk),
+        &scratch.path().join("wal"),
+        options,
+        tail_bytes,
+    )
 }
 
 fn options() -> wal::Options {
@@ -73,12 +64,6 @@ fn open(disk: Arc<dyn Disk>, dir: &Path, options: wal::Options, tail_bytes: usiz
     LogStore {
         log,
         apply_now: Arc::new(|_| {}),
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).ok();
     }
 }
 
@@ -151,10 +136,10 @@ impl RaftStateMachine<Types> for Reference {
 
 struct Builder;
 
-impl StoreBuilder<Types, LogStore, Reference, Scratch> for Builder {
-    async fn build(&self) -> Result<(Scratch, LogStore, Reference), StorageError<Types>> {
-        let scratch = Scratch::new();
-        let store = scratch.open(1 << 20);
+impl StoreBuilder<Types, LogStore, Reference, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, Reference), StorageError<Types>> {
+        let scratch = TempDir::new().expect("a directory");
+        let store = open_in(&scratch, 1 << 20);
         Ok((scratch, store, Reference::default()))
     }
 }
@@ -187,8 +172,8 @@ async fn fill(store: &mut LogStore, indexes: Range<u64>) {
 
 #[tokio::test]
 async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(26_000);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 26_000);
     fill(&mut store, 0..50).await;
     assert_eq!(
         store.log.state.lock().tail.len(),
@@ -212,8 +197,8 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
 
 #[tokio::test]
 async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(15_000);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 15_000);
     let left = |store: &LogStore| store.log.state.lock().tail.len();
     fill(&mut store, 0..200).await;
     assert!(left(&store) < 100, "{} stayed in memory", left(&store));
@@ -254,8 +239,8 @@ fn empty_operations(operations: usize) -> kvpb::Proposal {
 
 #[tokio::test]
 async fn long_read_from_disk_decodes_later_transactions_at_their_first_use() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(0);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 0);
     let batch = Batch::new(vec![empty_operations(20_000)]);
     for index in 0..30 {
         let entry = Entry::new(log_id(1, index), Payload::normal(batch.clone()));
@@ -269,8 +254,8 @@ async fn long_read_from_disk_decodes_later_transactions_at_their_first_use() {
 
 #[tokio::test]
 async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     let proposal = empty_operations(2000);
     for index in 0..30 {
         let payload = Payload::normal(Batch::new(vec![proposal.clone()]));
@@ -285,8 +270,8 @@ async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
 #[tokio::test]
 async fn applied_entries_stay_in_memory_only_for_other_members() {
     for (voters, kept) in [(vec![1], KEPT_ALONE + 1), (vec![1, 2], 201)] {
-        let scratch = Scratch::new();
-        let mut store = scratch.open(1 << 20);
+        let scratch = TempDir::new().expect("a directory");
+        let mut store = open_in(&scratch, 1 << 20);
         let voters = vec![voters.into_iter().collect()];
         let membership = Membership::new_with_defaults(voters, []);
         store.log.set_membership(&membership);
@@ -301,8 +286,8 @@ async fn applied_entries_stay_in_memory_only_for_other_members() {
 
 #[tokio::test]
 async fn a_message_is_bounded_in_bytes_and_never_empty() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 30);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 30);
     for index in 0..4 {
         let large = [entry(index, 400_000)];
         store.blocking_append(large).await.expect("no disk error");
@@ -317,8 +302,8 @@ async fn a_message_is_bounded_in_bytes_and_never_empty() {
 
 #[tokio::test]
 async fn entries_vote_and_commit_index_survive_a_restart() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     fill(&mut store, 0..20).await;
     let vote = Vote::new_committed(3, 1);
     store.save_vote(&vote).await.expect("no disk error");
@@ -334,7 +319,7 @@ async fn entries_vote_and_commit_index_survive_a_restart() {
     store.log.close().expect("no disk error");
     drop(store);
 
-    let mut store = scratch.open(1 << 20);
+    let mut store = open_in(&scratch, 1 << 20);
     assert_eq!(store.read_vote().await.expect("read"), Some(vote));
     assert_eq!(
         store.read_committed().await.expect("read"),
@@ -391,8 +376,8 @@ async fn truncation_is_durable_once_the_log_is_settled() {
 
 #[tokio::test]
 async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     fill(&mut store, 0..10).await;
     let blank = |term, index| [Entry::new(log_id(term, index), Payload::blank())];
     let left = store.blocking_append(blank(3, 10)).await;
@@ -409,8 +394,8 @@ async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
 
 #[tokio::test]
 async fn forced_membership_follows_the_last_applied_entry() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     fill(&mut store, 0..10).await;
     for (applied, expected) in [
         (log_id(1, 5), log_id(1, 10)),
@@ -424,7 +409,7 @@ async fn forced_membership_follows_the_last_applied_entry() {
     store.log.close().expect("no disk error");
     drop(store);
 
-    let mut store = scratch.open(1 << 20);
+    let mut store = open_in(&scratch, 1 << 20);
     let bounds = (Some(log_id(2, 51)), Some(log_id(2, 50)));
     assert_eq!(store.log.bounds(), bounds);
     let left = store.try_get_log_entries(..).await.expect("no fault");
@@ -433,8 +418,8 @@ async fn forced_membership_follows_the_last_applied_entry() {
 
 #[tokio::test]
 async fn sole_voter_status_follows_appends_and_truncations() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     let membership = |ids: &[u64]| {
         let voters = ids.iter().copied().collect();
         Membership::new_with_defaults(vec![voters], [])
@@ -467,8 +452,8 @@ async fn sole_voter_status_follows_appends_and_truncations() {
 
 #[tokio::test]
 async fn truncated_entries_still_count_as_reached() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     let blank = |term, index| Entry::new(log_id(term, index), Payload::default());
     let appended = store.blocking_append([blank(1, 1), blank(2, 2), blank(2, 3)]);
     appended.await.expect("no fault");
@@ -482,8 +467,8 @@ async fn truncated_entries_still_count_as_reached() {
 
 #[tokio::test]
 async fn read_index_covers_the_whole_log_until_an_entry_of_the_term_is_committed() {
-    let scratch = Scratch::new();
-    let mut store = scratch.open(1 << 20);
+    let scratch = TempDir::new().expect("a directory");
+    let mut store = open_in(&scratch, 1 << 20);
     let vote = |term| Vote::from_leader_id(RaftLeaderId::new(term, 1), true);
     store.save_vote(&vote(2)).await.expect("saved");
     let ids = [(1, 0), (1, 1), (2, 2), (2, 3)].map(|(term, index)| log_id(term, index));

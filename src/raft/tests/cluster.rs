@@ -371,8 +371,8 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
 async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let persistent = |options: &mut Options| options.engine = Kind::Sled;
-    let member = scratch.0.join("1/member");
-    let (log, old) = (member.join("wal"), scratch.0.join("old"));
+    let member = scratch.path.join("1/member");
+    let (log, old) = (member.join("wal"), scratch.path.join("old"));
     let mut vote = Bytes::new();
     for value in ["first", "second"] {
         let nodes = net.found_with(&scratch, 2, persistent).await;

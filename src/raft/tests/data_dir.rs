@@ -9,7 +9,10 @@ async fn a_directory_in_use_is_refused() {
     let second = Node::start(scratch.options(Kind::Memory), environment().0).await;
     let reason = refusal(second);
     assert!(reason.contains("in use by another process"), "{reason}");
-    assert!(reason.contains(&*scratch.0.to_string_lossy()), "{reason}");
+    assert!(
+        reason.contains(&*scratch.path.to_string_lossy()),
+        "{reason}"
+    );
     put_at(&node, "k", "v").await;
     node.shutdown().await;
     drop(node);
@@ -19,7 +22,7 @@ async fn a_directory_in_use_is_refused() {
 #[tokio::test]
 async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
     let scratch = Scratch::new();
-    let snap = scratch.0.join("member/snap");
+    let snap = scratch.path.join("member/snap");
     std::fs::create_dir_all(&snap).expect("a directory");
     let mut page = vec![0; 64];
     page[16..20].copy_from_slice(&0xED0C_DAED_u32.to_le_bytes());
@@ -27,7 +30,7 @@ async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
     let reason = refusal(Node::start(scratch.options(Kind::Sled), environment().0).await);
     assert!(reason.contains("member/snap/db"), "{reason}");
     assert_eq!(std::fs::read(snap.join("db")).expect("the file"), page);
-    assert!(!scratch.0.join("member/wal").exists());
+    assert!(!scratch.path.join("member/wal").exists());
 
     std::fs::remove_file(snap.join("db")).expect("the file is removed");
     std::fs::write(snap.join("0000000000000002-0000000000000005.snap"), b"x").expect("a file");
@@ -38,7 +41,7 @@ async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
 #[tokio::test]
 async fn a_log_of_etcd_is_refused_by_name() {
     let scratch = Scratch::new();
-    let wal = scratch.0.join("member/wal");
+    let wal = scratch.path.join("member/wal");
     std::fs::create_dir_all(&wal).expect("a directory");
     let file = wal.join("0000000000000000-0000000000000000.wal");
     let theirs = [4, 0, 0, 0, 0, 0, 0, 0x84, 8, 4, 16, 0].repeat(100);
@@ -65,13 +68,13 @@ async fn missing_engine_or_log_fails_the_start() {
     node.shutdown().await;
     drop(node);
 
-    let (wal, moved) = (scratch.0.join("member/wal"), scratch.0.join("moved"));
+    let (wal, moved) = (scratch.path.join("member/wal"), scratch.path.join("moved"));
     let refused = async || {
         let started = Node::start(options.clone(), environment().0).await;
         started.err().expect("a refusal")
     };
     // A disk that is not mounted yet must not be reported as damage.
-    for dir in [&scratch.0.join("member/snap"), &wal] {
+    for dir in [&scratch.path.join("member/snap"), &wal] {
         std::fs::rename(dir, &moved).expect("a directory");
         let fault = refused().await;
         assert!(
@@ -101,7 +104,7 @@ async fn directories_are_private() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Sled)).await;
     for dir in ["", "member", "member/wal", "member/snap"] {
-        let mode = std::fs::metadata(scratch.0.join(dir))
+        let mode = std::fs::metadata(scratch.path.join(dir))
             .expect(dir)
             .permissions()
             .mode();

@@ -804,7 +804,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     };
     let options = founder(&scratch, number, 3);
     let mut without_disk = options.clone();
-    without_disk.data_dir = scratch.0.join("unmounted");
+    without_disk.data_dir = scratch.path.join("unmounted");
     let other = net
         .start_like_server(without_disk, &find)
         .await

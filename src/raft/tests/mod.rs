@@ -93,22 +93,24 @@ use kv_storage::disk::RealDisk;
 use kv_storage::engine;
 use kv_storage::engine::Kind;
 
-/// A temporary directory, removed on drop.
-struct Scratch(PathBuf);
+/// The path of a data directory that does not exist yet, in a temporary directory.
+struct Scratch {
+    path: PathBuf,
+    _parent: tempfile::TempDir,
+}
 
 impl Scratch {
     fn new() -> Scratch {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        let next = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("kv-raft-{}-{next}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::remove_dir_all(&path).ok();
-        Scratch(path)
+        let parent = tempfile::tempdir().expect("a directory");
+        Scratch {
+            path: parent.path().join("data"),
+            _parent: parent,
+        }
     }
 
     fn options(&self, engine: Kind) -> Options {
         Options {
-            data_dir: self.0.clone(),
+            data_dir: self.path.clone(),
             engine,
             timing: Timing {
                 heartbeat: Duration::from_millis(20),
@@ -120,12 +122,6 @@ impl Scratch {
             version: "3.7.0".into(),
             ..Options::default()
         }
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).ok();
     }
 }
 

@@ -255,7 +255,7 @@ async fn with_checkpoint(options: &Options) -> Owner {
 async fn unusable_checkpoint_is_removed_without_data_loss() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Redb);
-    let snap = scratch.0.join("member/snap");
+    let snap = scratch.path.join("member/snap");
     let index = snap.join("index");
     let owner = with_checkpoint(&options).await;
     let sound = std::fs::read(&index).expect("written at the end");
@@ -501,7 +501,7 @@ async fn missing_engine_pair_fails_the_start() {
         let scratch = Scratch::new();
         let options = scratch.options(engine);
         with_checkpoint(&options).await;
-        let snap = scratch.0.join("member/snap");
+        let snap = scratch.path.join("member/snap");
         // The small tables are always read completely, the revisions only if there is no checkpoint.
         for (table, reason) in [
             (Table::Members, "pairs, expected"),
@@ -535,7 +535,7 @@ async fn partial_flush_fails_the_start() {
         let scratch = Scratch::new();
         let options = scratch.options(engine);
         with_checkpoint(&options).await;
-        let open = || engine::open(engine, &scratch.0.join("member/snap")).expect("opened");
+        let open = || engine::open(engine, &scratch.path.join("member/snap")).expect("opened");
         let older = open().get(Table::Storage, b"live").expect("readable");
         let node = start(options.clone()).await;
         put_at(&node, "1", "w").await;

@@ -185,7 +185,7 @@ async fn member_with_outdated_data_stops_before_it_votes() {
     let mut nodes = net.found(&scratch, 3).await;
     put_at(&nodes[0], "k", "v").await;
     until_equal(&nodes).await;
-    let image = scratch.0.join("image");
+    let image = scratch.path.join("image");
     net.stop(nodes.remove(0)).await;
     let options = founder(&scratch, 1, 3);
     copy(&options.data_dir, &image);
@@ -237,7 +237,7 @@ async fn member_with_outdated_data_stops_even_if_all_others_restarted() {
     net.stop(nodes.remove(0)).await;
     let options = founder(&scratch, 1, 3);
     let older = Options {
-        data_dir: scratch.0.join("image"),
+        data_dir: scratch.path.join("image"),
         ..options.clone()
     };
     copy(&options.data_dir, &older.data_dir);
@@ -299,7 +299,7 @@ async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
     net.stop(nodes.remove(0)).await;
     let options = founder(&scratch, 1, 3);
     let mut second = options.clone();
-    second.data_dir = scratch.0.join("copy");
+    second.data_dir = scratch.path.join("copy");
     copy(&options.data_dir, &second.data_dir);
     nodes.push(net.start(options).await);
     let id = nodes[2].identity().member_id;
@@ -333,7 +333,7 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
     net.stop(nodes.remove(0)).await;
     let original = founder(&scratch, 1, 3);
     let copied = Options {
-        data_dir: scratch.0.join("copy"),
+        data_dir: scratch.path.join("copy"),
         ..original.clone()
     };
     copy(&original.data_dir, &copied.data_dir);
@@ -393,7 +393,7 @@ async fn partly_restored_member_does_not_start() {
     let snapshot = export(&node);
     node.shutdown().await;
     drop(node);
-    std::fs::remove_dir_all(&scratch.0).expect("a directory");
+    std::fs::remove_dir_all(&scratch.path).expect("a directory");
 
     let options = scratch.options(Kind::Redb);
     let restore = Restore {
@@ -407,7 +407,7 @@ async fn partly_restored_member_does_not_start() {
     let status = snapshot::status(&mut &snapshot[..]).expect("a valid snapshot");
     let cut = &snapshot[..snapshot.len() - 300];
     assert!(planned.run(&status, &mut &*cut).is_err());
-    assert!(!scratch.0.exists(), "nothing is left behind");
+    assert!(!scratch.path.exists(), "nothing is left behind");
     let dir = planned.open().expect("the directory is usable");
     let filled = planned.fill(&dir, &status, &mut |keep| {
         kv_state::machine::snapshot::read(&mut &*cut, keep)
@@ -426,13 +426,13 @@ async fn partly_restored_member_does_not_start() {
 #[test]
 fn failed_restore_does_not_block_the_next_attempt() {
     let scratch = Scratch::new();
-    let data_dir = scratch.0.join("data");
-    std::fs::create_dir(&scratch.0).expect("a directory");
+    let data_dir = scratch.path.join("data");
+    std::fs::create_dir(&scratch.path).expect("a directory");
     // A dangling symlink makes creating the directory fail.
     std::os::unix::fs::symlink("nowhere", &data_dir).expect("a link");
     let restore = Restore {
         data_dir,
-        wal_dir: Some(scratch.0.join("log")),
+        wal_dir: Some(scratch.path.join("log")),
         initial: scratch.options(Kind::Redb).initial,
         engine: Kind::Redb,
         skipped: 0,

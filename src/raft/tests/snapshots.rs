@@ -212,7 +212,8 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     environment.clock = clock.clone();
-    let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
+    let scratch = Scratch::new();
+    let node = Node::start(scratch.options(Kind::Sled), environment).await;
     let node = node.expect("the member starts");
     // Put more data than one flush writes.
     for value in [b'a', b'b', b'c'] {
@@ -274,7 +275,7 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
             .await
             .expect("the member is reachable")
     };
-    let dir = scratch.0.join(format!("{}/member/snap", 2 - leader));
+    let dir = scratch.path.join(format!("{}/member/snap", 2 - leader));
     let unfinished = || {
         let files = std::fs::read_dir(&dir).expect("a directory");
         let names = files.map(|file| file.expect("readable").file_name());
@@ -358,7 +359,8 @@ async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
     let disk = SimDisk::new(1);
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
-    let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
+    let scratch = Scratch::new();
+    let node = Node::start(scratch.options(Kind::Sled), environment).await;
     let node = node.expect("the member starts");
     put_at(&node, "k", "v").await;
     disk.set_others(1 << 30);

@@ -216,8 +216,8 @@ mod tests {
 
     #[test]
     fn a_full_file_is_rotated_and_old_backups_are_deleted() {
-        let dir = std::env::temp_dir().join(format!("kv-rotation-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let path = dir.join("etcd.log");
         let rotation = Rotation {
             max_megabytes: 1,
@@ -242,7 +242,7 @@ mod tests {
         clean_up(&path, rotation, now).ok();
         let wait = std::time::Instant::now();
         let listed = || -> Vec<String> {
-            let entries = fs::read_dir(&dir).expect("a directory").flatten();
+            let entries = fs::read_dir(dir).expect("a directory").flatten();
             let mut names: Vec<String> = entries
                 .map(|entry| entry.file_name().to_string_lossy().into_owned())
                 .collect();
@@ -258,13 +258,12 @@ mod tests {
         let names = listed();
         assert!(settled(&names), "{names:?}");
         assert!(names.contains(&"etcd-1970-01-01T00-00-04.000.log.gz".into()));
-        fs::remove_dir_all(&dir).ok();
     }
 
     #[test]
     fn a_deleted_file_and_a_huge_age_do_not_stop_the_rotation() {
-        let dir = std::env::temp_dir().join(format!("kv-rotation-deleted-{}", std::process::id()));
-        fs::create_dir_all(&dir).expect("a directory");
+        let temporary = tempfile::tempdir().expect("a directory");
+        let dir = temporary.path();
         let (path, now) = (dir.join("etcd.log"), jiff::Timestamp::UNIX_EPOCH);
         let rotation = Rotation {
             max_days: u32::MAX,
@@ -275,6 +274,5 @@ mod tests {
         log.rotate(now).expect("rotated");
         clean_up(&path, rotation, now).expect("cleaned up");
         assert!(path.exists());
-        fs::remove_dir_all(&dir).ok();
     }
 }

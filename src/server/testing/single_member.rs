@@ -35,8 +35,7 @@ pub async fn with_member_on(
     name: &str,
     test: impl AsyncFnOnce(&Node, &ManualClock),
 ) {
-    let dir = std::env::temp_dir().join(format!("kv-{name}-{}", std::process::id()));
-    std::fs::remove_dir_all(&dir).ok();
+    let dir = tempfile::TempDir::with_prefix(format!("kv-{name}-")).expect("a directory");
     let clock = Arc::new(ManualClock::default());
     let environment = Environment {
         clock: clock.clone(),
@@ -44,7 +43,7 @@ pub async fn with_member_on(
         ..Environment::real(Arc::new(Alone))
     };
     let options = Options {
-        data_dir: dir.clone(),
+        data_dir: dir.path().join("data"),
         engine: Kind::Memory,
         no_sync: true,
         version: VERSION.to_string(),
@@ -60,7 +59,6 @@ pub async fn with_member_on(
         .expect("a single member becomes the leader");
     test(&node, &clock).await;
     node.shutdown().await;
-    std::fs::remove_dir_all(&dir).ok();
 }
 
 /// Starts a server with the default flags and without listeners on `node`.

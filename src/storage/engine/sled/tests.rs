@@ -2,12 +2,12 @@
 
 use super::chunks::CHUNK_BYTES;
 use super::*;
-use crate::engine::tests::TempDir;
 use kv_runtime::testing::wait::block_until;
+use tempfile::TempDir;
 
 #[test]
 fn failed_reopen_is_reported_without_a_write() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     sled.refresh().unwrap();
     drop(sled.handles.write().take());
@@ -17,7 +17,7 @@ fn failed_reopen_is_reported_without_a_write() {
 
 #[test]
 fn written_leaves_are_freed_without_a_pause_if_memory_is_short() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     sled.opened.lock().took = Duration::from_secs(3600);
     let left_after_refresh = |written: usize, memory_limit: usize| {
@@ -37,7 +37,7 @@ fn scanned_leaves_are_evicted_without_a_reopen() {
     const VALUE_BYTES: usize = 16 << 10;
     const KEYS: usize = 2 * CACHE_BYTES / VALUE_BYTES;
     const PAGE: usize = 16;
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     for first in (0..KEYS).step_by(PAGE) {
         let mut batch = Batch::default();
@@ -83,7 +83,7 @@ fn a_handle_that_took_long_to_open_is_kept_for_longer() {
 
 #[test]
 fn scans_cause_no_reopen_unless_the_process_grows() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     let opened = sled.opened.lock().at;
     sled.writer.lock().lowest_size = usize::MAX;
@@ -130,7 +130,7 @@ fn contents(sled: &Sled) -> (Vec<Vec<Pair>>, Vec<Option<Bytes>>) {
 
 #[test]
 fn reads_from_the_files_equal_reads_from_sled() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     let mut random = fastrand::Rng::with_seed(1);
     for round in 0..30 {
@@ -149,7 +149,7 @@ fn reads_from_the_files_equal_reads_from_sled() {
 
 #[test]
 fn leaves_that_have_moved_are_read_from_sled() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     let keys = |range: std::ops::Range<u16>| range.map(|key| key.to_be_bytes().to_vec());
     let mut batch = Batch::default();
@@ -169,7 +169,7 @@ fn leaves_that_have_moved_are_read_from_sled() {
 
 #[test]
 fn reads_continue_while_a_reopen_waits() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     churn(&sled, &mut fastrand::Rng::with_seed(2));
     let expected = contents(&sled);
@@ -185,7 +185,7 @@ fn reads_continue_while_a_reopen_waits() {
 
 #[test]
 fn v2_values_are_split_into_chunks_and_leave_none_behind() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     let long = [vec![b'k'; 5000], [&[b'k'; 4999][..], b"l"].concat()];
     let keys = [b"k".to_vec(), long[0].clone(), long[1].clone()];
@@ -222,7 +222,7 @@ fn v2_values_are_split_into_chunks_and_leave_none_behind() {
 fn free_slots_are_returned_to_a_low_disk() {
     use std::os::unix::fs::MetadataExt;
 
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let sled = Sled::open(dir.path()).unwrap();
     let value = |key: u64| {
         let mut value = vec![0; 1000];

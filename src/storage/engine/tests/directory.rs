@@ -13,7 +13,7 @@ fn refusal(kind: Kind, dir: &Path) -> String {
 
 #[test]
 fn foreign_files_are_rejected_with_their_origin() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     drop(super::super::open(Kind::Sled, dir.path()).unwrap());
     assert_eq!(
         refusal(Kind::Redb, dir.path()),
@@ -61,7 +61,7 @@ fn foreign_files_are_rejected_with_their_origin() {
         "damaged data in <dir>/db: it does not exist, although <dir>/db.format records a completed flush"
     );
 
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     drop(super::super::open(Kind::Redb, dir.path()).unwrap());
     assert_eq!(
         refusal(Kind::Sled, dir.path()),
@@ -77,7 +77,7 @@ fn foreign_files_are_rejected_with_their_origin() {
 
 #[test]
 fn a_database_of_etcd_is_refused_by_name() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let mut page = vec![0; 4096];
     page[16..20].copy_from_slice(&[0xED, 0xDA, 0x0C, 0xED]);
     std::fs::write(dir.path().join("db"), page).unwrap();
@@ -93,7 +93,7 @@ fn a_database_of_etcd_is_refused_by_name() {
 #[test]
 fn error_names_the_directory_that_is_not_writable() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "x").unwrap();
         let message = refusal(kind, &file.join("snap"));
@@ -114,7 +114,7 @@ fn error_names_the_directory_that_is_not_writable() {
 #[test]
 fn interrupted_creation_is_restarted() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         drop(super::super::open(kind, dir.path()).unwrap());
         let db = dir.path().join("db");
         match kind {
@@ -134,7 +134,7 @@ fn interrupted_creation_is_restarted() {
 #[test]
 fn engine_older_than_its_marker_is_rejected() {
     for kind in Kind::ON_DISK {
-        let (dir, older) = (TempDir::new(), TempDir::new());
+        let (dir, older) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let engine = super::super::open(kind, dir.path()).unwrap();
         for number in 0..3 {
             if number == 2 {
@@ -161,7 +161,7 @@ fn engine_older_than_its_marker_is_rejected() {
 
 #[test]
 fn unknown_file_among_sled_slabs_loses_no_data() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let key = |number: u32| number.to_be_bytes().to_vec();
     let engine = super::super::open(Kind::Sled, dir.path()).unwrap();
     let mut batch = Batch::default();

@@ -54,7 +54,7 @@ fn fill_up() {
 #[test]
 fn a_full_disk_ends_the_writer_with_one_error() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let inner = helper("disk_full::fill_up", kind, dir.path());
         let script = format!("trap '' XFSZ; ulimit -f {LIMIT}; exec \"$@\"");
         let mut limited = Command::new("sh");

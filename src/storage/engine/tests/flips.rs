@@ -128,11 +128,11 @@ fn damage_is_never_served() {
     for kind in Kind::ON_DISK {
         println!("engine {kind}");
         let mut random = fastrand::Rng::with_seed(test_seed());
-        let sound = TempDir::new();
+        let sound = TempDir::new().unwrap();
         let expected = build(kind, sound.path());
         let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();
         let mut try_with = |name: &Path, what: &str, damaged: Option<Vec<u8>>| {
-            let dir = TempDir::new();
+            let dir = TempDir::new().unwrap();
             copy_dir(sound.path(), dir.path());
             let path = dir.path().join(name);
             match damaged {
@@ -182,9 +182,9 @@ fn damage_is_never_served() {
 #[test]
 fn damaged_table_prefix_does_not_shorten_a_scan_of_unverified_redb() {
     use super::super::redb::Redb;
-    let scratch = TempDir::new();
+    let scratch = TempDir::new().unwrap();
     let key = |number: u8| [&b"needle"[..], &[number]].concat();
-    let engine = Redb::open(&scratch.0).unwrap();
+    let engine = Redb::open(scratch.path()).unwrap();
     let mut batch = Batch::default();
     (0..9).for_each(|number| batch.put(Table::Revisions, key(number), "v"));
     batch.put(Table::Members, "z", "v");
@@ -204,7 +204,7 @@ fn damaged_table_prefix_does_not_shorten_a_scan_of_unverified_redb() {
             let mut bytes = whole.clone();
             bytes[at + bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&path, bytes).unwrap();
-            let engine = Redb::open_unchecked(&scratch.0);
+            let engine = Redb::open_unchecked(scratch.path());
             let found = engine.and_then(|it| it.scan(Table::Revisions, b"", None, 99));
             assert_eq!(found.map_or(9, |it| it.len()), 9, "key {number}, bit {bit}");
         }

@@ -148,7 +148,7 @@ fn fill() {
 
 fn in_a_process_of_its_own(name: &str) {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let output = helper(name, kind, dir.path()).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         println!("{text}");

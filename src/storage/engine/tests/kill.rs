@@ -110,7 +110,7 @@ fn a_killed_writer_loses_nothing_that_was_flushed() {
     for kind in Kind::ON_DISK {
         println!("engine {kind}");
         let mut random = fastrand::Rng::with_seed(seed);
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let model = Memory::new();
         let mut last = 0;
         for _ in 0..ROUNDS {

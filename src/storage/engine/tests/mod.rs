@@ -14,8 +14,6 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -34,30 +32,7 @@ use kv_base::tables::Pair;
 use kv_base::tables::Table;
 use kv_base::tables::View;
 use kv_runtime::testing::seed::test_seed;
-
-/// A temporary directory, removed on drop.
-pub(super) struct TempDir(PathBuf);
-
-impl TempDir {
-    pub(super) fn new() -> TempDir {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("kv-engine-{}-{number}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&path).unwrap();
-        TempDir(path)
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for TempDir {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
+use tempfile::TempDir;
 
 /// Copies a directory as a killed process would leave it.
 fn copy_dir(from: &Path, to: &Path) {
@@ -80,7 +55,7 @@ fn each(test: impl Fn(&dyn Engine)) {
     let disk = Arc::new(SimDisk::new(1));
     test(&Plain::open(disk, Path::new("/db")).unwrap());
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         test(&*super::open(kind, dir.path()).unwrap());
     }
 }
@@ -357,7 +332,7 @@ fn readers_find_whole_values_during_a_commit() {
 #[test]
 fn flushed_batches_are_there_after_reopening() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let mut expected = Vec::new();
         for round in 0..3u8 {
             let engine = super::open(kind, dir.path()).unwrap();
@@ -378,7 +353,7 @@ fn flushed_batches_are_there_after_reopening() {
 #[test]
 fn crash_recovers_to_the_last_flush() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let engine = super::open(kind, dir.path()).unwrap();
         let mut flushed = Vec::new();
         for round in 0..12u8 {
@@ -390,7 +365,7 @@ fn crash_recovers_to_the_last_flush() {
                 }
                 engine.commit(&batch).unwrap();
             }
-            let image = TempDir::new();
+            let image = TempDir::new().unwrap();
             copy_dir(dir.path(), image.path());
             let reopened = super::open(kind, image.path()).unwrap();
             assert_eq!(all(&*reopened, Table::Revisions), flushed, "{kind} {round}");
@@ -412,7 +387,7 @@ fn crash_recovers_to_the_last_flush() {
 #[test]
 fn compaction_frees_disk_space() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let engine = super::open(kind, dir.path()).unwrap();
         let mut random = fastrand::Rng::with_seed(7);
         let key = |number: u32| number.to_be_bytes().to_vec();
@@ -445,7 +420,7 @@ fn compaction_frees_disk_space() {
 #[test]
 fn reads_continue_during_compaction() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         let engine = super::open(kind, dir.path()).unwrap();
         for number in 0..2000u32 {
             let batch = put(Table::Meta, &number.to_be_bytes(), &[7; 100]);

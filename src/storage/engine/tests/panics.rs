@@ -28,7 +28,7 @@ fn panic() {
 
 #[test]
 fn a_panic_of_an_engine_names_its_files() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let output = helper("panics::panic", Kind::Sled, dir.path())
         .output()
         .unwrap();

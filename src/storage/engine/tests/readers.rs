@@ -2,6 +2,8 @@
 //! copy must reopen at the end of a generation.
 
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
@@ -127,7 +129,7 @@ fn found(kind: Kind, dir: &Path) -> u8 {
 #[test]
 fn readers_make_nothing_durable() {
     for kind in Kind::ON_DISK {
-        let dir = TempDir::new();
+        let dir = TempDir::new().unwrap();
         fill(kind, dir.path());
         let engine = super::super::open(kind, dir.path()).unwrap();
         let engine = Arc::new(EngineSlot::new(engine));
@@ -149,7 +151,7 @@ fn readers_make_nothing_durable() {
                 block_until("the readers have scanned", || {
                     scans.load(Ordering::SeqCst) > seen + READERS
                 });
-                let copy = TempDir::new();
+                let copy = TempDir::new().unwrap();
                 copy_dir(&path, copy.path());
                 copies.lock().get_or_insert_with(Vec::new).push(copy);
             }

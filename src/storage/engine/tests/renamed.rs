@@ -39,7 +39,7 @@ fn compact_and_write() {
 
 #[test]
 fn writes_after_a_failed_compaction_are_durable() {
-    let dir = TempDir::new();
+    let dir = TempDir::new().unwrap();
     let mut writer = helper("renamed::compact_and_write", Kind::Redb, dir.path());
     let output = writer.output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);

@@ -16,25 +16,11 @@ use crate::disk::RealDisk;
 use crate::testing::sim_disk::Failure;
 use crate::testing::sim_disk::SimDisk;
 use kv_runtime::testing::wait::holds_within;
+use tempfile::TempDir;
 
-/// A temporary directory, removed on drop.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(name: &str) -> Scratch {
-        let dir = std::env::temp_dir().join(format!("kv-wal-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&dir);
-        Scratch(dir)
-    }
-
-    fn names(&self) -> Vec<String> {
-        names_in(&self.0)
-    }
-
-    /// The names of the segments and spares.
-    fn segments(&self) -> Vec<String> {
-        names_in(&self.0.join("wal"))
-    }
+/// The names of the segments and spares.
+fn segments(dir: &TempDir) -> Vec<String> {
+    names_in(&dir.path().join("wal"))
 }
 
 fn names_in(dir: &Path) -> Vec<String> {
@@ -46,18 +32,12 @@ fn names_in(dir: &Path) -> Vec<String> {
     names
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-fn open_with(dir: &Scratch, options: Options) -> Result<(Wal, Recovered)> {
+fn open_with(dir: &TempDir, options: Options) -> Result<(Wal, Recovered)> {
     let fatal = Box::new(|fault: &Fault| panic!("{fault}"));
-    Wal::open(Arc::new(RealDisk), &dir.0.join("wal"), options, fatal)
+    Wal::open(Arc::new(RealDisk), &dir.path().join("wal"), options, fatal)
 }
 
-fn open(dir: &Scratch) -> (Wal, Recovered) {
+fn open(dir: &TempDir) -> (Wal, Recovered) {
     let options = Options {
         segment_bytes: 64 << 10,
         cluster_id: 0xc1,
@@ -86,7 +66,7 @@ fn append(wal: &Wal, entries: Vec<Entry>, inline: bool) {
 
 #[test]
 fn all_records_survive_reopening() {
-    let dir = Scratch::new("reopen");
+    let dir = TempDir::new().unwrap();
     let (wal, found) = open(&dir);
     assert_eq!((found.last, found.repaired), (None, false));
     append(&wal, (1..=10).map(|i| entry(i, 1, 100)).collect(), false);
@@ -120,10 +100,10 @@ fn all_records_survive_reopening() {
 
 #[test]
 fn owner_and_emptiness_are_readable_without_opening_the_log() {
-    let dir = Scratch::new("owner");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     let read = || {
-        let owner = owner(&RealDisk, &dir.0.join("wal")).expect("a log");
+        let owner = owner(&RealDisk, &dir.path().join("wal")).expect("a log");
         assert_eq!((owner.cluster_id, owner.member_id), (0xc1, 0xa1));
         (owner.is_empty, owner.has_voted)
     };
@@ -138,8 +118,8 @@ fn owner_and_emptiness_are_readable_without_opening_the_log() {
 
 #[test]
 fn last_position_is_readable_without_opening_the_log() {
-    let dir = Scratch::new("end");
-    let read = || end(&RealDisk, &dir.0.join("wal")).unwrap();
+    let dir = TempDir::new().unwrap();
+    let read = || end(&RealDisk, &dir.path().join("wal")).unwrap();
     let position = |term, index| Some(Position { term, index });
     assert_eq!(read(), None);
     let (wal, _) = open(&dir);
@@ -156,7 +136,7 @@ fn last_position_is_readable_without_opening_the_log() {
 
 #[test]
 fn purged_segments_are_reused() {
-    let dir = Scratch::new("recycle");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     for index in 1..=600 {
         append(&wal, vec![entry(index, 1, 1000)], index % 2 == 0);
@@ -170,9 +150,9 @@ fn purged_segments_are_reused() {
     let counters = wal.counters();
     assert!(counters.segments >= 9, "{counters:?}");
     assert!(counters.writes >= 600, "{counters:?}");
-    assert!(dir.segments().len() < 7, "{:?}", dir.segments());
+    assert!(segments(&dir).len() < 7, "{:?}", segments(&dir));
     wal.close().unwrap();
-    assert!(dir.segments().iter().all(|name| !name.ends_with(".tmp")));
+    assert!(segments(&dir).iter().all(|name| !name.ends_with(".tmp")));
     let (wal, found) = open(&dir);
     assert_eq!(
         found.last,
@@ -189,7 +169,7 @@ fn purged_segments_are_reused() {
 }
 
 /// Writes about a dozen segments, then purges all but the last one.
-fn purged_at_once(dir: &Scratch, removal_pause: Duration) -> Wal {
+fn purged_at_once(dir: &TempDir, removal_pause: Duration) -> Wal {
     let options = Options {
         segment_bytes: 64 << 10,
         removal_pause,
@@ -210,22 +190,22 @@ fn purged_at_once(dir: &Scratch, removal_pause: Duration) -> Wal {
 
 #[test]
 fn bulk_purged_segments_are_reused_or_removed_one_by_one() {
-    let dir = Scratch::new("never");
+    let dir = TempDir::new().unwrap();
     let wal = purged_at_once(&dir, Duration::from_secs(3600));
-    let before = dir.segments().len();
+    let before = segments(&dir).len();
     assert!(before >= 9, "{before} files");
     for index in 602..=900 {
         append(&wal, vec![entry(index, 1, 1000)], true);
     }
     assert!(wal.counters().segments >= 14, "{:?}", wal.counters());
-    let after = dir.segments().len();
+    let after = segments(&dir).len();
     assert!(after <= before, "the log grew over unneeded files");
 
-    let dir = Scratch::new("soon");
+    let dir = TempDir::new().unwrap();
     let _wal = purged_at_once(&dir, Duration::from_millis(1));
     // The active segment and two spares remain.
-    let shrinks = holds_within(Duration::from_secs(60), || dir.segments().len() <= 3);
-    assert!(shrinks, "{:?}", dir.segments());
+    let shrinks = holds_within(Duration::from_secs(60), || segments(&dir).len() <= 3);
+    assert!(shrinks, "{:?}", segments(&dir));
 }
 
 #[test]
@@ -262,7 +242,7 @@ fn a_long_log_takes_no_more_open_files_than_a_short_one() {
 
 #[test]
 fn surplus_returns_the_purge_point_for_a_size_limit() {
-    let dir = Scratch::new("surplus");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     for index in 1..=600 {
         append(&wal, vec![entry(index, 1, 1000)], true);
@@ -284,7 +264,7 @@ fn surplus_returns_the_purge_point_for_a_size_limit() {
 
 #[test]
 fn bytes_after_an_index_include_only_later_entries() {
-    let dir = Scratch::new("bytes-after");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     append(&wal, (1..=3).map(|it| entry(it, 1, 1000)).collect(), true);
     let thousands = [0, 1, 3, u64::MAX].map(|index| wal.bytes_after(index) / 1000);
@@ -293,11 +273,11 @@ fn bytes_after_an_index_include_only_later_entries() {
 
 #[test]
 fn second_server_is_refused() {
-    let dir = Scratch::new("twice");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     let refused = open_with(&dir, Options::default()).err().unwrap();
-    assert_eq!(Scratch::names(&dir), ["wal"]);
-    let wal_dir = dir.0.join("wal");
+    assert_eq!(names_in(dir.path()), ["wal"]);
+    let wal_dir = dir.path().join("wal");
     let text = format!(
         "directory {} is in use by another process",
         wal_dir.display()
@@ -574,7 +554,7 @@ fn recovery_rewrites_a_group_whose_sync_failed() {
 
 #[test]
 fn reads_during_a_purge_return_correct_entries_or_nothing() {
-    let dir = Scratch::new("readers");
+    let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     let wal = Arc::new(wal);
     let reader = wal.clone();
