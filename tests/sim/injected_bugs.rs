@@ -3,6 +3,7 @@
 //! The sources contain none of them. `make mistakes` injects them into a copy of the tree, enables one at a time, and
 //! runs seeds until a checker fails.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -18,9 +19,9 @@ const LIST: &str = include_str!("injected_bugs.txt");
 /// Default number of seeds within which each bug must be detected.
 const SEEDS: u64 = 50;
 
-/// Code that is added to the copy. It returns true for the bug that `KV_MISTAKE` names.
+/// Code that is added to each crate with a bug. It returns true for the bug that `KV_MISTAKE` names.
 const SWITCH_CODE: &str = r#"
-pub fn is_made(mistake: &str) -> bool {
+pub(crate) fn is_made(mistake: &str) -> bool {
     static NAME: std::sync::LazyLock<String> =
         std::sync::LazyLock::new(|| std::env::var("KV_MISTAKE").unwrap_or_default());
     *NAME == mistake
@@ -51,6 +52,12 @@ impl Bug {
             injected: side('+').replace("MADE", &format!("crate::is_made({name:?})")),
         }
     }
+
+    /// Returns the `lib.rs` of the crate that gets the bug.
+    fn crate_root(&self) -> String {
+        let name = self.file.split('/').nth(1).expect("a file of a crate");
+        format!("src/{name}/lib.rs")
+    }
 }
 
 fn all() -> Vec<Bug> {
@@ -65,6 +72,7 @@ fn each_bug_matches_exactly_one_source_location() {
         let times = source.matches(&bug.original).count();
         assert_eq!(times, 1, "{} in {}", bug.name, bug.file);
         assert_ne!(bug.original, bug.injected);
+        assert!(Path::new(&bug.crate_root()).exists(), "{}", bug.file);
     }
 }
 
@@ -86,7 +94,7 @@ fn copy(from: &Path, to: &Path) {
 fn inject_into_a_copy() {
     let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
     let to = Path::new(&to);
-    for name in [".cargo", "proto", "src", "tests"] {
+    for name in [".cargo", "packaging", "proto", "src", "tests"] {
         copy(Path::new(name), &to.join(name));
     }
     for name in ["Cargo.toml", "Cargo.lock", "README.md"] {
@@ -102,7 +110,10 @@ fn inject_into_a_copy() {
             source.replacen(&bug.original, &bug.injected, 1)
         });
     }
-    change("src/lib.rs", &|source| source + SWITCH_CODE);
+    let crates = BTreeSet::from_iter(all().iter().map(Bug::crate_root));
+    for root in crates {
+        change(&root, &|source| source + SWITCH_CODE);
+    }
 }
 
 /// At most 5% of the bugs may go undetected.
