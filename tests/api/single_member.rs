@@ -317,9 +317,13 @@ fn closed_watch_streams_leak_no_watchers() {
         let channel = server.channel();
         for _ in 0..10 {
             let mut watch = Watch::open(&channel).await;
-            for key in 0..1000 {
-                watch.create(&format!("k{key}"), 0).await;
-                assert!(watch.next().await.created);
+            for first in (0..1000).step_by(50) {
+                for key in first..first + 50 {
+                    watch.create(&format!("k{key}"), 0).await;
+                }
+                for _ in 0..50 {
+                    assert!(watch.next().await.created);
+                }
             }
         }
     });

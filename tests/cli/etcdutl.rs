@@ -37,7 +37,7 @@ use prost::Message;
 use crate::harness::Server;
 use crate::harness::TempDir;
 use crate::harness::binary;
-use crate::harness::wait_until;
+use crate::harness::wait_for_moment;
 use kv_runtime::testing::transcript;
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
@@ -433,7 +433,7 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
             .stderr(Stdio::null())
             .spawn()
             .expect("the program runs");
-        wait_until("the restore creates the engine", || engine.exists());
+        wait_for_moment("the restore creates the engine", || engine.exists());
         restoring.kill().expect("a process to kill");
         restoring.wait().expect("a process to reap")
     };

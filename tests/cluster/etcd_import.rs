@@ -34,6 +34,7 @@ use crate::harness::files::contents;
 use crate::harness::files::edit;
 use crate::harness::number;
 use crate::harness::test_seed;
+use crate::harness::wait_for_moment;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
@@ -444,7 +445,9 @@ fn killed_import_starts_again() {
         // Kill at random times, until an import finishes.
         while !data.join("kv").exists() {
             server.spawn();
-            ask_until(|| server.log(), |log| log.contains("Importing it into"));
+            wait_for_moment("the import begins", || {
+                server.log().contains("Importing it into")
+            });
             let (start, delay) = (Instant::now(), longest.mul_f64(random.f64()));
             while start.elapsed() < delay && !data.join("kv").exists() {
                 std::thread::yield_now();

@@ -39,6 +39,7 @@ use crate::harness::files::corrupt_files;
 use crate::harness::files::files_below;
 use crate::harness::shell::run;
 use crate::harness::shell::text;
+use crate::harness::wait_for_moment;
 use crate::harness::wait_until;
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
@@ -464,7 +465,7 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
         let reserved = || fs::metadata(&reserve).expect("a reserve").len();
         wait_until("the member has a reserve", || reserved() > 0);
-        wait_until("the member frees its reserve", || {
+        wait_for_moment("the member frees its reserve", || {
             let is_freed = reserved() == 0;
             fill_disk(&filler);
             is_freed

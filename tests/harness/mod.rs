@@ -35,6 +35,7 @@ pub use wait::eventually_within;
 pub use wait::exit_after;
 pub use wait::inject_delay;
 pub use wait::inject_delay_async;
+pub use wait::wait_for_moment;
 pub use wait::wait_until;
 pub use wait::wait_within;
 

@@ -8,6 +8,10 @@ use std::time::Instant;
 /// The default limit for a wait. Tests wait for log lines, and some lines are logged only once a minute.
 const WAIT_LIMIT: Duration = Duration::from_secs(180);
 
+/// The range of pauses between two checks.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+
 /// The result of checking a condition. `true`, `Some` and `Ok` end the wait.
 pub trait Check {
     type Value;
@@ -48,8 +52,20 @@ pub fn wait_until<C: Check>(what: &str, check: impl FnMut() -> C) -> C::Value {
 
 /// Like [`wait_until`], for a test whose rule includes the time limit.
 #[track_caller]
-pub fn wait_within<C: Check>(
+pub fn wait_within<C: Check>(limit: Duration, what: &str, check: impl FnMut() -> C) -> C::Value {
+    poll(limit, LONGEST_PAUSE, what, check)
+}
+
+/// Like [`wait_until`], for a phase that lasts only milliseconds. It checks every millisecond, which costs CPU time.
+#[track_caller]
+pub fn wait_for_moment<C: Check>(what: &str, check: impl FnMut() -> C) -> C::Value {
+    poll(WAIT_LIMIT, SHORTEST_PAUSE, what, check)
+}
+
+#[track_caller]
+fn poll<C: Check>(
     limit: Duration,
+    longest_pause: Duration,
     what: &str,
     mut check: impl FnMut() -> C,
 ) -> C::Value {
@@ -59,8 +75,8 @@ pub fn wait_within<C: Check>(
             Ok(value) => return value,
             Err(last) => assert!(start.elapsed() < limit, "timed out: {what}\n{last}"),
         }
-        // The pause is short, because some tests kill a process in a phase that lasts only milliseconds.
-        std::thread::sleep(Duration::from_millis(1));
+        // The pause grows, so that a long wait leaves the processors to the servers.
+        std::thread::sleep((start.elapsed() / 10).clamp(SHORTEST_PAUSE, longest_pause));
     }
 }
 

@@ -32,7 +32,7 @@ use crate::harness::TempDir;
 use crate::harness::exit_after;
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::number;
-use crate::harness::wait_until;
+use crate::harness::wait_for_moment;
 
 /// Generations that a writer commits unless the power fails first. It then compacts the engine.
 const GENERATIONS: u64 = 2;
@@ -120,7 +120,7 @@ fn writer() {
     for _ in 0..READERS {
         let tables = tables.clone();
         thread::spawn(move || {
-            let fault = wait_until("a read fails", || read(&tables).err());
+            let fault = wait_for_moment("a read fails", || read(&tables).err());
             eprintln!("a reader: {fault}");
             std::process::exit(1);
         });
@@ -158,7 +158,7 @@ fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
     let found = generations.next();
     disk.fail_after(changes);
     drop(writer.stdin.take());
-    wait_until("the power is cut or the writer exits", || {
+    wait_for_moment("the power is cut or the writer exits", || {
         !disk.has_power() || writer.try_wait().expect("a child to ask").is_some()
     });
     writer.kill().expect("a process to kill");
