@@ -18,6 +18,11 @@
 //! | [`table`] | the tables of `kv` |
 //! | [`terminal`] | terminal size and colours |
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this crate owns the standard streams"
+)]
+
 pub mod about;
 pub mod advice;
 pub mod complete;

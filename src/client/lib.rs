@@ -4,6 +4,8 @@
 //! call waits for a reachable server until the call's timeout. Calls are grouped by service: [`Client::kv`],
 //! [`Client::watch`], [`Client::lease`], [`Client::cluster`], [`Client::maintenance`], [`Client::auth`].
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod admin;
 mod channel;
 mod codec;

@@ -324,6 +324,7 @@ impl Context {
     }
 
     /// Returns true if the input is a terminal, so that a user can answer questions.
+    #[expect(clippy::disallowed_methods, reason = "the context provides the input")]
     pub fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
     }

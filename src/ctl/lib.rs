@@ -3,6 +3,8 @@
 //! Each command has one file with its arguments, its logic and its output. [`kv_cli::parse`] parses the command
 //! line, and clap then fills in the arguments. A command gets a [`Context`] and uses no global state.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod arguments;
 mod backup_source;
 mod child;

@@ -4,6 +4,8 @@
 //! kind. [`listen`] accepts connections and detects their protocol. [`Dialer`] opens connections and sends HTTP
 //! requests.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod dial;
 pub mod dns;
 mod hosts;

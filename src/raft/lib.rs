@@ -15,6 +15,8 @@
 //! | [`repair`] | replaces a member whose data is damaged |
 //! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 mod config;
 mod fatal;
 mod identity;

@@ -1,6 +1,11 @@
 //! The execution environment of the process: threads, tasks, the clock, signals and systemd. Simulations replace the
 //! threads and the clock.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "this crate starts all tasks and writes the log"
+)]
+
 pub mod blocking;
 pub mod clock;
 pub mod process_memory;

@@ -9,11 +9,13 @@
 //!
 //! The long-lived tasks of a member are started by its [`super::supervisor`], which also reports their failures.
 //!
-//! Other modules do not call tokio's functions for spawning. `tests/it/layers.rs` enforces that.
+//! Other modules do not call tokio's functions for spawning. `src/clippy.toml` enforces that.
 //!
 //! All tasks are boxed, to keep the binary small. tokio instantiates the code of a task once for each of its
 //! schedulers, and moves the future several times while spawning it. Without boxing, these copies were a third of the
 //! binary, most of which is in memory while a server runs.
+
+#![expect(clippy::disallowed_types, reason = "this module wraps them")]
 
 use std::future::Future;
 use std::pin::Pin;

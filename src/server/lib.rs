@@ -11,6 +11,8 @@
 //! | shared by all of these | [`member`], [`body`], `data`, `process` |
 //! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod body;
 mod call;
 pub mod config;
@@ -62,6 +64,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     engine::prepare_process();
     telemetry::init();
     let voice = Voice::of(&args);
+    #[expect(clippy::disallowed_methods, reason = "nothing is printed here")]
     let is_interactive = voice == Voice::Own && std::io::stderr().is_terminal();
     if is_interactive {
         telemetry::configure_for_terminal();

@@ -1,5 +1,7 @@
 //! XXX
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod auth;
 pub mod cluster;
 pub mod lease;

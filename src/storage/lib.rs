@@ -5,6 +5,8 @@
 //! earlier flushed batch. [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable
 //! immediately, adds checksums, and commits and flushes on a background thread.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
+
 pub mod buffer;
 pub mod checkpoint;
 pub mod disk;

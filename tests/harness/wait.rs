@@ -1,5 +1,7 @@
 //! Waits for conditions, and the only sleeps of the tests with real processes.
 
+#![expect(clippy::disallowed_methods, reason = "the one place that sleeps")]
+
 use std::fmt::Debug;
 use std::fmt::Display;
 use std::time::Duration;

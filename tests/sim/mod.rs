@@ -14,6 +14,11 @@
 //! A seed is exactly reproducible, because time and randomness come from `determinism` and no other thread runs (see
 //! `kv_runtime::blocking`). `chaos` runs the same clients against real processes, connected through `partition_proxy`.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "sleeps use the simulated clock, or schedule faults"
+)]
+
 mod calls;
 mod chaos;
 mod checker;

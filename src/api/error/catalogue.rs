@@ -1,7 +1,12 @@
 //! The catalogue of refusals: the gRPC code and the text of every error that a client can receive.
 //!
 //! There are three tables. [`ApiError`] has the errors that etcd's clients check for, [`Unlisted`] has all other fixed
-//! texts, and [`Detailed`] has the texts that contain values. `tests/it/layers.rs` fails if other code builds a status.
+//! texts, and [`Detailed`] has the texts that contain values. Clippy rejects other code that builds a status.
+
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the one place that builds a status"
+)]
 
 use tonic::Code;
 use tonic::Status;

@@ -211,6 +211,7 @@ pub fn configure_for_terminal() {
 }
 
 /// Prints `text` on standard error, but only with the plain format, which is meant for humans.
+#[expect(clippy::print_stderr, reason = "this is not a log line")]
 pub fn tell(text: &str) {
     if is_plain() {
         eprintln!("{text}");
