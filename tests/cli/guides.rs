@@ -150,8 +150,8 @@ fn backup_guide_works() {
 
 /// Runs a guide in which `etcd` and `etcdutl` are the real programs.
 fn run_guide_with_real_etcd(name: &str) {
-    let programs =
-        std::env::var("KV_REAL_ETCD").expect("KV_REAL_ETCD, which `make migration` sets");
+    let programs = std::env::var("KV_REAL_ETCD")
+        .expect("KV_REAL_ETCD, which `make test-compat SUITE=migration` sets");
     let before = format!(
         "export PATH={programs}/3.6:$PATH ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
     );
@@ -159,19 +159,19 @@ fn run_guide_with_real_etcd(name: &str) {
 }
 
 #[test]
-#[ignore = "needs the real etcd: make migration"]
+#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
 fn back_to_real_etcd_guide_works() {
     run_guide_with_real_etcd("back-to-etcd.md");
 }
 
 #[test]
-#[ignore = "needs the real etcd: make migration"]
+#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
 fn cluster_from_real_etcd_guide_works() {
     run_guide_with_real_etcd("cluster-from-etcd.md");
 }
 
 #[test]
-#[ignore = "needs the real etcd: make migration"]
+#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
 fn tools_for_real_etcd_guide_works() {
     run_guide_with_real_etcd("etcd-tools.md");
 }
@@ -180,7 +180,7 @@ fn tools_for_real_etcd_guide_works() {
 fn from_etcd_guide_works() {
     let root = env!("CARGO_MANIFEST_DIR");
     let before = format!(
-        "tar -xzf '{root}/tests/migration/fixtures/3.6.tar.gz' --no-same-owner; mv early etcd-data; mv snapshot.db backup.db
+        "tar -xzf '{root}/tests/compat/migration/fixtures/3.6.tar.gz' --no-same-owner; mv early etcd-data; mv snapshot.db backup.db
         export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
     );
     run_page(&read("docs/guides/from-etcd.md"), &before);
@@ -237,7 +237,7 @@ fn clients_guide_shows_the_tested_programs() {
         ("rust", "rust/src/main.rs"),
     ];
     for (language, path) in programs {
-        let program = read(&format!("tests/clients/{path}"));
+        let program = read(&format!("tests/compat/clients/{path}"));
         let block = format!("```{language}\n{program}```\n");
         assert!(page.contains(&block), "the page shows another {path}");
     }

@@ -36,7 +36,7 @@ const BEFORE: &[(&str, &str)] = &[
         concat!(
             "tar --no-same-owner -xzf '",
             env!("CARGO_MANIFEST_DIR"),
-            "/tests/migration/fixtures/3.6.tar.gz'; mv early etcd-data; mv snapshot.db etcd-snapshot.db"
+            "/tests/compat/migration/fixtures/3.6.tar.gz'; mv early etcd-data; mv snapshot.db etcd-snapshot.db"
         ),
     ),
     (

@@ -1,4 +1,5 @@
-//! `history`, `blame`, `log`, `undo` and `get --at`. tests/migration/test_history.py runs them against the real etcd.
+//! `history`, `blame`, `log`, `undo` and `get --at`. tests/compat/migration/test_history.py runs them against the real
+//! etcd.
 
 use kv_api::etcdserverpb::CompactionRequest;
 use kv_api::etcdserverpb::DeleteRangeRequest;

@@ -1,4 +1,5 @@
-//! Tests of the export to etcd's formats. kv reads the files back here; `make migration` gives them to the real etcd.
+//! Tests of the export to etcd's formats. kv reads the files back here; `make test-compat SUITE=migration` gives them
+//! to the real etcd.
 
 use std::fs;
 use std::process::Command as Process;

@@ -1,5 +1,5 @@
 //! Starts kv on files that the real etcd has written, and compares it with what etcd answered on them.
-//! `tests/migration/fixtures.py` writes and describes these files.
+//! `tests/compat/migration/fixtures.py` writes and describes these files.
 
 use std::collections::BTreeMap;
 use std::fs;

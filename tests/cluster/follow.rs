@@ -736,7 +736,7 @@ mod real_etcd {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    #[ignore = "needs the real etcd: make migration"]
+    #[ignore = "needs the real etcd: make test-compat SUITE=migration"]
     async fn no_write_is_lost_or_repeated_there_and_back() {
         for etcd in versions() {
             there_and_back(Some(&etcd)).await;
@@ -744,7 +744,7 @@ mod real_etcd {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    #[ignore = "needs the real etcd: make migration"]
+    #[ignore = "needs the real etcd: make test-compat SUITE=migration"]
     async fn fence_outlasts_a_restart_and_leases_that_expire_behind_it_do_not_break_the_return() {
         for etcd in versions() {
             let (mut old, new) = (

@@ -638,7 +638,7 @@ fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
 }
 
 #[test]
-#[ignore = "needs the real etcd: make migration"]
+#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
 fn real_etcdctl_with_a_password_avoids_a_member_with_a_full_disk() {
     let dir = TempDir::new("full-etcdctl");
     OneFullDisk::new(dir.path()).assert_commands_succeed("$KV_REAL_ETCD/3.7/etcdctl");

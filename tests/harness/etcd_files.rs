@@ -21,7 +21,7 @@ impl Fixture {
         let fixture = Fixture(TempDir::new("import"));
         let root = env!("CARGO_MANIFEST_DIR");
         fixture.sh(&format!(
-            "tar --no-same-owner -xzf '{root}/tests/migration/fixtures/{name}.tar.gz'"
+            "tar --no-same-owner -xzf '{root}/tests/compat/migration/fixtures/{name}.tar.gz'"
         ));
         fixture
     }

@@ -1,6 +1,7 @@
 //! `--memory-limit` holds, whatever clients request and leave unread, and other clients are still served.
 //!
-//! `make memory` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1 GiB.
+//! `make test-long SUITE=memory` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1
+//! GiB.
 
 use std::io::Read;
 use std::io::Write;

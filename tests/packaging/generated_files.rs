@@ -26,7 +26,7 @@ fn committed_completions_and_man_pages_are_current() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(&path);
         let committed = std::fs::read_to_string(file).unwrap_or_default();
         let current = printed(&command);
-        assert_eq!(committed, current, "{path}: run `make completions man`");
+        assert_eq!(committed, current, "{path}: run `make generate`");
     }
 }
 

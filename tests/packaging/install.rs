@@ -1,4 +1,5 @@
-//! Tests `install.sh` and `make install`. The guide covers the normal use, and `make dist-check` the real archives.
+//! Tests `install.sh` and `make install`. The guide covers the normal use, and `make test-packaging SUITE=dist` the
+//! real archives.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! Checks the Kubernetes manifest in `docs/deploy/` without a cluster. `make chart` checks it against the real schemas.
+//! Checks the Kubernetes manifest in `packaging/` without a cluster. `make test-packaging SUITE=chart` checks it
+//! against the real schemas.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use crate::harness::binary;
 
 /// The rendered Helm chart.
-const MANIFEST: &str = include_str!("../../docs/deploy/statefulset.yaml");
+const MANIFEST: &str = include_str!("../../packaging/statefulset.yaml");
 /// One line for each object in the manifest, with the fields that it may have; `*` allows any field.
 const FIELDS: &str = include_str!("kubernetes.txt");
 

@@ -1,7 +1,7 @@
 //! Checks that the simulation detects the bugs listed in `tests/sim/injected_bugs.txt`.
 //!
-//! The sources contain none of them. `make mistakes` injects them into a copy of the tree, enables one at a time, and
-//! runs seeds until a checker fails.
+//! The sources contain none of them. `make test-long SUITE=injected-bugs` injects them into a copy of the tree, enables
+//! one at a time, and runs seeds until a checker fails.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -90,7 +90,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-#[ignore = "writes a source tree with all injected bugs to KV_MISTAKES_DIR: make mistakes"]
+#[ignore = "writes a source tree with all injected bugs to KV_MISTAKES_DIR: make test-long SUITE=injected-bugs"]
 fn inject_into_a_copy() {
     let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
     let to = Path::new(&to);
@@ -118,7 +118,7 @@ fn inject_into_a_copy() {
 
 /// At most 5% of the bugs may go undetected.
 #[test]
-#[ignore = "needs the source tree with the injected bugs: make mistakes"]
+#[ignore = "needs the source tree with the injected bugs: make test-long SUITE=injected-bugs"]
 fn simulation_detects_injected_bugs() {
     let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
     let (bugs, missed) = (all(), AtomicU64::new(0));
