@@ -8,20 +8,20 @@ use std::path::PathBuf;
 /// This directory, as seen from the crate `kv-api`.
 const DIRECTORY: &str = "../../proto";
 
-const FILES: &[&str] = &[
-    "rpc.proto",
-    "lock.proto",
-    "election.proto",
-    "health.proto",
-    "peer.proto",
-];
+/// The files whose messages are converted to JSON. `etcdctl -w json` decodes their descriptors at each start. A map or
+/// an option in them would add 5 ms, because prost-reflect then also loads protobuf's own descriptors.
+const JSON_FILES: &[&str] = &["rpc.proto", "lock.proto", "election.proto"];
+
+const OTHER_FILES: &[&str] = &["health.proto", "peer.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={DIRECTORY}");
     let mut compiler = protox::Compiler::new([DIRECTORY])?;
-    compiler.include_imports(true).open_files(FILES)?;
-    let out = PathBuf::from(env::var("OUT_DIR")?).join("kv.bin");
-    fs::write(out, compiler.encode_file_descriptor_set())?;
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    compiler.include_imports(true).open_files(JSON_FILES)?;
+    fs::write(out.join("json.bin"), compiler.encode_file_descriptor_set())?;
+    compiler.open_files(OTHER_FILES)?;
+    fs::write(out.join("kv.bin"), compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()
         .build_server(false)
         // kv has its own client. Tests use these as a second one.

@@ -36,7 +36,7 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// The encoded descriptors of every message, for printing them as JSON.
+/// The encoded descriptors of every message and service.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kv");
 
 /// The response to a unary call. Gives access to the header, so that one function can fill it in for all calls.

@@ -3,9 +3,9 @@
 //! [`Json`] prints like Go's `encoding/json`, which etcd's command line tools use: fields in order, exact 64-bit
 //! numbers, bytes in base64. [`read`] and [`write`] convert between JSON and encoded messages like etcd's gateway.
 
+mod descriptors;
 mod extent;
 mod read;
-mod types;
 mod wire;
 mod write;
 
@@ -15,14 +15,16 @@ use std::fmt;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::Message;
+use prost_reflect::Kind;
 
-use self::types::Field;
-use self::types::Kind;
+use self::descriptors::find_message;
 use self::wire::Value;
 
+pub use prost_reflect::MessageDescriptor;
+
+pub use self::descriptors::find_method;
 pub use self::extent::Extent;
 pub use self::read::read;
-pub use self::types::Type;
 pub use self::write::Escape;
 pub use self::write::PIECE_BYTES;
 pub use self::write::write;
@@ -77,8 +79,8 @@ impl Json {
 
     /// Like [`Json::message`], but `name` includes the package.
     pub fn of(name: &str, message: &impl Message) -> Json {
-        let of = Type::find(name).expect("a message that proto/ declares");
-        of_message(of, &message.encode_to_vec()).unwrap_or(Json::Null)
+        let of = find_message(name).expect("a message that proto/ declares");
+        of_message(&of, &message.encode_to_vec()).unwrap_or(Json::Null)
     }
 
     /// Returns the fields of an object, or an empty list for any other value.
@@ -128,28 +130,28 @@ impl fmt::Display for Json {
 }
 
 /// Converts an encoded protobuf message to JSON. Returns `None` if the bytes are not a message of type `of`.
-fn of_message(of: &Type, mut message: &[u8]) -> Option<Json> {
+fn of_message(of: &MessageDescriptor, mut message: &[u8]) -> Option<Json> {
     let mut values: BTreeMap<u32, Vec<Json>> = BTreeMap::new();
     while !message.is_empty() {
         let (number, value) = wire::take(&mut message)?;
-        let value = of_field(of.numbered(number)?, value)?;
+        let value = of_field(of.get_field(number)?.kind(), value)?;
         values.entry(number).or_default().push(value);
     }
-    let fields = of.fields.iter().filter_map(|field| {
-        let mut found = values.remove(&field.number)?;
-        let value = match field.repeated {
+    let fields = of.fields().filter_map(|field| {
+        let mut found = values.remove(&field.number())?;
+        let value = match field.is_list() {
             true => Json::List(found),
             false => found.pop()?,
         };
-        Some((field.name.clone(), value))
+        Some((field.name().to_string(), value))
     });
     Some(Json::Object(fields.collect()))
 }
 
-fn of_field(field: &Field, value: Value<'_>) -> Option<Json> {
-    Some(match (&field.kind, value) {
-        (Kind::Message(index), Value::Bytes(bytes)) => of_message(Type::at(*index), bytes)?,
-        (Kind::Text, Value::Bytes(text)) => Json::text(String::from_utf8_lossy(text)),
+fn of_field(kind: Kind, value: Value<'_>) -> Option<Json> {
+    Some(match (kind, value) {
+        (Kind::Message(of), Value::Bytes(bytes)) => of_message(&of, bytes)?,
+        (Kind::String, Value::Bytes(text)) => Json::text(String::from_utf8_lossy(text)),
         (_, Value::Bytes(bytes)) => Json::bytes(bytes),
         (Kind::Bool, Value::Number(number)) => Json::Bool(number != 0),
         (Kind::Int32 | Kind::Int64 | Kind::Enum(_), Value::Number(number)) => {
@@ -208,9 +210,9 @@ mod tests {
     }
     /// Converts JSON to a message and back, as the gateway does.
     fn round_trip(name: &str, text: &str) -> String {
-        let of = Type::find(name).expect("a message");
-        let message = read(of, text.as_bytes(), 0).expect("well formed");
-        let pieces = write(of, &message[..], Escape::Needed).map(|it| it.expect("a message"));
+        let of = find_message(name).expect("a message");
+        let message = read(&of, text.as_bytes(), 0).expect("well formed");
+        let pieces = write(&of, &message[..], Escape::Needed).map(|it| it.expect("a message"));
         let pieces = pieces.inspect(|piece| assert!(piece.len() < 3 * PIECE_BYTES));
         pieces.collect()
     }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::fmt::Write;
-use std::ptr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,10 +9,9 @@ use bytes::Buf;
 use prost::encoding::WireType;
 use prost::encoding::decode_key;
 use prost::encoding::decode_varint;
-
-use super::types::Field;
-use super::types::Kind;
-use super::types::Type;
+use prost_reflect::FieldDescriptor;
+use prost_reflect::Kind;
+use prost_reflect::MessageDescriptor;
 
 /// Which characters are escaped in addition to those that JSON requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +27,12 @@ pub const PIECE_BYTES: usize = 6 << 10;
 
 /// Returns the JSON of an encoded message in pieces of a few kilobytes. The fields must be ordered by number. The last
 /// piece is `None` if the message is malformed.
-pub fn write<B: Buf>(of: &'static Type, message: B, escape: Escape) -> Writer<B> {
+pub fn write<B: Buf>(of: &MessageDescriptor, message: B, escape: Escape) -> Writer<B> {
     Writer {
         message,
         escape,
         start: "{",
-        open: vec![Level::new(of, 0)],
+        open: vec![Level::new(of.clone(), 0)],
         value_bytes: 0,
     }
 }
@@ -51,14 +49,14 @@ pub struct Writer<B> {
 }
 
 struct Level {
-    of: &'static Type,
+    of: MessageDescriptor,
     /// The number of input bytes that follow this message.
     end: usize,
-    last: Option<&'static Field>,
+    last: Option<FieldDescriptor>,
 }
 
 impl Level {
-    fn new(of: &'static Type, end: usize) -> Level {
+    fn new(of: MessageDescriptor, end: usize) -> Level {
         Level {
             of,
             end,
@@ -67,19 +65,20 @@ impl Level {
     }
 
     /// Writes what precedes a value of `field`.
-    fn begin(&mut self, field: &'static Field, out: &mut String) {
-        match self.last.replace(field) {
-            Some(last) if field.repeated && ptr::eq(last, field) => out.push(','),
+    fn begin(&mut self, field: FieldDescriptor, out: &mut String) {
+        match &self.last {
+            Some(last) if field.is_list() && last.number() == field.number() => out.push(','),
             last => {
                 out.push_str(match last {
                     None => "",
-                    Some(last) if last.repeated => "],",
+                    Some(last) if last.is_list() => "],",
                     Some(_) => ",",
                 });
-                let _ = write!(out, "\"{}\":", field.name);
-                out.push_str(if field.repeated { "[" } else { "" });
+                let _ = write!(out, "\"{}\":", field.name());
+                out.push_str(if field.is_list() { "[" } else { "" });
             }
         }
+        self.last = Some(field);
     }
 }
 
@@ -109,7 +108,7 @@ impl<B: Buf> Writer<B> {
     fn write_field(&mut self, out: &mut String) -> Option<()> {
         let level = self.open.last_mut()?;
         if self.message.remaining() == level.end {
-            let is_list = level.last.is_some_and(|last| last.repeated);
+            let is_list = level.last.as_ref().is_some_and(FieldDescriptor::is_list);
             out.push_str(if is_list { "]}" } else { "}" });
             self.open.pop();
             return Some(());
@@ -123,24 +122,25 @@ impl<B: Buf> Writer<B> {
         };
         let end = self.message.remaining().checked_sub(length);
         let end = end.filter(|end| *end >= level.end)?;
-        let of: &'static Type = level.of;
-        let Some(field) = of.numbered(number).filter(|field| is_set(field, value)) else {
+        let field = level.of.get_field(number);
+        let Some(field) = field.filter(|field| is_set(field, value)) else {
             self.message.advance(length);
             return Some(());
         };
+        let kind = field.kind();
         level.begin(field, out);
-        match (&field.kind, wire) {
-            (kind, WireType::Varint) => write_number(kind, value, out),
-            (Kind::Message(index), _) => {
+        match (kind, wire) {
+            (kind, WireType::Varint) => write_number(&kind, value, out),
+            (Kind::Message(of), _) => {
                 out.push('{');
-                self.open.push(Level::new(Type::at(*index), end));
+                self.open.push(Level::new(of, end));
             }
             (Kind::Bytes, _) => {
                 out.push('"');
                 self.value_bytes = length;
                 self.write_bytes(out);
             }
-            (Kind::Text, _) => {
+            (Kind::String, _) => {
                 let text = self.message.copy_to_bytes(length);
                 write_text(&String::from_utf8_lossy(&text), self.escape, out).ok()?;
             }
@@ -162,8 +162,8 @@ impl<B: Buf> Writer<B> {
 
 /// Returns true if a field with this number or length must be written. A default value is omitted, except in a repeated
 /// field, or in a oneof, where it identifies the chosen variant.
-fn is_set(field: &Field, value: u64) -> bool {
-    value != 0 || field.repeated || field.oneof.is_some() || matches!(field.kind, Kind::Message(_))
+fn is_set(field: &FieldDescriptor, value: u64) -> bool {
+    value != 0 || field.is_list() || field.supports_presence()
 }
 
 fn write_number(kind: &Kind, number: u64, out: &mut String) {
@@ -172,8 +172,8 @@ fn write_number(kind: &Kind, number: u64, out: &mut String) {
         Kind::Bool => write!(out, "{}", number != 0),
         Kind::Int64 => write!(out, "\"{}\"", number as i64),
         Kind::Uint64 => write!(out, "\"{number}\""),
-        Kind::Enum(values) => match values.iter().find(|value| value.1 == number as i32) {
-            Some((name, _)) => write!(out, "\"{name}\""),
+        Kind::Enum(values) => match values.get_value(number as i32) {
+            Some(value) => write!(out, "\"{}\"", value.name()),
             None => write!(out, "{}", number as i32),
         },
         Kind::Int32 => write!(out, "{}", number as i32),

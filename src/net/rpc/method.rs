@@ -276,27 +276,24 @@ mod tests {
     #[test]
     fn the_table_has_the_methods_of_the_declared_services() {
         use kv_api::DESCRIPTORS;
-        use prost::Message;
-        let files =
-            prost_types::FileDescriptorSet::decode(DESCRIPTORS).expect("written by the build");
+        let pool =
+            prost_reflect::DescriptorPool::decode(DESCRIPTORS).expect("written by the build");
         let mut declared = 0;
-        for file in &files.file {
-            for service in &file.service {
-                let full = format!("{}.{}", file.package(), service.name());
-                if !is_service(&full) {
-                    continue;
-                }
-                for method in &service.method {
-                    declared += 1;
-                    let found = Method::find(&format!("/{full}/{}", method.name()));
-                    let shape = match (method.client_streaming(), method.server_streaming()) {
-                        (false, false) => Shape::Unary,
-                        (false, true) => Shape::ServerStream,
-                        _ => Shape::Bidirectional,
-                    };
-                    let found = found.map(Method::shape);
-                    assert_eq!(found, Some(shape), "{full}/{}", method.name());
-                }
+        for service in pool.services() {
+            let full = service.full_name();
+            if !is_service(full) {
+                continue;
+            }
+            for method in service.methods() {
+                declared += 1;
+                let found = Method::find(&format!("/{full}/{}", method.name()));
+                let shape = match (method.is_client_streaming(), method.is_server_streaming()) {
+                    (false, false) => Shape::Unary,
+                    (false, true) => Shape::ServerStream,
+                    _ => Shape::Bidirectional,
+                };
+                let found = found.map(Method::shape);
+                assert_eq!(found, Some(shape), "{full}/{}", method.name());
             }
         }
         assert_eq!(declared, Method::ALL.len());

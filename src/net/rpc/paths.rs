@@ -4,13 +4,14 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use super::Method;
-use kv_api::json::Type;
+use kv_api::json::MessageDescriptor;
+use kv_api::json::find_method;
 
 /// A method with its request and response types.
 pub struct Route {
     pub method: Method,
-    pub takes: &'static Type,
-    pub gives: &'static Type,
+    pub takes: MessageDescriptor,
+    pub gives: MessageDescriptor,
 }
 
 /// Finds the method of a path.
@@ -75,12 +76,11 @@ const PATHS: &[(&str, Method)] = &[
 
 static ROUTES: LazyLock<HashMap<&'static str, Route>> = LazyLock::new(|| {
     let routes = PATHS.iter().map(|(path, method)| {
-        let types = Type::of_method(method.path());
-        let (takes, gives) = types.expect("every method is declared");
+        let declared = find_method(method.path()).expect("every method is declared");
         let route = Route {
             method: *method,
-            takes,
-            gives,
+            takes: declared.input(),
+            gives: declared.output(),
         };
         (*path, route)
     });

@@ -11,10 +11,10 @@ use base64::alphabet;
 use base64::engine::DecodePaddingMode;
 use base64::engine::GeneralPurpose;
 use base64::engine::GeneralPurposeConfig;
+use prost_reflect::FieldDescriptor;
+use prost_reflect::Kind;
+use prost_reflect::MessageDescriptor;
 
-use super::types::Field;
-use super::types::Kind;
-use super::types::Type;
 use super::wire::Draft;
 
 /// The maximum nesting depth of JSON objects and arrays. It is enough for the most deeply nested transaction that is
@@ -22,7 +22,7 @@ use super::wire::Draft;
 const MAX_NESTING: usize = 512;
 
 /// Encodes the first JSON value of `text` as a message, after `headroom` zero bytes. Empty input is an empty message.
-pub fn read(of: &'static Type, text: &[u8], headroom: usize) -> Result<Vec<u8>, String> {
+pub fn read(of: &MessageDescriptor, text: &[u8], headroom: usize) -> Result<Vec<u8>, String> {
     let mut reader = Reader::new(text, headroom);
     if reader.peek().is_none() {
         return Ok(reader.out.finish());
@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn message(&mut self, of: &'static Type) -> Read<()> {
+    fn message(&mut self, of: &MessageDescriptor) -> Read<()> {
         let start = self.start();
         if self.peek() != Some(b'{') {
             return Err(self.unexpected(start));
@@ -72,30 +72,30 @@ impl<'a> Reader<'a> {
         while self.next_item(b'}')? {
             let start = self.start();
             let name = self.name()?;
-            let Some((index, field)) = of.named(&name) else {
+            let Some(field) = find_field(of, &name) else {
                 self.skip()?;
                 continue;
             };
-            if !claim(&mut fields, index) {
+            if !claim(&mut fields, field.path()) {
                 return Err(self.token_error(start, "duplicate field", &[]));
             }
             if self.peek() == Some(b'n') {
                 self.token()?;
                 continue;
             }
-            if let Some(oneof) = field.oneof
-                && !claim(&mut oneofs, oneof)
+            if let Some(oneof) = field.containing_oneof()
+                && !claim(&mut oneofs, oneof.path())
             {
-                let set = format!(", oneof {}.{} is already set", of.name, of.oneofs[oneof]);
+                let set = format!(", oneof {} is already set", oneof.full_name());
                 return Err(self.token_error(start, "error parsing", &[&set]));
             }
-            self.field(field)?;
+            self.field(&field)?;
         }
         Ok(())
     }
 
-    fn field(&mut self, field: &Field) -> Read<()> {
-        if !field.repeated {
+    fn field(&mut self, field: &FieldDescriptor) -> Read<()> {
+        if !field.is_list() {
             return self.value(field);
         }
         let start = self.start();
@@ -109,37 +109,39 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    fn value(&mut self, field: &Field) -> Read<()> {
-        if let Kind::Message(index) = field.kind {
-            let opened = self.out.open(field.number);
-            self.message(Type::at(index))?;
+    fn value(&mut self, field: &FieldDescriptor) -> Read<()> {
+        let kind = field.kind();
+        if let Kind::Message(of) = &kind {
+            let opened = self.out.open(field.number());
+            self.message(of)?;
             self.out.close(opened);
             return Ok(());
         }
         let start = self.start();
         let token = self.token()?;
-        self.scalar(field, token).ok_or_else(|| {
-            let what = format!(
-                "invalid value for {} field {}:",
-                field.kind.name(),
-                field.camel
-            );
+        self.scalar(field.number(), &kind, token).ok_or_else(|| {
+            let kind = match kind {
+                Kind::Enum(_) => "enum".into(),
+                // `Debug` prints the name that a scalar type has in a `.proto` file.
+                scalar => format!("{scalar:?}"),
+            };
+            let what = format!("invalid value for {kind} field {}:", field.json_name());
             self.token_error(start, &what, &[])
         })
     }
 
     /// Encodes a scalar value. Returns `None` if the token is not valid for the field.
-    fn scalar(&mut self, field: &Field, token: Token<'_>) -> Option<()> {
-        let number = match (&field.kind, token) {
-            (Kind::Text, Token::Text(text)) => {
-                self.out.text(field.number, &text);
+    fn scalar(&mut self, field: u32, kind: &Kind, token: Token<'_>) -> Option<()> {
+        let number = match (kind, token) {
+            (Kind::String, Token::Text(text)) => {
+                self.out.text(field, &text);
                 return Some(());
             }
-            (Kind::Bytes, Token::Text(text)) => return self.bytes(field.number, text),
+            (Kind::Bytes, Token::Text(text)) => return self.bytes(field, text),
             (Kind::Bool, Token::Bool(value)) => value.into(),
             (Kind::Enum(values), Token::Text(name)) => {
-                match values.iter().find(|value| value.0.as_bytes() == &*name) {
-                    Some((_, number)) => *number as u64,
+                match values.get_value_by_name(str::from_utf8(&name).ok()?) {
+                    Some(value) => value.number() as u64,
                     None => return Some(()),
                 }
             }
@@ -152,7 +154,7 @@ impl<'a> Reader<'a> {
             }
             _ => return None,
         };
-        self.out.number(field.number, number);
+        self.out.number(field, number);
         Some(())
     }
 
@@ -442,9 +444,17 @@ impl Reader<'_> {
     }
 }
 
-/// Marks field or oneof number `index` as seen in the bit mask `taken`. Returns false if it was seen before.
-fn claim(taken: &mut u64, index: usize) -> bool {
-    let mark = 1 << index;
+/// Finds a field by its name in the `.proto` file or by its name in camel case.
+fn find_field(of: &MessageDescriptor, name: &[u8]) -> Option<FieldDescriptor> {
+    let name = str::from_utf8(name).ok()?;
+    of.get_field_by_name(name)
+        .or_else(|| of.get_field_by_json_name(name))
+}
+
+/// Marks a field or oneof as seen in the bit mask `taken`. Returns false if it was seen before. The `path` of a
+/// descriptor ends with its index in the message.
+fn claim(taken: &mut u64, path: &[i32]) -> bool {
+    let mark = 1 << path[path.len() - 1];
     let free = *taken & mark == 0;
     *taken |= mark;
     free

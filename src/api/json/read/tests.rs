@@ -4,18 +4,31 @@ use super::*;
 use crate::etcdserverpb::PutRequest;
 use crate::etcdserverpb::TxnRequest;
 use crate::etcdserverpb::request_op::Request;
+use crate::json::descriptors::find_message;
 use crate::txn::MAX_DEPTH;
 use prost::Message;
 
 fn read_as<M: Message + Default>(name: &str, text: &[u8]) -> Result<M, String> {
-    let of = Type::find(&format!("etcdserverpb.{name}")).expect("a message");
-    let message = read(of, text, 5)?;
+    let of = find_message(&format!("etcdserverpb.{name}")).expect("a message");
+    let message = read(&of, text, 5)?;
     assert_eq!(message[..5], [0; 5]);
     Ok(M::decode(&message[5..]).expect("a message"))
 }
 
 fn put(text: &str) -> Result<PutRequest, String> {
     read_as("PutRequest", text.as_bytes())
+}
+
+#[test]
+fn fields_have_two_names() {
+    let range = find_message("etcdserverpb.RangeRequest").expect("a message");
+    for name in ["range_end", "rangeEnd"] {
+        let field = find_field(&range, name.as_bytes()).expect("a field");
+        assert_eq!(field.number(), 2);
+    }
+    assert!(find_field(&range, b"Range_end").is_none());
+    let checkpoint = find_message("etcdserverpb.LeaseCheckpoint").expect("a message");
+    assert!(find_field(&checkpoint, b"remainingTTL").is_some());
 }
 
 #[test]
@@ -179,8 +192,8 @@ fn deepest_allowed_transaction_parses_and_endless_nesting_fails() {
         "[".repeat(1 << 20),
         r#"{"x":"#.repeat(1 << 20),
     ] {
-        let of = Type::find("etcdserverpb.TxnRequest").expect("a message");
-        assert!(read(of, endless.as_bytes(), 0).is_err());
+        let of = find_message("etcdserverpb.TxnRequest").expect("a message");
+        assert!(read(&of, endless.as_bytes(), 0).is_err());
     }
 }
 

@@ -37,7 +37,7 @@ use kv_api::error::Detailed;
 use kv_api::error::Unlisted;
 use kv_api::json;
 use kv_api::json::Escape;
-use kv_api::json::Type;
+use kv_api::json::MessageDescriptor;
 use kv_net::RECEIVE_TIMEOUT;
 use kv_net::Remote;
 use kv_net::RequestBody;
@@ -136,7 +136,7 @@ impl Gateway {
             Err(closed) = values.discard_rest() => return Err(closed),
         };
         let source = charge.unsent(frame.len());
-        let pieces = json::write(route.gives, frame.slice(message::PREFIX..), Escape::Needed);
+        let pieces = json::write(&route.gives, frame.slice(message::PREFIX..), Escape::Needed);
         drop(frame);
         let chunks = Chunks::new(Box::new(pieces), source, Kind::Responses);
         Ok(reply(chunks.body().await?))
@@ -151,13 +151,17 @@ async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, S
 }
 
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
-async fn first(route: &Route, values: &mut Values) -> Result<Bytes, Status> {
+async fn first(route: &'static Route, values: &mut Values) -> Result<Bytes, Status> {
     let text = values.first().await?.unwrap_or_default();
-    read_any(route.takes, text, values.account().clone()).await
+    read_any(&route.takes, text, values.account().clone()).await
 }
 
 /// Like [`read`], but converts a large message on a blocking thread.
-async fn read_any(of: &'static Type, text: Bytes, client: Arc<Account>) -> Result<Bytes, Status> {
+async fn read_any(
+    of: &'static MessageDescriptor,
+    text: Bytes,
+    client: Arc<Account>,
+) -> Result<Bytes, Status> {
     let (is_large, account) = (text.len() >= LARGE_BYTES, client.clone());
     convert(&client, is_large, move || read(of, &text, &account)).await
 }
@@ -170,7 +174,11 @@ fn parsing_bytes(text: &[u8]) -> usize {
 }
 
 /// Converts a JSON message to a gRPC frame. The frame is charged to `account`, because its call may not read it at once.
-fn read(of: &'static Type, text: &[u8], account: &Arc<Account>) -> Result<Bytes, Status> {
+fn read(
+    of: &'static MessageDescriptor,
+    text: &[u8],
+    account: &Arc<Account>,
+) -> Result<Bytes, Status> {
     // Several large requests can be parsed at the same time.
     let is_large = text.len() >= LARGE_BYTES;
     let parsing = is_large.then(|| account.try_charge(Kind::Requests, parsing_bytes(text)));
@@ -249,7 +257,7 @@ mod tests {
     #[test]
     fn parsing_many_empty_objects_needs_memory() {
         let [account] = kv_net::testing::accounts(10 << 20);
-        let of = paths::find("/v3/kv/txn").expect("a route").takes;
+        let of = &paths::find("/v3/kv/txn").expect("a route").takes;
         let objects = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(200_000));
         assert!(read(of, objects.as_bytes(), &account).is_err());
         let blanks = format!("{{{}}}", " ".repeat(objects.len()));

@@ -43,7 +43,7 @@ use crate::body::shared_bytes::Data;
 use kv_api::error::Unlisted;
 use kv_api::json;
 use kv_api::json::Escape;
-use kv_api::json::Type;
+use kv_api::json::MessageDescriptor;
 use kv_net::Remote;
 use kv_net::memory::Account;
 use kv_net::memory::Kind;
@@ -69,7 +69,7 @@ pub async fn call(
         Shape::Bidirectional => {
             let messages = Messages {
                 values,
-                of: route.takes,
+                of: &route.takes,
                 begun: false,
                 values_read: 0,
                 reading: None,
@@ -90,7 +90,7 @@ pub async fn call(
             } else {
                 Kind::Responses
             };
-            respond(lines(answers, route.gives, remote.memory.clone(), kind)).await
+            respond(lines(answers, &route.gives, remote.memory.clone(), kind)).await
         }
         Err(status) => refuse(&status),
     })
@@ -108,14 +108,19 @@ fn answers(response: Response<Body>) -> Result<Answers, Status> {
 }
 
 /// Formats each message as a line. A chunk never has text of two lines.
-fn lines(answers: Answers, of: &'static Type, account: Arc<Account>, kind: Kind) -> Texts {
+fn lines(
+    answers: Answers,
+    of: &'static MessageDescriptor,
+    account: Arc<Account>,
+    kind: Kind,
+) -> Texts {
     let next = move |answers| next_line(answers, of, account.clone(), kind);
     Box::pin(try_unfold(answers, next).try_flatten())
 }
 
 async fn next_line(
     mut answers: Answers,
-    of: &'static Type,
+    of: &'static MessageDescriptor,
     account: Arc<Account>,
     kind: Kind,
 ) -> Result<Option<(Texts, Answers)>, Status> {
@@ -162,7 +167,7 @@ const AT_ONCE: usize = 100;
 /// Converts the JSON values of a body to the request messages of a call.
 struct Messages {
     values: Values,
-    of: &'static Type,
+    of: &'static MessageDescriptor,
     begun: bool,
     /// The number of values since the task last yielded.
     values_read: usize,
@@ -282,8 +287,8 @@ mod tests {
         });
         let body = Body::text(frames.collect::<Vec<u8>>()).charged(account);
         let answers = answers(Response::new(body)).expect("no status");
-        let of = Type::find("etcdserverpb.SnapshotResponse").expect("a message");
-        lines(answers, of, account.clone(), Kind::Responses)
+        let route = kv_net::rpc::paths::find("/v3/maintenance/snapshot").expect("a route");
+        lines(answers, &route.gives, account.clone(), Kind::Responses)
     }
 
     #[tokio::test]
