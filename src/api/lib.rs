@@ -9,7 +9,6 @@ pub mod peer;
 pub mod ranges;
 pub mod snapshot;
 pub mod txn;
-mod value;
 
 pub use ranges::KeyRanges;
 

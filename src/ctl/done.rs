@@ -2,11 +2,12 @@
 
 use prost::Message;
 
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::AuthUserAddResponse;
 use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::json::Json;
+use serde_json::Value;
 
 /// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
 pub struct Done {
@@ -37,8 +38,8 @@ impl Render for Done {
         page.header(&self.header);
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthUserAddResponse", &self.message())
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthUserAddResponse", &self.message())
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -4,7 +4,9 @@ use std::fmt::Display;
 
 use crate::decode;
 use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::json::Json;
+use kv_api::json;
+use kv_api::json::Escape;
+use kv_api::json::ShowBytes;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::go;
 use kv_base::text::human_size;
@@ -14,6 +16,8 @@ use kv_cli::format::Format;
 use kv_cli::table;
 use kv_cli::terminal::Colour;
 use kv_cli::terminal::Terminal;
+use prost::Message;
+use serde_json::Value;
 
 /// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]
@@ -28,6 +32,43 @@ pub struct RenderOptions {
     pub is_default_format: bool,
 }
 
+/// How a reply is converted to a JSON value.
+#[derive(Clone, Copy)]
+pub struct JsonStyle {
+    /// If true, the IDs of members and clusters are hexadecimal.
+    pub hex: bool,
+    show: ShowBytes,
+}
+
+impl JsonStyle {
+    fn new(format: Format, options: RenderOptions) -> JsonStyle {
+        let show: ShowBytes = match format {
+            Format::Json => json::to_base64,
+            _ if options.decode => {
+                |bytes| decode::decode(bytes).unwrap_or_else(|| decode::readable(bytes))
+            }
+            _ => decode::readable,
+        };
+        let hex = options.hex;
+        JsonStyle { hex, show }
+    }
+
+    /// Converts a key or a value.
+    pub fn bytes(self, bytes: &[u8]) -> Value {
+        (self.show)(bytes)
+    }
+
+    /// Converts the `etcdserverpb` message `name`.
+    pub fn message(self, name: &str, message: &impl Message) -> Value {
+        json::to_value(name, message, self.show)
+    }
+}
+
+/// Returns a list, or `null` if it is empty, like a nil slice in Go.
+pub fn list_or_null(items: Vec<Value>) -> Value {
+    (!items.is_empty()).then_some(items).into()
+}
+
 /// A reply that can be printed in the formats that `formats` returns.
 pub trait Render {
     fn formats(&self) -> &'static [Format] {
@@ -37,7 +78,7 @@ pub trait Render {
 
     fn simple(&self, page: &mut Page);
 
-    fn json(&self, hex: bool) -> Json;
+    fn json(&self, style: JsonStyle) -> Value;
 
     fn fields(&self, _: &mut Page) {}
 
@@ -73,13 +114,13 @@ pub fn render(
         _ => format,
     };
     let mut page = Page::new(options);
-    let readable = || decode::readable(reply.json(options.hex), options.decode);
+    let value = || reply.json(JsonStyle::new(format, options));
     match format {
         Format::Simple => reply.simple(&mut page),
         Format::Fields => reply.fields(&mut page),
-        Format::Json => page.line(reply.json(options.hex)),
-        Format::PrettyJson => page.line(pretty(&readable())),
-        Format::Yaml => page.text = yaml(&readable()).into_bytes(),
+        Format::Json => page.line(json::to_string(&value(), Escape::Html)),
+        Format::PrettyJson => page.line(format_args!("{:#}", value())),
+        Format::Yaml => page.text = yaml(&value()).into_bytes(),
         Format::Table if options.terminal.is_none() => page.line(reply.table()),
         Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
         Format::Wide => {
@@ -92,11 +133,7 @@ pub fn render(
     Ok(page.text)
 }
 
-fn pretty(json: &Json) -> String {
-    serde_json::to_string_pretty(json).unwrap_or_default()
-}
-
-fn yaml(json: &Json) -> String {
+fn yaml(json: &Value) -> String {
     serde_yaml_ng::to_string(json).unwrap_or_default()
 }
 
@@ -151,9 +188,9 @@ impl Page {
             None
         };
         match content {
-            Some(Json::Text(text)) => self.verbatim(text.as_bytes()),
+            Some(Value::String(text)) => self.verbatim(text.as_bytes()),
             Some(json) if decode::is_object(bytes) => self.text.extend(yaml(&json).bytes()),
-            Some(json) => self.line(pretty(&json)),
+            Some(json) => self.line(format_args!("{json:#}")),
             None => self.raw(bytes),
         }
     }

@@ -378,22 +378,24 @@ fn pair(key: &[u8], value: impl AsRef<[u8]>) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn member_json(member: &Member) -> Value {
-    json!(messages::Member {
+    let mut value = json!(messages::Member {
         id: member.id,
         peer_urls: Some(member.peer_ur_ls.clone()),
         is_learner: member.is_learner,
         name: member.name.clone(),
         client_urls: member.client_ur_ls.clone(),
         is_promote: false,
-    })
+    });
+    value.sort_all_objects();
+    value
 }
 
 /// Returns the `.snap` file. etcd 3.5 reads the members and the cluster version from the v2 tree in it.
 fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
     let members = cluster.members().map(|member| {
         let path = format!("/0/members/{:x}", member.id);
-        let raft = json!({"peerURLs": member.peer_ur_ls, "isLearner": member.is_learner});
-        let attributes = json!({"name": member.name, "clientURLs": member.client_ur_ls});
+        let raft = json!({"isLearner": member.is_learner, "peerURLs": member.peer_ur_ls});
+        let attributes = json!({"clientURLs": member.client_ur_ls, "name": member.name});
         let files = [("raftAttributes", raft), ("attributes", attributes)];
         let files =
             files.map(|(name, value)| v2_file(&format!("{path}/{name}"), &value.to_string()));
@@ -410,7 +412,8 @@ fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
     let root = v2_directory("/", [v2_directory("/0", internal), v2_directory("/1", [])]);
     // Omit `WatcherHub` from the v2 tree. A `WatcherHub` without events would make etcd panic at the next membership
     // change.
-    let tree = json!({"Root": root, "CurrentIndex": 1, "CurrentVersion": 2});
+    let mut tree = json!({"Root": root, "CurrentIndex": 1, "CurrentVersion": 2});
+    tree.sort_all_objects();
     let snapshot = messages::Snapshot {
         data: tree.to_string().into_bytes(),
         metadata: start.clone(),

@@ -1,163 +1,73 @@
 //! Converts between protobuf messages and JSON, based on the message descriptors.
 //!
-//! [`Json`] prints like Go's `encoding/json`, which etcd's command line tools use: fields in order, exact 64-bit
-//! numbers, bytes in base64. [`read`] and [`write`] convert between JSON and encoded messages like etcd's gateway.
+//! [`to_value`] and [`to_string`] print like Go's `encoding/json`, which etcd's command line tools use: fields in order
+//! and exact 64-bit numbers. [`read`] and [`write`] convert between JSON and encoded messages like etcd's gateway.
 
 mod descriptors;
 mod extent;
 mod read;
-mod wire;
+mod text;
+pub mod wire;
 mod write;
-
-use std::collections::BTreeMap;
-use std::fmt;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::Message;
 use prost_reflect::Kind;
+use serde_json::Value;
+use serde_json::json;
 
 use self::descriptors::find_message;
-use self::wire::Value;
+use self::wire::Raw;
 
 pub use prost_reflect::MessageDescriptor;
 
 pub use self::descriptors::find_method;
 pub use self::extent::Extent;
 pub use self::read::read;
-pub use self::write::Escape;
+pub use self::text::Escape;
+pub use self::text::to_string;
 pub use self::write::PIECE_BYTES;
 pub use self::write::write;
-pub use self::write::write_text;
 
-/// A JSON value whose objects keep their order.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Json {
-    Null,
-    Bool(bool),
-    Int(i64),
-    Uint(u64),
-    Real(f64),
-    Text(String),
-    /// Bytes, printed in base64.
-    Bytes(Vec<u8>),
-    List(Vec<Json>),
-    Object(Vec<(String, Json)>),
+/// Converts a `bytes` field, for which JSON has no type.
+pub type ShowBytes = fn(&[u8]) -> Value;
+
+/// Converts bytes as Go does.
+pub fn to_base64(bytes: &[u8]) -> Value {
+    BASE64_STANDARD.encode(bytes).into()
 }
 
-impl Json {
-    pub fn text(text: impl Into<String>) -> Json {
-        Json::Text(text.into())
-    }
-
-    pub fn bytes(bytes: &[u8]) -> Json {
-        Json::Bytes(bytes.to_vec())
-    }
-
-    pub fn object<const N: usize>(pairs: [(&str, Json); N]) -> Json {
-        let pairs = pairs.into_iter();
-        Json::Object(
-            pairs
-                .map(|(name, value)| (name.to_string(), value))
-                .collect(),
-        )
-    }
-
-    /// Returns a list, or `null` if it is empty, like a nil slice in Go.
-    pub fn list_or_null(items: Vec<Json>) -> Json {
-        if items.is_empty() {
-            Json::Null
-        } else {
-            Json::List(items)
-        }
-    }
-
-    /// Converts an `etcdserverpb` message. Unset fields are omitted, and enums become numbers.
-    pub fn message(name: &str, message: &impl Message) -> Json {
-        Json::of(&format!("etcdserverpb.{name}"), message)
-    }
-
-    /// Like [`Json::message`], but `name` includes the package.
-    pub fn of(name: &str, message: &impl Message) -> Json {
-        let of = find_message(name).expect("a message that proto/ declares");
-        of_message(&of, &message.encode_to_vec()).unwrap_or(Json::Null)
-    }
-
-    /// Returns the fields of an object, or an empty list for any other value.
-    pub fn into_fields(self) -> Vec<(String, Json)> {
-        match self {
-            Json::Object(fields) => fields,
-            _ => Vec::new(),
-        }
-    }
-}
-
-/// Prints like Go's `encoding/json`. With `{:#}`, HTML characters are not escaped.
-impl fmt::Display for Json {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let escape = match f.alternate() {
-            true => Escape::Needed,
-            false => Escape::Html,
-        };
-        match self {
-            Json::Null => f.write_str("null"),
-            Json::Bool(value) => write!(f, "{value}"),
-            Json::Int(value) => write!(f, "{value}"),
-            Json::Uint(value) => write!(f, "{value}"),
-            Json::Real(value) => write!(f, "{value:?}"),
-            Json::Text(text) => write_text(text, escape, f),
-            Json::Bytes(bytes) => write!(f, "\"{}\"", BASE64_STANDARD.encode(bytes)),
-            Json::List(items) => {
-                f.write_str("[")?;
-                for (at, item) in items.iter().enumerate() {
-                    f.write_str(if at > 0 { "," } else { "" })?;
-                    item.fmt(f)?;
-                }
-                f.write_str("]")
-            }
-            Json::Object(pairs) => {
-                f.write_str("{")?;
-                for (at, (name, value)) in pairs.iter().enumerate() {
-                    f.write_str(if at > 0 { "," } else { "" })?;
-                    write_text(name, escape, f)?;
-                    f.write_str(":")?;
-                    value.fmt(f)?;
-                }
-                f.write_str("}")
-            }
-        }
-    }
+/// Converts the `etcdserverpb` message `name`. Unset fields are omitted, and enums become numbers.
+pub fn to_value(name: &str, message: &impl Message, show: ShowBytes) -> Value {
+    let of = find_message(&format!("etcdserverpb.{name}")).expect("a message that proto/ declares");
+    of_message(&of, &message.encode_to_vec(), show).unwrap_or_default()
 }
 
 /// Converts an encoded protobuf message to JSON. Returns `None` if the bytes are not a message of type `of`.
-fn of_message(of: &MessageDescriptor, mut message: &[u8]) -> Option<Json> {
-    let mut values: BTreeMap<u32, Vec<Json>> = BTreeMap::new();
+fn of_message(of: &MessageDescriptor, mut message: &[u8], show: ShowBytes) -> Option<Value> {
+    let mut object = json!({});
     while !message.is_empty() {
-        let (number, value) = wire::take(&mut message)?;
-        let value = of_field(of.get_field(number)?.kind(), value)?;
-        values.entry(number).or_default().push(value);
+        let (number, raw) = wire::take(&mut message)?;
+        let field = of.get_field(number)?;
+        let value = of_field(field.kind(), raw, show)?;
+        match &mut object[field.name()] {
+            Value::Array(items) => items.push(value),
+            unset if field.is_list() => *unset = Value::Array(vec![value]),
+            unset => *unset = value,
+        }
     }
-    let fields = of.fields().filter_map(|field| {
-        let mut found = values.remove(&field.number())?;
-        let value = match field.is_list() {
-            true => Json::List(found),
-            false => found.pop()?,
-        };
-        Some((field.name().to_string(), value))
-    });
-    Some(Json::Object(fields.collect()))
+    Some(object)
 }
 
-fn of_field(kind: Kind, value: Value<'_>) -> Option<Json> {
-    Some(match (kind, value) {
-        (Kind::Message(of), Value::Bytes(bytes)) => of_message(&of, bytes)?,
-        (Kind::String, Value::Bytes(text)) => Json::text(String::from_utf8_lossy(text)),
-        (_, Value::Bytes(bytes)) => Json::bytes(bytes),
-        (Kind::Bool, Value::Number(number)) => Json::Bool(number != 0),
-        (Kind::Int32 | Kind::Int64 | Kind::Enum(_), Value::Number(number)) => {
-            Json::Int(number as i64)
-        }
-        (_, Value::Number(number)) => Json::Uint(number),
+fn of_field(kind: Kind, raw: Raw<'_>, show: ShowBytes) -> Option<Value> {
+    Some(match (kind, raw) {
+        (Kind::Message(of), Raw::Bytes(bytes)) => of_message(&of, bytes, show)?,
+        (Kind::String, Raw::Bytes(text)) => String::from_utf8_lossy(text).into(),
+        (_, Raw::Bytes(bytes)) => show(bytes),
+        (Kind::Bool, Raw::Number(number)) => (number != 0).into(),
+        (Kind::Int32 | Kind::Int64 | Kind::Enum(_), Raw::Number(number)) => (number as i64).into(),
+        (_, Raw::Number(number)) => number.into(),
     })
 }
 
@@ -171,9 +81,9 @@ mod tests {
 
     #[test]
     fn strings_are_escaped_as_in_go() {
-        let json = Json::text("a\"\\\n\x01<b>&\u{2028}ü");
+        let text = "a\"\\\n\x01<b>&\u{2028}ü";
         assert_eq!(
-            json.to_string(),
+            to_string(text, Escape::Html),
             r#""a\"\\\n\u0001\u003cb\u003e\u0026\u2028ü""#
         );
     }
@@ -194,7 +104,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            Json::message("RangeResponse", &range).to_string(),
+            to_value("RangeResponse", &range, to_base64).to_string(),
             r#"{"header":{"cluster_id":14543574347469084500},"kvs":[{"key":"Zm9v","lease":-1}],"count":1}"#
         );
         let status = StatusResponse {
@@ -204,7 +114,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            Json::message("StatusResponse", &status).to_string(),
+            to_value("StatusResponse", &status, to_base64).to_string(),
             r#"{"dbSize":5,"errors":["x","y"],"downgradeInfo":{}}"#
         );
     }

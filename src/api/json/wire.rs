@@ -5,24 +5,24 @@ use prost::encoding;
 use prost::encoding::WireType;
 
 /// The wire value of a field.
-pub enum Value<'a> {
+pub enum Raw<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 /// Consumes the next field and returns its number and value. Returns `None` if the input is malformed.
-pub fn take<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
+pub fn take<'a>(message: &mut &'a [u8]) -> Option<(u32, Raw<'a>)> {
     let (number, wire) = encoding::decode_key(message).ok()?;
     let value = match wire {
-        WireType::Varint => Value::Number(encoding::decode_varint(message).ok()?),
+        WireType::Varint => Raw::Number(encoding::decode_varint(message).ok()?),
         WireType::LengthDelimited => {
             let length = encoding::decode_varint(message).ok()?;
             let (value, rest) = message.split_at_checked(usize::try_from(length).ok()?)?;
             *message = rest;
-            Value::Bytes(value)
+            Raw::Bytes(value)
         }
-        WireType::SixtyFourBit => Value::Number(message.try_get_u64_le().ok()?),
-        WireType::ThirtyTwoBit => Value::Number(message.try_get_u32_le().ok()?.into()),
+        WireType::SixtyFourBit => Raw::Number(message.try_get_u64_le().ok()?),
+        WireType::ThirtyTwoBit => Raw::Number(message.try_get_u32_le().ok()?.into()),
         WireType::StartGroup | WireType::EndGroup => return None,
     };
     Some((number, value))
@@ -116,15 +116,15 @@ mod tests {
         draft.close(outer);
         let whole = draft.finish();
         let mut message = &whole[1..];
-        let Some((1, Value::Bytes(mut outer))) = take(&mut message) else {
+        let Some((1, Raw::Bytes(mut outer))) = take(&mut message) else {
             panic!("{whole:?}");
         };
         assert!(message.is_empty());
-        let Some((2, Value::Bytes(mut inner))) = take(&mut outer) else {
+        let Some((2, Raw::Bytes(mut inner))) = take(&mut outer) else {
             panic!("{outer:?}");
         };
-        assert!(matches!(take(&mut inner), Some((3, Value::Bytes(text))) if text == [7; 126]));
-        assert!(matches!(take(&mut outer), Some((4, Value::Number(300)))));
+        assert!(matches!(take(&mut inner), Some((3, Raw::Bytes(text))) if text == [7; 126]));
+        assert!(matches!(take(&mut outer), Some((4, Raw::Number(300)))));
         assert!(inner.is_empty() && outer.is_empty());
     }
 

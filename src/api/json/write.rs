@@ -1,6 +1,5 @@
 //! Writes messages as JSON like etcd's gateway: 64-bit numbers as strings, enums by name, unset fields omitted.
 
-use std::fmt;
 use std::fmt::Write;
 
 use base64::Engine;
@@ -13,14 +12,8 @@ use prost_reflect::FieldDescriptor;
 use prost_reflect::Kind;
 use prost_reflect::MessageDescriptor;
 
-/// Which characters are escaped in addition to those that JSON requires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Escape {
-    /// Escapes only the characters that JSON requires, like Go's `protojson`.
-    Needed,
-    /// Also escapes the characters that are special in HTML and JavaScript, like Go's `encoding/json`.
-    Html,
-}
+use super::text::Escape;
+use super::text::to_string;
 
 /// Long values are converted in pieces of this many bytes. It is a multiple of 3, so that base64 needs no padding.
 pub const PIECE_BYTES: usize = 6 << 10;
@@ -142,7 +135,7 @@ impl<B: Buf> Writer<B> {
             }
             (Kind::String, _) => {
                 let text = self.message.copy_to_bytes(length);
-                write_text(&String::from_utf8_lossy(&text), self.escape, out).ok()?;
+                out.push_str(&to_string(&String::from_utf8_lossy(&text), self.escape));
             }
             _ => return None,
         }
@@ -179,39 +172,4 @@ fn write_number(kind: &Kind, number: u64, out: &mut String) {
         Kind::Int32 => write!(out, "{}", number as i32),
         _ => write!(out, "{}", number as u32),
     };
-}
-
-/// Writes a character as `\uXXXX`. Four digits are enough for every character that is escaped.
-fn write_code(c: char, out: &mut impl Write) -> fmt::Result {
-    let digit = |shift: u32| b"0123456789abcdef"[(u32::from(c) >> shift) as usize & 15];
-    let text = [b'\\', b'u', digit(12), digit(8), digit(4), digit(0)];
-    out.write_str(std::str::from_utf8(&text).map_err(|_| fmt::Error)?)
-}
-
-/// Writes a quoted and escaped string.
-pub fn write_text(text: &str, escape: Escape, out: &mut impl Write) -> fmt::Result {
-    let special = |c: char| match c {
-        '\0'..' ' | '"' | '\\' => true,
-        '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => escape == Escape::Html,
-        _ => false,
-    };
-    out.write_char('"')?;
-    let mut rest = text;
-    while let Some(at) = rest.find(special) {
-        out.write_str(&rest[..at])?;
-        let mut from = rest[at..].chars();
-        match from.next().unwrap_or_default() {
-            '"' => out.write_str("\\\"")?,
-            '\\' => out.write_str("\\\\")?,
-            '\x08' => out.write_str("\\b")?,
-            '\x0c' => out.write_str("\\f")?,
-            '\n' => out.write_str("\\n")?,
-            '\r' => out.write_str("\\r")?,
-            '\t' => out.write_str("\\t")?,
-            c => write_code(c, out)?,
-        }
-        rest = from.as_str();
-    }
-    out.write_str(rest)?;
-    out.write_char('"')
 }

@@ -7,6 +7,7 @@ use prost::Message;
 use crate::arguments::Arguments;
 use crate::arguments::exactly;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::AlarmMember;
@@ -14,9 +15,9 @@ use kv_api::etcdserverpb::AlarmRequest;
 use kv_api::etcdserverpb::AlarmResponse;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use serde_json::Value;
 
 /// Alarm related commands
 #[derive(Debug, Args)]
@@ -106,8 +107,8 @@ impl Render for AlarmResponse {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AlarmResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AlarmResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -7,6 +7,7 @@ use prost::Message;
 use crate::arguments::Arguments;
 use crate::arguments::exactly;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::error::ApiError;
@@ -16,9 +17,9 @@ use kv_api::etcdserverpb::AuthRoleAddRequest;
 use kv_api::etcdserverpb::AuthStatusRequest;
 use kv_api::etcdserverpb::AuthStatusResponse;
 use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use serde_json::Value;
 
 /// Enable or disable authentication
 #[derive(Debug, Args)]
@@ -94,8 +95,8 @@ impl Render for AuthStatusResponse {
         page.line(format_args!("AuthRevision: {}", self.auth_revision));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthStatusResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthStatusResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -12,18 +12,19 @@ use crate::commands::get::key_range;
 use crate::commands::history::print_undo_hint;
 use crate::context::Context;
 use crate::input;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::etcdserverpb::DeleteRangeResponse;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_cli::progress;
 use kv_cli::voice::OWN;
 use kv_client::history::Keys;
+use serde_json::Value;
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
@@ -168,8 +169,8 @@ impl Render for DeleteRangeResponse {
         self.prev_kvs.iter().for_each(|kv| page.pair("Prev", kv));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("DeleteRangeResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("DeleteRangeResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -7,9 +7,9 @@ use crate::doctor;
 use crate::doctor::Cluster;
 use crate::doctor::Finding;
 use crate::doctor::Level;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
-use kv_api::json::Json;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
@@ -17,6 +17,8 @@ use kv_cli::progress;
 use kv_cli::terminal;
 use kv_cli::terminal::Colour;
 use kv_cli::terminal::Terminal;
+use serde_json::Value;
+use serde_json::json;
 
 /// Finds problems of the cluster, with evidence and a fix for each
 ///
@@ -121,22 +123,19 @@ impl Render for Report {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
+    fn json(&self, _: JsonStyle) -> Value {
         let finding = |(name, finding): &(&str, Finding)| {
-            Json::object([
-                ("condition", Json::text(*name)),
-                ("level", Json::text(finding.level.name())),
-                ("problem", Json::text(&finding.problem)),
-                ("evidence", Json::text(&finding.evidence)),
-                ("fix", Json::text(&finding.fix)),
-            ])
+            json!({
+                "condition": name,
+                "level": finding.level.name(),
+                "problem": finding.problem,
+                "evidence": finding.evidence,
+                "fix": finding.fix,
+            })
         };
-        Json::object([
-            ("summary", Json::text(self.cluster.summary())),
-            (
-                "findings",
-                Json::List(self.findings.iter().map(finding).collect()),
-            ),
-        ])
+        json!({
+            "summary": self.cluster.summary(),
+            "findings": Value::from_iter(self.findings.iter().map(finding)),
+        })
     }
 }

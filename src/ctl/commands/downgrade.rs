@@ -8,14 +8,15 @@ use prost::Message;
 
 use crate::arguments::Arguments;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::DowngradeRequest;
 use kv_api::etcdserverpb::DowngradeResponse;
 use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use serde_json::Value;
 
 /// Downgrade related commands
 #[derive(Debug, Args)]
@@ -89,8 +90,8 @@ impl Render for Done {
         ));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("DowngradeResponse", &self.response)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("DowngradeResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {

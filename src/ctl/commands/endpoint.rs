@@ -14,6 +14,9 @@ use crate::long_call::Series;
 use crate::long_call::size;
 use crate::render::Page;
 use crate::render::Render;
+use crate::render::JsonStyle;
+use crate::render::list_or_null;
+use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmRequest;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::etcdserverpb::HashKvRequest;
@@ -22,7 +25,6 @@ use kv_api::etcdserverpb::Member;
 use kv_api::etcdserverpb::MemberListRequest;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::StatusResponse;
-use kv_api::json::Json;
 use kv_base::text::format_duration;
 use kv_base::text::go;
 use kv_base::text::table::Grid;
@@ -32,6 +34,8 @@ use kv_cli::format::Format;
 use kv_cli::progress;
 use kv_client::Client;
 use kv_runtime::task;
+use serde_json::Value;
+use serde_json::json;
 
 /// Timeout for reading kv's version from the metrics. After it, the table shows the version of etcd's API.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -299,20 +303,19 @@ impl Render for Health {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
+    fn json(&self, _: JsonStyle) -> Value {
         let report = |report: &Report| {
-            let mut fields = Json::object([
-                ("endpoint", Json::text(&report.endpoint)),
-                ("health", Json::Bool(report.healthy())),
-                ("took", Json::text(format_duration(report.took))),
-            ])
-            .into_fields();
+            let mut row = json!({
+                "endpoint": report.endpoint,
+                "health": report.healthy(),
+                "took": format_duration(report.took),
+            });
             if !report.healthy() {
-                fields.push(("error".into(), Json::text(&report.error)));
+                row["error"] = json!(report.error);
             }
-            Json::Object(fields)
+            row
         };
-        Json::list_or_null(self.0.iter().map(report).collect())
+        list_or_null(self.0.iter().map(report).collect())
     }
 }
 
@@ -481,14 +484,9 @@ impl Render for Status {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        let row = |(endpoint, status): &(String, StatusResponse)| {
-            Json::object([
-                ("Endpoint", Json::text(endpoint)),
-                ("Status", Json::message("StatusResponse", status)),
-            ])
-        };
-        Json::list_or_null(self.answers.iter().map(row).collect())
+    fn json(&self, style: JsonStyle) -> Value {
+        let row = |(endpoint, status): &(String, StatusResponse)| json!({ "Endpoint": endpoint, "Status": style.message("StatusResponse", status) });
+        list_or_null(self.answers.iter().map(row).collect())
     }
 }
 
@@ -532,13 +530,8 @@ impl Render for Hashes {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        let row = |(endpoint, hash): &(String, HashKvResponse)| {
-            Json::object([
-                ("Endpoint", Json::text(endpoint)),
-                ("HashKV", Json::message("HashKVResponse", hash)),
-            ])
-        };
-        Json::list_or_null(self.0.iter().map(row).collect())
+    fn json(&self, style: JsonStyle) -> Value {
+        let row = |(endpoint, hash): &(String, HashKvResponse)| json!({ "Endpoint": endpoint, "HashKV": style.message("HashKVResponse", hash) });
+        list_or_null(self.0.iter().map(row).collect())
     }
 }

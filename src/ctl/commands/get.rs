@@ -7,13 +7,13 @@ use prost::Message;
 
 use crate::commands::history::point;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::RangeResponse;
 use kv_api::etcdserverpb::range_request::SortOrder;
 use kv_api::etcdserverpb::range_request::SortTarget;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
@@ -21,6 +21,8 @@ use kv_cli::parse;
 use kv_cli::voice::OWN;
 use kv_client::history::Keys;
 use kv_client::history::revision_at;
+use kv_client::prefix_end;
+use serde_json::Value;
 
 /// Gets the key or a range of keys
 #[derive(Debug, Args)]
@@ -255,8 +257,8 @@ impl Render for RangeResponse {
         page.field("Count", self.count);
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("RangeResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("RangeResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -272,8 +274,8 @@ impl Render for ValuesOnly {
         self.0.kvs.iter().for_each(|kv| page.value(&kv.value));
     }
 
-    fn json(&self, hex: bool) -> Json {
-        self.0.json(hex)
+    fn json(&self, style: JsonStyle) -> Value {
+        self.0.json(style)
     }
 }
 

@@ -5,15 +5,16 @@ use std::ffi::OsString;
 use clap::Args;
 
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::RangeResponse;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
 use kv_client::history;
+use serde_json::Value;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 10_000;
@@ -73,7 +74,7 @@ impl Render for Names {
         self.0.kvs.iter().for_each(|kv| page.raw(&kv.key));
     }
 
-    fn json(&self, hex: bool) -> Json {
-        self.0.json(hex)
+    fn json(&self, style: JsonStyle) -> Value {
+        self.0.json(style)
     }
 }

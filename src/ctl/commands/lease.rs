@@ -7,12 +7,15 @@ use std::os::unix::ffi::OsStrExt;
 use clap::Args;
 use clap::Subcommand;
 use prost::Message;
+use serde_json::Map;
 
 use crate::arguments::Arguments;
 use crate::arguments::exactly;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
+use crate::render::list_or_null;
 use kv_api::etcdserverpb::LeaseGrantRequest;
 use kv_api::etcdserverpb::LeaseGrantResponse;
 use kv_api::etcdserverpb::LeaseKeepAliveResponse;
@@ -23,12 +26,13 @@ use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
 use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
+use serde_json::Value;
+use serde_json::json;
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 
@@ -230,12 +234,11 @@ fn no_connection(error: kv_client::Error) -> Failure {
     Failure::new(Exit::BadConnection, error)
 }
 
-/// Returns one JSON object with the header's fields followed by `more`.
-fn flat<const N: usize>(header: &Option<ResponseHeader>, more: [(&str, Json); N]) -> Json {
-    let header = header.unwrap_or_default();
-    let mut fields = Json::message("ResponseHeader", &header).into_fields();
-    fields.extend(Json::object(more).into_fields());
-    Json::Object(fields)
+/// Returns one JSON object with the header's fields followed by those of `more`.
+fn flat(header: &Option<ResponseHeader>, more: Value, style: JsonStyle) -> Value {
+    let header = style.message("ResponseHeader", &header.unwrap_or_default());
+    let objects = [header.as_object(), more.as_object()].into_iter().flatten();
+    Value::Object(objects.flat_map(Map::clone).collect())
 }
 
 fn encoded(header: &Option<ResponseHeader>) -> Vec<u8> {
@@ -257,15 +260,9 @@ impl Render for LeaseGrantResponse {
         page.field("TTL", self.ttl);
     }
 
-    fn json(&self, _: bool) -> Json {
-        flat(
-            &self.header,
-            [
-                ("ID", Json::Int(self.id)),
-                ("TTL", Json::Int(self.ttl)),
-                ("Error", Json::text(&self.error)),
-            ],
-        )
+    fn json(&self, style: JsonStyle) -> Value {
+        let lease = json!({ "ID": self.id, "TTL": self.ttl, "Error": self.error });
+        flat(&self.header, lease, style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -287,8 +284,8 @@ impl Render for Revoked {
         page.header(&self.response.header);
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("LeaseRevokeResponse", &self.response)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("LeaseRevokeResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -335,17 +332,15 @@ impl Render for Remaining {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        let keys = self.response.keys.iter().map(|key| Json::bytes(key));
-        flat(
-            &self.response.header,
-            [
-                ("id", Json::Int(self.response.id)),
-                ("ttl", Json::Int(self.response.ttl)),
-                ("granted-ttl", Json::Int(self.response.granted_ttl)),
-                ("keys", Json::list_or_null(keys.collect())),
-            ],
-        )
+    fn json(&self, style: JsonStyle) -> Value {
+        let keys = self.response.keys.iter().map(|key| style.bytes(key));
+        let lease = json!({
+            "id": self.response.id,
+            "ttl": self.response.ttl,
+            "granted-ttl": self.response.granted_ttl,
+            "keys": list_or_null(keys.collect()),
+        });
+        flat(&self.response.header, lease, style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -368,10 +363,10 @@ impl Render for LeaseLeasesResponse {
             .for_each(|lease| page.lease("ID", lease.id));
     }
 
-    fn json(&self, _: bool) -> Json {
+    fn json(&self, style: JsonStyle) -> Value {
         let leases = self.leases.iter();
-        let leases = leases.map(|lease| Json::object([("id", Json::Int(lease.id))]));
-        flat(&self.header, [("leases", Json::List(leases.collect()))])
+        let leases = Value::from_iter(leases.map(|lease| json!({ "id": lease.id })));
+        flat(&self.header, json!({ "leases": leases }), style)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -394,11 +389,9 @@ impl Render for LeaseKeepAliveResponse {
         page.field("TTL", self.ttl);
     }
 
-    fn json(&self, _: bool) -> Json {
-        flat(
-            &self.header,
-            [("ID", Json::Int(self.id)), ("TTL", Json::Int(self.ttl))],
-        )
+    fn json(&self, style: JsonStyle) -> Value {
+        let lease = json!({ "ID": self.id, "TTL": self.ttl });
+        flat(&self.header, lease, style)
     }
 
     fn protobuf(&self) -> Vec<u8> {

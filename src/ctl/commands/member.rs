@@ -10,6 +10,7 @@ use prost::Message;
 use crate::arguments::Arguments;
 use crate::commands::get::is_serializable;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::Member as MemberRecord;
@@ -21,13 +22,13 @@ use kv_api::etcdserverpb::MemberPromoteRequest;
 use kv_api::etcdserverpb::MemberRemoveRequest;
 use kv_api::etcdserverpb::MemberUpdateRequest;
 use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
 use kv_net::Url;
+use serde_json::Value;
 
 /// Membership related commands
 #[derive(Debug, Args)]
@@ -99,8 +100,8 @@ impl Member {
                 let response = cluster.remove(MemberRemoveRequest { id }).await?;
                 context.print(&Changed {
                     sentence: sentence(id, "removed from", &response.header),
-                    json: Json::message("MemberRemoveResponse", &response),
-                    protobuf: response.encode_to_vec(),
+                    name: "MemberRemoveResponse",
+                    response,
                 })
             }
             Command::Update(command) => command.run(context).await,
@@ -111,8 +112,8 @@ impl Member {
                 let response = cluster.promote(MemberPromoteRequest { id }).await?;
                 context.print(&Changed {
                     sentence: sentence(id, "promoted in", &response.header),
-                    json: Json::message("MemberPromoteResponse", &response),
-                    protobuf: response.encode_to_vec(),
+                    name: "MemberPromoteResponse",
+                    response,
                 })
             }
         }
@@ -157,8 +158,8 @@ impl Update {
         let response = cluster.update(request).await?;
         context.print(&Changed {
             sentence: sentence(id, "updated in", &response.header),
-            json: Json::message("MemberUpdateResponse", &response),
-            protobuf: response.encode_to_vec(),
+            name: "MemberUpdateResponse",
+            response,
         })
     }
 }
@@ -252,13 +253,14 @@ fn sentence(id: u64, what: &str, header: &Option<ResponseHeader>) -> String {
 const CHANGE_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
 
 /// The reply to `member remove`, `update` or `promote`.
-struct Changed {
+struct Changed<M> {
     sentence: String,
-    json: Json,
-    protobuf: Vec<u8>,
+    /// The name of the message type `M`.
+    name: &'static str,
+    response: M,
 }
 
-impl Render for Changed {
+impl<M: Message> Render for Changed<M> {
     fn formats(&self) -> &'static [Format] {
         CHANGE_FORMATS
     }
@@ -267,12 +269,12 @@ impl Render for Changed {
         page.line(&self.sentence);
     }
 
-    fn json(&self, hex: bool) -> Json {
-        with_ids(self.json.clone(), hex)
+    fn json(&self, style: JsonStyle) -> Value {
+        with_ids(style.message(self.name, &self.response), style.hex)
     }
 
     fn protobuf(&self) -> Vec<u8> {
-        self.protobuf.clone()
+        self.response.encode_to_vec()
     }
 }
 
@@ -327,8 +329,11 @@ impl Render for Added {
         page.line("ETCD_INITIAL_CLUSTER_STATE=\"existing\"");
     }
 
-    fn json(&self, hex: bool) -> Json {
-        with_ids(Json::message("MemberAddResponse", &self.response), hex)
+    fn json(&self, style: JsonStyle) -> Value {
+        with_ids(
+            style.message("MemberAddResponse", &self.response),
+            style.hex,
+        )
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -337,23 +342,19 @@ impl Render for Added {
 }
 
 /// Converts the IDs in `json` to hexadecimal if `hex` is true.
-fn with_ids(json: Json, hex: bool) -> Json {
+fn with_ids(json: Value, hex: bool) -> Value {
     match json {
-        Json::Object(fields) if hex => {
+        Value::Object(fields) if hex => {
             let fields = fields.into_iter().map(|(name, value)| {
-                let value = match (name.as_str(), value) {
-                    ("cluster_id" | "member_id" | "ID", Json::Uint(id)) => {
-                        Json::text(format!("{id:x}"))
-                    }
-                    (_, value) => with_ids(value, hex),
+                let value = match (name.as_str(), value.as_u64()) {
+                    ("cluster_id" | "member_id" | "ID", Some(id)) => format!("{id:x}").into(),
+                    _ => with_ids(value, hex),
                 };
                 (name, value)
             });
-            Json::Object(fields.collect())
+            Value::Object(fields.collect())
         }
-        Json::List(items) if hex => {
-            Json::List(items.into_iter().map(|item| with_ids(item, hex)).collect())
-        }
+        Value::Array(items) if hex => items.into_iter().map(|item| with_ids(item, hex)).collect(),
         other => other,
     }
 }
@@ -437,8 +438,8 @@ impl Render for MemberListResponse {
         }
     }
 
-    fn json(&self, hex: bool) -> Json {
-        with_ids(Json::message("MemberListResponse", self), hex)
+    fn json(&self, style: JsonStyle) -> Value {
+        with_ids(style.message("MemberListResponse", self), style.hex)
     }
 
     fn protobuf(&self) -> Vec<u8> {

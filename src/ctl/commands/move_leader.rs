@@ -8,15 +8,16 @@ use prost::Message;
 use crate::commands::member::member_id;
 use crate::context::Context;
 use crate::doctor::Cluster;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::MoveLeaderRequest;
 use kv_api::etcdserverpb::MoveLeaderResponse;
 use kv_api::etcdserverpb::StatusRequest;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
+use serde_json::Value;
 
 /// Transfers leadership to another etcd cluster member.
 #[derive(Debug, Args)]
@@ -85,8 +86,8 @@ impl Render for Moved {
         ));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("MoveLeaderResponse", &self.response)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("MoveLeaderResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -9,13 +9,13 @@ use prost::Message;
 use crate::commands::lease::lease_of_key;
 use crate::commands::lease::parse_id;
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::LeaseGrantRequest;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::etcdserverpb::PutResponse;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_base::text::parse_duration;
@@ -23,6 +23,7 @@ use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_cli::progress;
 use kv_cli::voice::OWN;
+use serde_json::Value;
 
 /// Puts the given key into the store
 ///
@@ -158,8 +159,8 @@ impl Render for PutResponse {
         self.prev_kv.iter().for_each(|kv| page.pair("Prev", kv));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("PutResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("PutResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -10,6 +10,7 @@ use crate::arguments::Arguments;
 use crate::arguments::exactly;
 use crate::context::Context;
 use crate::done::Done;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::authpb::Permission;
@@ -22,11 +23,11 @@ use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
 use kv_api::etcdserverpb::AuthRoleListRequest;
 use kv_api::etcdserverpb::AuthRoleListResponse;
 use kv_api::etcdserverpb::AuthRoleRevokePermissionRequest;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_client::prefix_end;
+use serde_json::Value;
 
 /// Role related commands
 #[derive(Debug, Args)]
@@ -256,8 +257,8 @@ impl Render for Granted {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthRoleGetResponse", &self.response)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthRoleGetResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -277,8 +278,8 @@ impl Render for AuthRoleListResponse {
         page.field("Roles", roles.join(" "));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthRoleListResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthRoleListResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

@@ -17,6 +17,7 @@ use crate::commands::history::print_undo_hint;
 use crate::commands::put::Put;
 use crate::context::Context;
 use crate::input;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::KeyRange;
@@ -31,7 +32,6 @@ use kv_api::etcdserverpb::compare::CompareTarget;
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::help;
@@ -39,6 +39,8 @@ use kv_cli::parse;
 use kv_cli::voice::Voice;
 use kv_cli::write;
 use kv_client::history::Keys;
+use serde_json::Value;
+use serde_json::json;
 
 /// Txn processes all the requests in one transaction
 ///
@@ -293,16 +295,14 @@ impl Render for TxnResponse {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        let mut fields = Json::message("TxnResponse", self).into_fields();
-        for (name, value) in &mut fields {
-            if let ("responses", Json::List(responses)) = (name.as_str(), value) {
-                for response in responses {
-                    *response = Json::object([("Response", response.clone())]);
-                }
+    fn json(&self, style: JsonStyle) -> Value {
+        let mut txn = style.message("TxnResponse", self);
+        if let Some(Value::Array(responses)) = txn.get_mut("responses") {
+            for response in responses {
+                *response = json!({ "Response": response });
             }
         }
-        Json::Object(fields)
+        txn
     }
 
     fn protobuf(&self) -> Vec<u8> {

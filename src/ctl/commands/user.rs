@@ -13,13 +13,14 @@ use crate::commands::role::Granted;
 use crate::context::Context;
 use crate::done::Done;
 use crate::input;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::authpb::UserAddOptions;
 use kv_api::etcdserverpb::*;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use serde_json::Value;
 
 /// User related commands
 #[derive(Debug, Args)]
@@ -246,8 +247,8 @@ impl Render for Found {
         page.line(format_args!("Roles:{}", roles.collect::<String>()));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthUserGetResponse", &self.response)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthUserGetResponse", &self.response)
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -264,8 +265,8 @@ impl Render for AuthUserListResponse {
         self.users.iter().for_each(|user| page.line(user));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::message("AuthUserListResponse", self)
+    fn json(&self, style: JsonStyle) -> Value {
+        style.message("AuthUserListResponse", self)
     }
 
     fn protobuf(&self) -> Vec<u8> {

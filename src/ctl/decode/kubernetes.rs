@@ -7,12 +7,13 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
-use prost::bytes::Buf;
-use prost::encoding::WireType;
-use prost::encoding::decode_key;
-use prost::encoding::decode_varint;
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
 
-use kv_api::json::Json;
+use kv_api::json::to_base64;
+use kv_api::json::wire;
+use kv_api::json::wire::Raw;
 
 /// Prefix of every protobuf value that Kubernetes stores.
 pub const MAGIC: &[u8] = b"k8s\0";
@@ -72,28 +73,19 @@ impl Field {
 }
 
 /// Returns `None` if the value is not a Kubernetes object or is malformed.
-pub fn decode(value: &[u8]) -> Option<Json> {
-    let envelope = message("runtime.Unknown", value.strip_prefix(MAGIC)?, 0)?;
-    let mut envelope = envelope.into_fields();
-    let mut take = |name| {
-        let at = envelope.iter().position(|(known, _)| known == name)?;
-        Some(envelope.swap_remove(at).1)
-    };
-    let (Json::Text(version), Json::Text(kind), Json::Bytes(raw)) =
-        (take("apiVersion")?, take("kind")?, take("raw")?)
-    else {
-        return None;
-    };
-    let name = format!("{}.{kind}", package(&version));
+pub fn decode(value: &[u8]) -> Option<Value> {
+    // The envelope is a `runtime.Unknown`: the type is its field 1, and the object its field 2.
+    let envelope = value.strip_prefix(MAGIC)?;
+    let about = message("runtime.TypeMeta", bytes_field(envelope, 1)?, 0)?;
+    let raw = bytes_field(envelope, 2).filter(|raw| !raw.is_empty())?;
+    let (version, kind) = (about["apiVersion"].as_str()?, about["kind"].as_str()?);
+    let name = format!("{}.{kind}", package(version));
     let known = MESSAGES.get_key_value(&name[..]);
     // Every object starts with its metadata, so that part can be decoded for unknown kinds too.
     let name = known.map_or("other.Object", |(name, _)| *name);
-    let mut fields = vec![
-        ("apiVersion".to_string(), Json::text(version)),
-        ("kind".to_string(), Json::text(kind)),
-    ];
-    fields.extend(message(name, &raw, 0)?.into_fields());
-    Some(Json::Object(fields))
+    let mut object = json!({ "apiVersion": version, "kind": kind });
+    merge(object.as_object_mut()?, message(name, raw, 0)?);
+    Some(object)
 }
 
 /// Maps an API version to its package: `rbac.authorization.k8s.io/v1` to `rbac.v1`, and `v1` to `core.v1`.
@@ -102,104 +94,85 @@ fn package(version: &str) -> String {
     format!("{}.{version}", group.split('.').next().unwrap_or_default())
 }
 
-/// The wire value of a protobuf field.
-enum Raw<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
-}
-
-fn next<'a>(encoded: &mut &'a [u8]) -> Option<(u32, Raw<'a>)> {
-    let (number, wire) = decode_key(encoded).ok()?;
-    let raw = match wire {
-        WireType::Varint => Raw::Number(decode_varint(encoded).ok()?),
-        WireType::LengthDelimited => {
-            let length = usize::try_from(decode_varint(encoded).ok()?).ok()?;
-            let bytes: &'a [u8] = encoded;
-            let bytes = bytes.get(..length)?;
-            encoded.advance(length);
-            Raw::Bytes(bytes)
+/// Returns the content of the field `wanted`, which is empty if the field is unset. Returns `None` if the message is
+/// malformed.
+fn bytes_field(mut encoded: &[u8], wanted: u32) -> Option<&[u8]> {
+    let mut found: &[u8] = &[];
+    while !encoded.is_empty() {
+        match wire::take(&mut encoded)? {
+            (number, Raw::Bytes(bytes)) if number == wanted => found = bytes,
+            _ => {}
         }
-        // No Kubernetes kind uses other wire types.
-        _ => return None,
-    };
-    Some((number, raw))
+    }
+    Some(found)
 }
 
-fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Json> {
+fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Value> {
     if depth > MAX_DEPTH {
         return None;
     }
+    if matches!(name, "meta.v1.FieldsV1" | "runtime.RawExtension") {
+        return bytes_field(encoded, 1).map(embedded_json);
+    }
     let known = MESSAGES.get(name)?;
-    let mut fields: Vec<(String, Json)> = Vec::new();
+    let mut fields = Map::new();
     while !encoded.is_empty() {
-        let (number, raw) = next(&mut encoded)?;
+        let (number, raw) = wire::take(&mut encoded)?;
         let Some(field) = known.iter().find(|field| field.number == number) else {
             continue;
         };
         if field.shape == Shape::Map {
             let Raw::Bytes(entry) = raw else { return None };
-            let pair = entry_of(field.kind, entry, depth)?;
-            match at(&mut fields, field.name, Json::Object(Vec::new())) {
-                Json::Object(pairs) => pairs.push(pair),
-                _ => return None,
-            }
+            let (key, content) = entry_of(field.kind, entry, depth)?;
+            let pairs = fields.entry(field.name).or_insert(json!({}));
+            pairs.as_object_mut()?.insert(key, content);
             continue;
         }
         let value = value(field.kind, raw, depth)?;
         match field.shape {
-            Shape::List => match at(&mut fields, field.name, Json::List(Vec::new())) {
-                Json::List(items) => items.push(value),
-                _ => return None,
-            },
-            // Merge the fields of the inlined message into its parent. A field that occurs again replaces the earlier
-            // value, so malformed input cannot make the field list long and slow to search.
-            Shape::Inline => {
-                for (name, value) in value.into_fields() {
-                    *at(&mut fields, &name, Json::Null) = value;
-                }
+            Shape::List => {
+                let items = fields.entry(field.name).or_insert(json!([]));
+                items.as_array_mut()?.push(value);
             }
-            _ if is_empty(&value) => {}
-            _ => *at(&mut fields, field.name, Json::Null) = value,
+            Shape::Inline => merge(&mut fields, value),
+            // Protobuf encodes an unset string or time, but `kubectl` omits it.
+            _ if value.is_null() || value == "" => {}
+            _ => drop(fields.insert(field.name.into(), value)),
         }
     }
     Some(special(name, fields))
 }
 
-/// Returns the field `name`, after inserting `empty` if it is missing.
-fn at<'a>(fields: &'a mut Vec<(String, Json)>, name: &str, empty: Json) -> &'a mut Json {
-    let found = fields.iter().position(|(known, _)| known == name);
-    let place = found.unwrap_or_else(|| {
-        fields.push((name.to_string(), empty));
-        fields.len() - 1
-    });
-    &mut fields[place].1
-}
-
-/// Returns true for an unset string or time. Protobuf encodes these, but `kubectl` omits them.
-fn is_empty(value: &Json) -> bool {
-    match value {
-        Json::Null => true,
-        Json::Text(text) => text.is_empty(),
-        Json::Bytes(bytes) => bytes.is_empty(),
-        _ => false,
+/// Adds the fields of the object `inner` to `fields`.
+fn merge(fields: &mut Map<String, Value>, inner: Value) {
+    if let Value::Object(inner) = inner {
+        fields.extend(inner);
     }
 }
 
-fn value(kind: &str, raw: Raw<'_>, depth: usize) -> Option<Json> {
+/// Parses a field that should contain JSON.
+fn embedded_json(bytes: &[u8]) -> Value {
+    if bytes.is_empty() {
+        return Value::Null;
+    }
+    serde_json::from_slice(bytes).unwrap_or_else(|_| to_base64(bytes))
+}
+
+fn value(kind: &str, raw: Raw<'_>, depth: usize) -> Option<Value> {
     Some(match (kind, raw) {
-        ("n", Raw::Number(number)) => Json::Int(number as i64),
-        ("b", Raw::Number(number)) => Json::Bool(number != 0),
-        ("s", Raw::Bytes(bytes)) => Json::text(String::from_utf8_lossy(bytes)),
-        ("y", Raw::Bytes(bytes)) => Json::bytes(bytes),
+        ("n", Raw::Number(number)) => (number as i64).into(),
+        ("b", Raw::Number(number)) => (number != 0).into(),
+        ("s", Raw::Bytes(bytes)) => String::from_utf8_lossy(bytes).into(),
+        ("y", Raw::Bytes(bytes)) => to_base64(bytes),
         (name, Raw::Bytes(bytes)) => message(name, bytes, depth + 1)?,
         _ => return None,
     })
 }
 
-fn entry_of(kind: &str, mut encoded: &[u8], depth: usize) -> Option<(String, Json)> {
-    let (mut key, mut content) = (String::new(), Json::text(""));
+fn entry_of(kind: &str, mut encoded: &[u8], depth: usize) -> Option<(String, Value)> {
+    let (mut key, mut content) = (String::new(), json!(""));
     while !encoded.is_empty() {
-        match next(&mut encoded)? {
+        match wire::take(&mut encoded)? {
             (1, Raw::Bytes(bytes)) => key = String::from_utf8_lossy(bytes).into_owned(),
             (2, raw) => content = value(kind, raw, depth)?,
             _ => {}
@@ -209,35 +182,20 @@ fn entry_of(kind: &str, mut encoded: &[u8], depth: usize) -> Option<(String, Jso
 }
 
 /// Converts messages that are a single value in JSON, such as quantities and timestamps.
-fn special(name: &str, fields: Vec<(String, Json)>) -> Json {
-    let field = |name: &str| {
-        fields
-            .iter()
-            .find(|(known, _)| known == name)
-            .map(|(_, value)| value.clone())
-    };
-    let number = |name: &str| match field(name) {
-        Some(Json::Int(number)) => number,
-        _ => 0,
-    };
+fn special(name: &str, fields: Map<String, Value>) -> Value {
+    let field = |name: &str| fields.get(name).cloned();
+    let number = |name: &str| fields.get(name).and_then(Value::as_i64).unwrap_or(0);
     match name {
-        "api.resource.Quantity" => field("string").unwrap_or(Json::text("0")),
-        "intstr.IntOrString" if number("type") == 1 => field("strVal").unwrap_or(Json::text("")),
-        "intstr.IntOrString" => Json::Int(number("intVal")),
+        "api.resource.Quantity" => field("string").unwrap_or(json!("0")),
+        "intstr.IntOrString" if number("type") == 1 => field("strVal").unwrap_or(json!("")),
+        "intstr.IntOrString" => number("intVal").into(),
         "meta.v1.Time" | "meta.v1.MicroTime" if !fields.is_empty() => {
             let time = Timestamp::new(number("seconds"), number("nanos") as i32);
             let digits = if name == "meta.v1.Time" { 0 } else { 6 };
-            time.map_or(Json::Null, |time| Json::text(format!("{time:.digits$}")))
+            time.map_or(Value::Null, |time| format!("{time:.digits$}").into())
         }
-        "meta.v1.Time" | "meta.v1.MicroTime" => Json::Null,
-        "meta.v1.FieldsV1" | "runtime.RawExtension" => {
-            let raw = fields.into_iter().next().map(|(_, value)| value);
-            match raw {
-                Some(Json::Bytes(bytes)) => Json::parse(&bytes).unwrap_or(Json::Bytes(bytes)),
-                _ => Json::Null,
-            }
-        }
-        _ => Json::Object(fields),
+        "meta.v1.Time" | "meta.v1.MicroTime" => Value::Null,
+        _ => Value::Object(fields),
     }
 }
 

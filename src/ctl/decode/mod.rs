@@ -6,8 +6,10 @@ use std::io::Read;
 
 use flate2::read::DeflateDecoder;
 use flate2::read::MultiGzDecoder;
+use serde_json::Value;
+use serde_json::json;
 
-use kv_api::json::Json;
+use kv_api::json::to_base64;
 
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
@@ -16,11 +18,11 @@ const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 const FRAME_MAGIC: &[u8] = b"\0k8s";
 
 /// Returns the decoded value, or `None` if its format is not recognised.
-pub fn decode(value: &[u8]) -> Option<Json> {
+pub fn decode(value: &[u8]) -> Option<Value> {
     if is_packed(value) {
         let unpacked = unpack(value, MAX_DECOMPRESSED_BYTES)?;
         // Decompress only once, because a gzip file can contain itself.
-        return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Json::text));
+        return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Value::from));
     }
     decode_plain(value)
 }
@@ -64,13 +66,13 @@ pub fn is_gzip(value: &[u8]) -> bool {
     value.starts_with(&[0x1f, 0x8b])
 }
 
-fn decode_plain(value: &[u8]) -> Option<Json> {
+fn decode_plain(value: &[u8]) -> Option<Value> {
     if let Some(object) = kubernetes::decode(value) {
         return Some(object);
     }
     let begins = value.iter().find(|byte| !byte.is_ascii_whitespace())?;
     match begins {
-        b'{' | b'[' => Json::parse(value),
+        b'{' | b'[' => serde_json::from_slice(value).ok(),
         _ => None,
     }
 }
@@ -98,24 +100,9 @@ pub fn text(bytes: &[u8]) -> Option<&str> {
     text.chars().all(is_harmless).then_some(text)
 }
 
-/// Replaces byte fields with text, or with a `base64` object if they are binary. If `decoded`, tries [`decode`] first.
-pub fn readable(json: Json, decoded: bool) -> Json {
-    let all = |json| readable(json, decoded);
-    match json {
-        Json::Bytes(bytes) => {
-            let content = if decoded { decode(&bytes) } else { None };
-            content.unwrap_or_else(|| match text(&bytes) {
-                Some(text) => Json::text(text),
-                None => Json::object([("base64", Json::bytes(&bytes))]),
-            })
-        }
-        Json::List(items) => Json::List(items.into_iter().map(all).collect()),
-        Json::Object(fields) => {
-            let fields = fields.into_iter();
-            Json::Object(fields.map(|(name, value)| (name, all(value))).collect())
-        }
-        other => other,
-    }
+/// Converts bytes to text, or to a `base64` object if they are binary.
+pub fn readable(bytes: &[u8]) -> Value {
+    text(bytes).map_or_else(|| json!({ "base64": to_base64(bytes) }), Value::from)
 }
 
 #[cfg(test)]

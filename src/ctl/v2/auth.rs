@@ -141,7 +141,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
         "passwd" => {
             get::<User>(client, page("users", name)).await?;
             let password = input::ask_password("New password: ")?;
-            let value = json!({ "user": name, "password": password });
+            let value = json!({ "password": password, "user": name });
             put(client, "users", name, value).await?;
             say("Password updated");
         }
@@ -149,7 +149,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
             let user = name.split(':').next().unwrap_or_default();
             check_new(client, "user", user).await?;
             let (user, password) = name_and_password(name, "New password: ")?;
-            let value = json!({ "user": user, "password": password });
+            let value = json!({ "password": password, "user": user });
             put(client, "users", &user, value).await?;
             say(format!("User {user} created"));
         }
@@ -168,7 +168,7 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
         &client,
         "users",
         name,
-        json!({ "user": name, action: roles }),
+        json!({ action: roles, "user": name }),
     )
     .await?;
     say(format!("User {name} updated"));
@@ -226,7 +226,7 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
         &client,
         "roles",
         name,
-        json!({ "role": name, action: access }),
+        json!({ action: access, "role": name }),
     )
     .await?;
     say(format!("Role {name} updated"));

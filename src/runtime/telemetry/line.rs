@@ -1,5 +1,6 @@
 //! Formats one log event as JSON, console or plain text.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use tracing::field::Field;
@@ -170,7 +171,8 @@ impl Line {
     }
 }
 
-/// Formats fields as ` name=value`. Quotes a string only if it is empty or contains a space, `"` or `=`.
+/// Formats fields as ` name=value`, sorted by name.
+/// Quotes a string only if it is empty or contains a space, `"` or `=`.
 pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
     let plain = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => {
@@ -178,7 +180,7 @@ pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
         }
         other => other.to_string(),
     };
-    let pairs = fields.iter();
+    let pairs = BTreeMap::from_iter(fields).into_iter();
     pairs
         .map(|(name, value)| format!(" {name}={}", plain(value)))
         .collect()

@@ -144,6 +144,8 @@ fn read(text: &str) -> Result<FlagValues, String> {
     let mut document: Json = serde_yaml_ng::from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: {}", complaint(&error)))?;
     merge(&mut document);
+    // Like etcd, report the first wrong key in alphabetical order.
+    document.sort_all_objects();
     let mut typed = FlagValues::default();
     match document {
         Json::Null => {}

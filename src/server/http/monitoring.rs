@@ -103,7 +103,7 @@ impl Http {
             (format!("{id:x}"), entry)
         });
         let progress: serde_json::Map<_, _> = progress.collect();
-        let raft = json!({
+        let mut raft = json!({
             "id": id,
             "term": status.term,
             "vote": format!("{:x}", status.leader),
@@ -118,6 +118,7 @@ impl Http {
             "progress": progress,
             "leadtransferee": "0",
         });
+        raft.sort_all_objects();
         let arguments = without_secrets(std::env::args());
         let limit = resource_usage::file_limit();
         resource_usage::measure_usage();

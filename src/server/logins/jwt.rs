@@ -140,7 +140,7 @@ impl Jwt {
     /// Creates a token for a user at an auth revision.
     pub fn sign(&self, name: &str, revision: u64, wall_ms: i64) -> Result<String, Error> {
         let end = wall_ms / 1000 + self.ttl.as_secs() as i64;
-        let claims = json!({ "username": name, "revision": revision, "exp": end });
+        let claims = json!({ "exp": end, "revision": revision, "username": name });
         self.seal(&claims)
             .ok_or_else(|| Unlisted::VerifyOnlyKey.into())
     }

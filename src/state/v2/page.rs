@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use super::NodePath;
 use super::nodes::Walk;
 use super::shown;
-use kv_api::json::Json;
+use kv_api::json;
+use kv_api::json::Escape;
 use kv_api::kvpb::V2Action;
 use kv_api::kvpb::V2Event;
 use kv_api::kvpb::V2Node;
@@ -75,17 +76,17 @@ fn begin(out: &mut String, path: &str, node: &V2Node, now_ms: i64) {
     let start = out.len();
     let path = shown(path);
     if !path.is_empty() {
-        field(out, start, "key", Json::text(path));
+        field(out, start, "key", json::to_string(&path, Escape::Html));
     }
     if let Some(value) = &node.value {
-        field(out, start, "value", Json::text(value));
+        field(out, start, "value", json::to_string(value, Escape::Html));
     }
     if node.dir {
         field(out, start, "dir", true);
     }
     if node.expires_ms != 0 {
         let at = Timestamp::from_millisecond(node.expires_ms).unwrap_or(Timestamp::MAX);
-        field(out, start, "expiration", Json::text(at.to_string()));
+        field(out, start, "expiration", format_args!("\"{at}\""));
         let left = seconds_left(node.expires_ms, now_ms);
         if left != 0 {
             field(out, start, "ttl", left);

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-use kv_api::json::Json;
+use kv_api::json;
+use kv_api::json::Escape;
 
 /// The `errorCode` of a v2 error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,7 +89,8 @@ impl fmt::Display for Refusal {
         let (code, message) = (self.code as u16, self.code.message());
         write!(f, r#"{{"errorCode":{code},"message":"{message}""#)?;
         if !self.cause.is_empty() {
-            write!(f, r#","cause":{}"#, Json::text(&self.cause))?;
+            let cause = json::to_string(&self.cause, Escape::Html);
+            write!(f, r#","cause":{cause}"#)?;
         }
         write!(f, r#","index":{}}}"#, self.index)
     }

@@ -8,16 +8,18 @@ use clap::Args;
 use super::Globals;
 use super::database;
 use super::database::Database;
-use kv_api::json::Json;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
 use kv_cli::parse::Line;
 use kv_cli::progress;
+use kv_ctl::render::JsonStyle;
 use kv_ctl::render::Page;
 use kv_ctl::render::Render;
 use kv_state::mvcc::HashKv;
+use serde_json::Value;
+use serde_json::json;
 
 /// Print the hash of all keys and revisions in a database file
 #[derive(Debug, Args)]
@@ -72,12 +74,12 @@ impl Render for Output {
         page.line(cells(&self.0).join(", "));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::object([
-            ("hash", Json::Uint(self.0.hash.into())),
-            ("hashRevision", Json::Int(self.0.hash_revision)),
-            ("compactRevision", Json::Int(self.0.compact_revision)),
-        ])
+    fn json(&self, _: JsonStyle) -> Value {
+        json!({
+            "hash": self.0.hash,
+            "hashRevision": self.0.hash_revision,
+            "compactRevision": self.0.compact_revision,
+        })
     }
 
     fn fields(&self, page: &mut Page) {

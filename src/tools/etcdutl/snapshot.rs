@@ -11,12 +11,12 @@ use tracing::info;
 use super::Globals;
 use super::database;
 use super::database::Database;
-use kv_api::json::Json;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::progress;
+use kv_ctl::render::JsonStyle;
 use kv_ctl::render::Page;
 use kv_ctl::render::Render;
 use kv_net::Url;
@@ -25,6 +25,8 @@ use kv_raft::InitialCluster;
 use kv_state::machine::snapshot::ReadError;
 use kv_state::machine::snapshot::Status;
 use kv_storage::engine::Kind;
+use serde_json::Value;
+use serde_json::json;
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]
@@ -96,14 +98,14 @@ impl Render for Output {
         page.line(cells(&self.0).join(", "));
     }
 
-    fn json(&self, _: bool) -> Json {
-        Json::object([
-            ("hash", Json::Uint(self.0.hash.into())),
-            ("revision", Json::Int(self.0.revision)),
-            ("totalKey", Json::Int(self.0.total_keys)),
-            ("totalSize", Json::Uint(self.0.size)),
-            ("version", Json::text(&self.0.version)),
-        ])
+    fn json(&self, _: JsonStyle) -> Value {
+        json!({
+            "hash": self.0.hash,
+            "revision": self.0.revision,
+            "totalKey": self.0.total_keys,
+            "totalSize": self.0.size,
+            "version": self.0.version,
+        })
     }
 
     fn fields(&self, page: &mut Page) {

@@ -13,12 +13,12 @@ use self::history::Retention;
 use crate::commands::keys::next_page;
 use crate::context::Context;
 use crate::long_call::size;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::StatusResponse;
-use kv_api::json::Json;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
@@ -33,6 +33,8 @@ use kv_cli::voice::Voice;
 use kv_client::Client;
 use kv_client::history::Keys;
 use kv_client::history::bounds;
+use serde_json::Value;
+use serde_json::json;
 
 /// Number of keys that `du` reads per range request.
 const PAGE: i64 = 500;
@@ -338,23 +340,19 @@ impl Render for Report {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
-        let old = |number| {
-            self.old_bytes
-                .as_ref()
-                .map_or(Json::Null, |_| Json::Uint(number))
-        };
+    fn json(&self, _: JsonStyle) -> Value {
+        let old = |number: u64| self.old_bytes.is_ok().then_some(number);
         let row = |(name, sum): &(String, Sum)| {
-            Json::object([
-                ("prefix", Json::text(name)),
-                ("bytes", Json::Uint(sum.bytes)),
-                ("keys", Json::Uint(sum.keys)),
-                ("writes", Json::Uint(sum.writes)),
-                ("old_bytes", old(sum.old_bytes)),
-                ("old_versions", old(sum.old_versions)),
-            ])
+            json!({
+                "prefix": name,
+                "bytes": sum.bytes,
+                "keys": sum.keys,
+                "writes": sum.writes,
+                "old_bytes": old(sum.old_bytes),
+                "old_versions": old(sum.old_versions),
+            })
         };
-        Json::List(self.rows.iter().map(row).collect())
+        self.rows.iter().map(row).collect()
     }
 }
 

@@ -11,11 +11,11 @@ use super::print_record;
 use crate::commands::keys::next_page;
 use crate::context::Context;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_api::json::Json;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_client::history;
 use kv_client::history::Keys;
+use serde_json::json;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 5000;
@@ -55,12 +55,13 @@ impl Blame {
                         text,
                     });
                 } else {
-                    let json = Json::object([
-                        ("key", Json::bytes(key)),
-                        ("revision", Json::Int(revision)),
-                        ("origin", origin_json(origin)),
-                    ]);
-                    print_record(context, json)?;
+                    print_record(context, &|style| {
+                        json!({
+                            "key": style.bytes(key),
+                            "revision": revision,
+                            "origin": origin_json(origin),
+                        })
+                    })?;
                 }
             }
             output.rows("KEY", &rows)?;

@@ -8,11 +8,11 @@ use similar::Algorithm;
 use similar::ChangeTag;
 
 use crate::decode;
-use kv_api::json::Json;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_cli::terminal::Colour;
 use kv_cli::terminal::Terminal;
+use serde_json::Value;
 
 /// Number of unchanged lines that are shown before and after a change.
 const CONTEXT_LINES: usize = 2;
@@ -112,7 +112,7 @@ fn decoded(value: &[u8]) -> Option<String> {
     let mut buffer = vec![0; MAX_DECODED_BYTES];
     let mut text = io::Cursor::new(&mut buffer[..]);
     match decode::decode(value)? {
-        Json::Text(text) => return Some(text),
+        Value::String(text) => return Some(text),
         json if decode::is_object(value) => serde_yaml_ng::to_writer(&mut text, &json).ok()?,
         json => serde_json::to_writer_pretty(&mut text, &json).ok()?,
     }

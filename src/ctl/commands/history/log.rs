@@ -11,7 +11,7 @@ use super::origin_json;
 use super::point;
 use super::print_record;
 use crate::context::Context;
-use kv_api::json::Json;
+use crate::render::JsonStyle;
 use kv_base::text::go;
 use kv_base::text::human_size;
 use kv_cli::failure::Failure;
@@ -25,6 +25,8 @@ use kv_client::history::Filter;
 use kv_client::history::Keys;
 use kv_client::history::Point;
 use kv_client::history::Revision;
+use serde_json::Value;
+use serde_json::json;
 
 /// Number of revisions that are fetched at a time before they are printed.
 const PAGE: usize = 1000;
@@ -191,7 +193,7 @@ fn print(
     if !output.is_text {
         return revisions
             .iter()
-            .try_for_each(|it| print_record(context, json(it)));
+            .try_for_each(|revision| print_record(context, &|style| json(revision, style)));
     }
     let mut rows = Vec::new();
     for revision in revisions {
@@ -227,20 +229,11 @@ fn lines(revision: &Revision, output: &Output) -> Vec<String> {
     revision.changes.iter().map(line).collect()
 }
 
-fn json(revision: &Revision) -> Json {
-    let change = |change: &Change| {
-        Json::object([
-            ("type", Json::text(change.action.name())),
-            ("key", Json::bytes(&change.key)),
-            ("size", Json::Uint(change.size as u64)),
-        ])
-    };
-    Json::object([
-        ("revision", Json::Int(revision.revision)),
-        (
-            "changes",
-            Json::List(revision.changes.iter().map(change).collect()),
-        ),
-        ("origin", origin_json(revision.origin.as_ref())),
-    ])
+fn json(revision: &Revision, style: JsonStyle) -> Value {
+    let change = |change: &Change| json!({ "type": change.action.name(), "key": style.bytes(&change.key), "size": change.size });
+    json!({
+        "revision": revision.revision,
+        "changes": Value::from_iter(revision.changes.iter().map(change)),
+        "origin": origin_json(revision.origin.as_ref()),
+    })
 }

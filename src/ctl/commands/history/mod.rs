@@ -18,9 +18,9 @@ pub use undo::print_undo_hint;
 pub use versions::History;
 
 use crate::context::Context;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
-use kv_api::json::Json;
 use kv_api::kvpb::origin::Kind;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
@@ -31,6 +31,8 @@ use kv_client::Client;
 use kv_client::history;
 use kv_client::history::Origin;
 use kv_client::history::Point;
+use serde_json::Value;
+use serde_json::json;
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;
@@ -62,7 +64,7 @@ struct Row<'a> {
 impl Output {
     async fn open(context: &mut Context, client: &Client) -> Result<Output, Failure> {
         // Reject an unsupported format before anything is changed.
-        context.render(&Record(Json::Null))?;
+        context.render(&Record(&|_| Value::Null))?;
         Ok(Output {
             terminal: context.terminal(),
             now: history::now(),
@@ -161,41 +163,37 @@ fn timestamp(origin: &Origin) -> Option<Timestamp> {
     time.filter(|_| origin.wall_time_ms != 0)
 }
 
-fn origin_json(origin: Option<&Origin>) -> Json {
+fn origin_json(origin: Option<&Origin>) -> Value {
     let Some(origin) = origin else {
-        return Json::Null;
+        return Value::Null;
     };
-    let time = timestamp(origin).map(|time| Json::text(time.to_string()));
-    Json::object([
-        ("time", time.unwrap_or(Json::Null)),
-        ("user", Json::text(&origin.user)),
-        ("certificate", Json::text(&origin.certificate)),
-        ("address", Json::text(&origin.address)),
-        (
-            "request",
-            Json::text(origin.kind().as_str_name().to_lowercase()),
-        ),
-        ("lease", Json::Int(origin.lease)),
-    ])
+    json!({
+        "time": timestamp(origin).map(|time| time.to_string()),
+        "user": origin.user,
+        "certificate": origin.certificate,
+        "address": origin.address,
+        "request": origin.kind().as_str_name().to_lowercase(),
+        "lease": origin.lease,
+    })
 }
 
 /// One record of `--write-out` JSON or YAML output. The commands print their plain text output without this type.
-struct Record(Json);
+struct Record<'a>(&'a dyn Fn(JsonStyle) -> Value);
 
-impl Render for Record {
+impl Render for Record<'_> {
     fn formats(&self) -> &'static [Format] {
         &[Format::Simple, Format::Json]
     }
 
     fn simple(&self, _: &mut Page) {}
 
-    fn json(&self, _: bool) -> Json {
-        self.0.clone()
+    fn json(&self, style: JsonStyle) -> Value {
+        (self.0)(style)
     }
 }
 
 /// Prints one of several records. In YAML, each record is a document.
-fn print_record(context: &mut Context, json: Json) -> Result<(), Failure> {
+fn print_record(context: &mut Context, json: &dyn Fn(JsonStyle) -> Value) -> Result<(), Failure> {
     if context.format()? == Format::Yaml {
         context.line("---")?;
     }

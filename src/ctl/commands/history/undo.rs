@@ -13,7 +13,7 @@ use crate::commands::get::check_range_flags;
 use crate::commands::get::key_range;
 use crate::context::Context;
 use crate::input;
-use kv_api::json::Json;
+use crate::render::JsonStyle;
 use kv_base::text::quote_bytes_for_shell;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
@@ -27,6 +27,8 @@ use kv_client::history::Plan;
 use kv_client::history::Point;
 use kv_client::history::Step;
 use kv_client::history::Target;
+use serde_json::Value;
+use serde_json::json;
 
 /// Memory limit for the keys and old values of an undo. It is half of a cluster's default storage quota.
 const MAX_PLAN_BYTES: usize = 1 << 30;
@@ -161,7 +163,7 @@ impl Undo {
             false => None,
         };
         if !output.is_text {
-            context.print(&Record(json(plan, revision)))?;
+            context.print(&Record(&|style| json(plan, revision, style)))?;
         } else if let Some(revision) = revision {
             let changed = counted(plan.steps.len(), "key");
             context.line(format!(
@@ -330,23 +332,14 @@ async fn apply(
     })
 }
 
-fn json(plan: &Plan, revision: Option<i64>) -> Json {
-    let step = |step: &Step| {
-        Json::object([
-            ("type", Json::text(step.effect.name())),
-            ("key", Json::bytes(&step.key)),
-            ("reason", Json::text(step.reason())),
-        ])
-    };
-    Json::object([
-        ("to", Json::Int(plan.to)),
-        ("changes", Json::List(plan.steps.iter().map(step).collect())),
-        (
-            "skipped",
-            Json::List(plan.skipped.iter().map(step).collect()),
-        ),
-        ("revision", revision.map_or(Json::Null, Json::Int)),
-    ])
+fn json(plan: &Plan, revision: Option<i64>, style: JsonStyle) -> Value {
+    let step = |step: &Step| json!({ "type": step.effect.name(), "key": style.bytes(&step.key), "reason": step.reason() });
+    json!({
+        "to": plan.to,
+        "changes": Value::from_iter(plan.steps.iter().map(step)),
+        "skipped": Value::from_iter(plan.skipped.iter().map(step)),
+        "revision": revision,
+    })
 }
 
 /// At a terminal, prints the command that undoes a deletion of several keys.

@@ -10,7 +10,7 @@ use super::limit;
 use super::origin_json;
 use super::print_record;
 use crate::context::Context;
-use kv_api::json::Json;
+use crate::render::JsonStyle;
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::go;
 use kv_base::text::human_size;
@@ -21,6 +21,8 @@ use kv_cli::terminal::Terminal;
 use kv_client::history;
 use kv_client::history::Action;
 use kv_client::history::Version;
+use serde_json::Value;
+use serde_json::json;
 
 /// Number of versions that are fetched at a time before they are printed.
 const PAGE: usize = 100;
@@ -54,7 +56,7 @@ impl History {
                 let separator = if until == 0 { "" } else { "\n" };
                 (until, left) = (version.revision - 1, left - 1);
                 if !output.is_text {
-                    print_record(context, json(version))?;
+                    print_record(context, &|style| json(version, style))?;
                     continue;
                 }
                 let is_known = until >= page.bounds.oldest;
@@ -109,15 +111,14 @@ fn text(version: &Version, before: Option<KeyValue>, output: &Output) -> String 
     )
 }
 
-fn json(version: &Version) -> Json {
+fn json(version: &Version, style: JsonStyle) -> Value {
     let kv = version.kv.as_ref();
-    let field = |of: fn(&KeyValue) -> Json| kv.map_or(Json::Null, of);
-    Json::object([
-        ("revision", Json::Int(version.revision)),
-        ("type", Json::text(Action::of(kv).name())),
-        ("size", field(|kv| Json::Uint(kv.value.len() as u64))),
-        ("value", field(|kv| Json::bytes(&kv.value))),
-        ("lease", field(|kv| Json::Int(kv.lease))),
-        ("origin", origin_json(version.origin.as_ref())),
-    ])
+    json!({
+        "revision": version.revision,
+        "type": Action::of(kv).name(),
+        "size": kv.map(|kv| kv.value.len()),
+        "value": kv.map(|kv| style.bytes(&kv.value)),
+        "lease": kv.map(|kv| kv.lease),
+        "origin": origin_json(version.origin.as_ref()),
+    })
 }

@@ -10,18 +10,19 @@ use crate::child::exit_text;
 use crate::child::not_started;
 use crate::context::Context;
 use crate::render;
+use crate::render::JsonStyle;
 use crate::render::Page;
 use crate::render::Render;
 use crate::render::RenderOptions;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
-use kv_api::json::Json;
 use kv_api::mvccpb::Event;
-use kv_api::mvccpb::event::EventType;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use serde_json::Value;
+use serde_json::json;
 
 /// Prints watch responses in the `--write-out` format.
 #[derive(Clone)]
@@ -147,17 +148,16 @@ impl Render for Shown {
         }
     }
 
-    fn json(&self, _: bool) -> Json {
+    fn json(&self, style: JsonStyle) -> Value {
         let header = self.response.header.unwrap_or_default();
-        let events = self.response.events.iter().map(event_json);
-        Json::object([
-            ("Header", Json::message("ResponseHeader", &header)),
-            ("Events", Json::list_or_null(events.collect())),
-            ("CompactRevision", Json::Int(self.response.compact_revision)),
-            ("Canceled", Json::Bool(self.canceled)),
-            ("Created", Json::Bool(false)),
-            ("CancelReason", Json::text(&self.response.cancel_reason)),
-        ])
+        json!({
+            "Header": style.message("ResponseHeader", &header),
+            "Events": style.message("WatchResponse", &self.response)["events"],
+            "CompactRevision": self.response.compact_revision,
+            "Canceled": self.canceled,
+            "Created": false,
+            "CancelReason": self.response.cancel_reason,
+        })
     }
 
     fn protobuf(&self) -> Vec<u8> {
@@ -169,17 +169,4 @@ impl Render for Shown {
         };
         response.encode_to_vec()
     }
-}
-
-fn event_json(event: &Event) -> Json {
-    let mut fields = Vec::new();
-    if event.r#type() != EventType::Put {
-        fields.push(("type".to_string(), Json::Int(event.r#type.into())));
-    }
-    for (name, kv) in [("kv", &event.kv), ("prev_kv", &event.prev_kv)] {
-        if let Some(kv) = kv {
-            fields.push((name.to_string(), Json::of("mvccpb.KeyValue", kv)));
-        }
-    }
-    Json::Object(fields)
 }

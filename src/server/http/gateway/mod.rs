@@ -224,8 +224,7 @@ fn shown(status: &Status, escape: Escape) -> String {
     let mut text = format!("{{\"code\":{}", status.code() as i32);
     if !status.message().is_empty() {
         text.push_str(",\"message\":");
-        // Ignore the result: writing to a `String` cannot fail.
-        let _ = json::write_text(status.message(), escape, &mut text);
+        text.push_str(&json::to_string(status.message(), escape));
     }
     text.push('}');
     text

@@ -6,7 +6,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use serde::Serialize;
 use serde_json::Value;
 use serde_json::json;
 
@@ -110,40 +109,28 @@ fn number(value: f64, precise: bool) -> String {
     }
 }
 
-/// The perfdash file format, with the fields in the same order as in etcd's tool.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Page {
-    version: &'static str,
-    data_items: [Value; 1],
-}
-
-impl Page {
-    fn of(part: &Part) -> Page {
-        let millis = |percent| {
-            let nanos = part.report.percentile(percent).unwrap_or_default();
-            let millis = (nanos as f64 / 100.0).round() / 10_000.0;
-            // Write whole numbers without `.0`, as Go does.
-            match millis.fract() == 0.0 {
-                true => json!(millis as u64),
-                false => json!(millis),
-            }
-        };
-        let item = json!({
-            "data": {"Perc50": millis(50.0), "Perc90": millis(90.0), "Perc99": millis(99.0)},
-            "labels": {"Operation": part.name.to_uppercase()},
-            "unit": "ms",
-        });
-        Page {
-            version: "v1",
-            data_items: [item],
+/// Returns the perfdash file, with the fields in the same order as in etcd's tool.
+fn perfdash(part: &Part) -> Value {
+    let millis = |percent| {
+        let nanos = part.report.percentile(percent).unwrap_or_default();
+        let millis = (nanos as f64 / 100.0).round() / 10_000.0;
+        // Write whole numbers without `.0`, as Go does.
+        match millis.fract() == 0.0 {
+            true => json!(millis as u64),
+            false => json!(millis),
         }
-    }
+    };
+    let item = json!({
+        "data": {"Perc50": millis(50.0), "Perc90": millis(90.0), "Perc99": millis(99.0)},
+        "labels": {"Operation": part.name.to_uppercase()},
+        "unit": "ms",
+    });
+    json!({ "version": "v1", "dataItems": [item] })
 }
 
 /// Writes the file for `--report-perfdash`, and returns the message with its path.
 pub fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
-    let page = serde_json::to_string_pretty(&Page::of(part)).map_err(Failure::error)?;
+    let page = serde_json::to_string_pretty(&perfdash(part)).map_err(Failure::error)?;
     let dir = env::var("ARTIFACTS").ok().filter(|dir| !dir.is_empty());
     let dir = dir.unwrap_or_else(|| "_artifacts".into());
     let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -194,7 +181,7 @@ mod tests {
 
     #[test]
     fn perfdash_gets_its_fields_in_order() {
-        let page = Page::of(&Part::new("put", report([], &[])));
+        let page = perfdash(&Part::new("put", report([], &[])));
         let item = r#"{"data":{"Perc50":0,"Perc90":0,"Perc99":0},"labels":{"Operation":"PUT"},"unit":"ms"}"#;
         let wanted = format!(r#"{{"version":"v1","dataItems":[{item}]}}"#);
         assert_eq!(serde_json::to_string(&page).expect("JSON"), wanted);

@@ -41,6 +41,7 @@ pub fn line(part: &Part, members: &[Member]) -> Value {
     if !members.is_empty() {
         line["members"] = members.into();
     }
+    line.sort_all_objects();
     line
 }
 
