@@ -343,6 +343,4 @@ impl Drop for Wal {
 }
 
 #[cfg(test)]
-mod campaign;
-#[cfg(test)]
 mod tests;

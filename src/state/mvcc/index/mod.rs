@@ -14,8 +14,6 @@ mod bytes;
 mod entry;
 mod leaf;
 mod log;
-#[cfg(test)]
-mod model;
 mod node;
 mod separators;
 mod stamp;

@@ -1,5 +1,7 @@
 //! Compares the tree with the model, and measures its cost by counting nodes and bytes.
 
+mod model;
+
 use std::ops::ControlFlow;
 use std::time::Instant;
 
@@ -12,7 +14,6 @@ use super::Index;
 use super::Version;
 use super::excess_bytes;
 use super::key_bytes;
-use super::model;
 use super::node::REPLAY_LIMIT;
 use super::node::Span;
 use super::node::touched;

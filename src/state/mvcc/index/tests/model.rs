@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::ops::ControlFlow;
 
-use super::Freed;
-use super::Handle;
-use super::Version;
-use super::Visit;
 use crate::mvcc::Revision;
+use crate::mvcc::index::Freed;
+use crate::mvcc::index::Handle;
+use crate::mvcc::index::Version;
+use crate::mvcc::index::Visit;
 use kv_api::KeyRange;
 
 #[derive(Default)]

@@ -12,10 +12,10 @@ use std::path::PathBuf;
 
 use fastrand::Rng;
 
-use super::record::SECTOR;
-use super::*;
 use crate::testing::sim_disk::Failure;
 use crate::testing::sim_disk::SimDisk;
+use crate::wal::record::SECTOR;
+use crate::wal::*;
 
 fn dir() -> &'static Path {
     Path::new("/data/wal")
