@@ -378,14 +378,7 @@ fn pair(key: &[u8], value: impl AsRef<[u8]>) -> (Vec<u8>, Vec<u8>) {
 }
 
 fn member_json(member: &Member) -> Value {
-    let mut value = json!(messages::Member {
-        id: member.id,
-        peer_urls: Some(member.peer_ur_ls.clone()),
-        is_learner: member.is_learner,
-        name: member.name.clone(),
-        client_urls: member.client_ur_ls.clone(),
-        is_promote: false,
-    });
+    let mut value = json!(messages::Member::from(member));
     value.sort_all_objects();
     value
 }

@@ -1,5 +1,6 @@
 //! The messages in etcd's files that are not part of its API. A missing field is read as zero.
 
+use kv_api::etcdserverpb;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -139,6 +140,19 @@ pub struct Member {
     /// True if the change promotes a learner. Only used in a [`ConfChange`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_promote: bool,
+}
+
+impl From<&etcdserverpb::Member> for Member {
+    fn from(member: &etcdserverpb::Member) -> Member {
+        Member {
+            id: member.id,
+            peer_urls: Some(member.peer_ur_ls.clone()),
+            is_learner: member.is_learner,
+            name: member.name.clone(),
+            client_urls: member.client_ur_ls.clone(),
+            is_promote: false,
+        }
+    }
 }
 
 /// The state of a downgrade, stored under [`super::key::DOWNGRADE`].

@@ -44,6 +44,7 @@ use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::Renewal;
 use kv_api::kvpb::member_change::Change;
 use kv_base::Fault;
+use kv_etcd_files::messages;
 use kv_net::Remote;
 use kv_net::RequestBody;
 use kv_net::Url;
@@ -131,23 +132,8 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
 /// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
     let list = member.node.query_local(|it| it.member_list());
-    let rows: Vec<String> = list
-        .iter()
-        .map(|row| {
-            let mut text = format!(r#"{{"id":{},"peerURLs":{}"#, row.id, json!(row.peer_ur_ls));
-            if row.is_learner {
-                text += r#","isLearner":true"#;
-            }
-            if !row.name.is_empty() {
-                text += &format!(r#","name":{}"#, json!(row.name));
-            }
-            if !row.client_ur_ls.is_empty() {
-                text += &format!(r#","clientURLs":{}"#, json!(row.client_ur_ls));
-            }
-            text + "}"
-        })
-        .collect();
-    let text = format!("[{}]\n", rows.join(","));
+    let rows = Vec::from_iter(list.iter().map(messages::Member::from));
+    let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
     let removed = Vec::from_iter(member.node.cluster().removed().map(|id| format!("{id:x}")));
     let removed = HeaderValue::try_from(removed.join(",")).expect("hex digits and commas");
