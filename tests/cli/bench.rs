@@ -496,7 +496,7 @@ async fn mixed_load_measures_each_request_type_and_deletes_its_keys() {
         measured["put"]["requests"],
         measured["put-to-watch"]["requests"]
     );
-    let client = crate::proxy::connect(&server.client_url()).await;
+    let client = crate::harness::client::connect(&server.client_url()).await;
     let all = RangeRequest {
         key: vec![0],
         range_end: vec![0],

@@ -21,7 +21,6 @@ use kv_cli::parse;
 use kv_cli::voice::OWN;
 use kv_client::history::Keys;
 use kv_client::history::revision_at;
-use kv_client::prefix_end;
 use serde_json::Value;
 
 /// Gets the key or a range of keys

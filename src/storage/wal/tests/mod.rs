@@ -1,7 +1,7 @@
 //! Tests of the log's public interface, on real and simulated disks.
 
-mod sim_disk;
 mod campaign;
+mod sim_disk;
 
 use std::fs;
 use std::path::PathBuf;
