@@ -94,7 +94,7 @@ pub fn definitions(name: &str) -> Command {
                     .override_usage("man [kv|etcd|etcdctl|etcdutl|benchmark]"),
             ];
             let client =
-                kv_ctl::program(Voice::Own).mut_subcommand("completion", |it| it.hide(true));
+                kv_ctl::program(Voice::Own).mut_subcommand("completion", |command| command.hide(true));
             client.subcommands(programs).subcommands(questions)
         }
     }

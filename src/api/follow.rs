@@ -40,7 +40,7 @@ const USER_LISTS: &[Nested] = &[Nested(2, &[Nested(1, &[])]), Nested(3, &[])];
 fn take_items(mut message: &[u8], nested: &[Nested], mut left: usize) -> Option<usize> {
     while let Some((tag, field)) = next_bytes(&mut message) {
         left = left.checked_sub(1)?;
-        if let Some(inner) = nested.iter().find(|it| it.0 == tag) {
+        if let Some(inner) = nested.iter().find(|list| list.0 == tag) {
             left = take_items(field, inner.1, left)?;
         }
     }

@@ -209,8 +209,8 @@ impl Nesting for TxnRequest {
     }
 
     fn tagged(&self) -> impl Iterator<Item = (u32, &RequestOp)> {
-        let success = self.success.iter().map(|it| (2, it));
-        success.chain(self.failure.iter().map(|it| (3, it)))
+        let success = self.success.iter().map(|op| (2, op));
+        success.chain(self.failure.iter().map(|op| (3, op)))
     }
 
     fn nested(operation: &RequestOp) -> Option<&TxnRequest> {
@@ -261,7 +261,7 @@ impl Nesting for TxnResponse {
     }
 
     fn tagged(&self) -> impl Iterator<Item = (u32, &ResponseOp)> {
-        self.responses.iter().map(|it| (3, it))
+        self.responses.iter().map(|op| (3, op))
     }
 
     fn nested(operation: &ResponseOp) -> Option<&TxnResponse> {

@@ -329,7 +329,7 @@ mod tests {
         let causes = TLS.iter().map(|row| row.words);
         for words in causes.chain(TABLE.iter().map(|Row(words, _)| *words)) {
             let text = crate::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
-            assert!(text.lines().all(|it| it.chars().count() <= 80), "{text}");
+            assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
         }
     }
 }

@@ -9,7 +9,7 @@ pub fn of(command: &str) -> Vec<&'static str> {
     let name = command.trim_start_matches("kv ");
     let name = name.trim_start_matches("ctl ");
     let lines = |is_wanted: &dyn Fn(&str) -> bool| {
-        let sections = EXAMPLES.split("\n[").filter_map(|it| it.split_once("]\n"));
+        let sections = EXAMPLES.split("\n[").filter_map(|section| section.split_once("]\n"));
         let wanted = sections.filter(|(section, _)| is_wanted(section));
         Vec::from_iter(wanted.flat_map(|(_, text)| text.lines()))
     };
@@ -40,6 +40,6 @@ pub fn hint(command: &str) -> String {
     let short = command.replacen("kv ctl ", "kv ", 1);
     let first = of(command)
         .into_iter()
-        .find(|it| it.contains(&short) && !it.starts_with('#'));
+        .find(|line| line.contains(&short) && !line.starts_with('#'));
     first.map_or(String::new(), |line| format!("\n  For example:  {line}\n"))
 }

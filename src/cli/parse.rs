@@ -121,7 +121,7 @@ impl Kind {
             ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
             ArgAction::Append => Kind::List,
             // A size can have a unit, which its own parser reads.
-            _ if flag.get_value_names().is_some_and(|it| it == ["size"]) => Kind::Text,
+            _ if flag.get_value_names().is_some_and(|names| names == ["size"]) => Kind::Text,
             _ if value == TypeId::of::<bool>() => Kind::Bool,
             _ if value == TypeId::of::<i64>() => Kind::Int,
             _ if value == TypeId::of::<u64>() => Kind::Uint,

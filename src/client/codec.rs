@@ -37,7 +37,7 @@ impl<R> Stream for Responses<R> {
                 .failover
                 .as_mut()
                 .poll(cx)
-                .map(|it| Some(Err(it.into()))),
+                .map(|status| Some(Err(status.into()))),
             ready => ready.map_err(Error::from),
         }
     }

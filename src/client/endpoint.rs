@@ -92,7 +92,7 @@ impl Endpoint {
 
     /// Returns the certificate that the server presents, if it uses TLS.
     pub async fn certificate(&self, timeout: Duration) -> Option<Summary> {
-        let target = Some(&self.target).filter(|it| it.is_secure)?;
+        let target = Some(&self.target).filter(|target| target.is_secure)?;
         let inspected = tokio::time::timeout(timeout, self.dialer.inspect(target));
         inspected.await.ok()?.ok()
     }

@@ -138,19 +138,19 @@ impl Ranking {
 
 /// Computes the ranks of all servers from one round of probes.
 pub(super) fn compare(found: &[Probe]) -> Vec<Ranks> {
-    let best = found.iter().map(|it| it.health).min();
-    let healthiest = move || found.iter().filter(move |it| Some(it.health) == best);
-    let nearest = healthiest().map(|it| it.latency_micros).min().unwrap_or(0);
+    let best = found.iter().map(|probe| probe.health).min();
+    let healthiest = move || found.iter().filter(move |probe| Some(probe.health) == best);
+    let nearest = healthiest().map(|probe| probe.latency_micros).min().unwrap_or(0);
     // A partitioned leader may not know yet that it was deposed, so the highest term wins.
-    let term = healthiest().filter_map(|it| it.leader_term).max();
-    let ranks = |it: &Probe| {
-        let is_far = it.latency_micros > 2 * nearest + LATENCY_MARGIN_MICROS;
+    let term = healthiest().filter_map(|probe| probe.leader_term).max();
+    let ranks = |probe: &Probe| {
+        let is_far = probe.latency_micros > 2 * nearest + LATENCY_MARGIN_MICROS;
         let is_leader =
-            it.leader_term.is_some() && it.leader_term == term && Some(it.health) == best;
+            probe.leader_term.is_some() && probe.leader_term == term && Some(probe.health) == best;
         Ranks {
-            for_reads: 2 * it.health as u8 + u8::from(is_far),
-            for_writes: if is_leader { 0 } else { 1 + it.health as u8 },
-            should_fail_over: it.health >= Health::Leaderless && best < Some(Health::Leaderless),
+            for_reads: 2 * probe.health as u8 + u8::from(is_far),
+            for_writes: if is_leader { 0 } else { 1 + probe.health as u8 },
+            should_fail_over: probe.health >= Health::Leaderless && best < Some(Health::Leaderless),
         }
     };
     found.iter().map(ranks).collect()

@@ -36,7 +36,7 @@ impl Config {
             None
         } else if self.uses_tls() && !single.uses_tls() {
             Some("it has no TLS, unlike the first endpoint")
-        } else if may_be_local && !named.any(|it| Address::read(it).1 == address) {
+        } else if may_be_local && !named.any(|url| Address::read(url).1 == address) {
             Some("any local user could listen there, and --endpoints does not name it")
         } else {
             None
@@ -51,7 +51,7 @@ impl Config {
 
     /// Returns true if the client uses TLS. As in etcd, the first endpoint decides this for all endpoints.
     pub(super) fn uses_tls(&self) -> bool {
-        let scheme = self.endpoints.first().and_then(|it| Address::read(it).0);
+        let scheme = self.endpoints.first().and_then(|first| Address::read(first).0);
         scheme.and_then(Scheme::requires_tls).unwrap_or(self.tls)
     }
 
@@ -68,7 +68,7 @@ impl Config {
         let is_alias = |named: &&String| {
             default_port(endpoint).is_some_and(|port| default_port(named) == Some(port))
         };
-        let is_named = self.endpoints.iter().any(|it| it == endpoint);
+        let is_named = self.endpoints.iter().any(|named| named == endpoint);
         let alias = self.endpoints.iter().find(is_alias);
         let alias = alias.filter(|_| !is_named && self.has_credentials());
         Config {
@@ -95,7 +95,7 @@ fn is_local(address: &Address) -> bool {
     let host = host.split('%').next().unwrap_or_default();
     // The resolver also accepts IPv4 addresses such as `127.1` and `0x7f000001`.
     let is_number =
-        |part: &str| part.starts_with("0x") || part.bytes().all(|it| it.is_ascii_digit());
+        |part: &str| part.starts_with("0x") || part.bytes().all(|byte| byte.is_ascii_digit());
     match (address, host.parse().map(|ip: IpAddr| ip.to_canonical())) {
         (Address::Unix(_), _) => true,
         (_, Ok(ip)) => ip.is_loopback() || ip.is_unspecified(),

@@ -31,7 +31,7 @@ struct Candidate {
 /// not corrupt and has all acknowledged writes. Fails if no voting member responds, or if the cluster IDs differ.
 pub async fn choose(context: &mut Context) -> Result<String, Failure> {
     let config = context.endpoints_config().await?;
-    let probes = config.endpoints.iter().map(|it| probe(it, &config));
+    let probes = config.endpoints.iter().map(|endpoint| probe(endpoint, &config));
     let (mut candidates, mut errors) = (Vec::new(), String::new());
     for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
         match probed {
@@ -40,7 +40,7 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
         }
     }
     let failure = |message: String| Failure::new(Exit::Interrupted, message);
-    let headers = candidates.iter().filter_map(|it| it.status.header);
+    let headers = candidates.iter().filter_map(|candidate| candidate.status.header);
     if BTreeSet::from_iter(headers.map(|header| header.cluster_id)).len() > 1 {
         return Err(failure(
             "the endpoints belong to different clusters; pass those of one cluster in --endpoints"
@@ -99,7 +99,7 @@ async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> 
 /// Returns the best member to read a snapshot from. Correct and complete data matters most, then being a follower.
 /// Learners are excluded, because they reject snapshot requests.
 fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
-    let voters = candidates.into_iter().filter(|it| !it.status.is_learner);
+    let voters = candidates.into_iter().filter(|candidate| !candidate.status.is_learner);
     voters.max_by_key(
         |Candidate {
              status, is_current, ..
@@ -163,7 +163,7 @@ mod tests {
         ];
         for (states, wanted) in cases {
             let members = (1..).zip(states).map(|(id, state)| member(id, state));
-            let chosen = best(members.collect()).map(|it| it.endpoint);
+            let chosen = best(members.collect()).map(|candidate| candidate.endpoint);
             assert_eq!(chosen.as_deref(), wanted, "{states:?}");
         }
     }

@@ -99,7 +99,7 @@ async fn fetch(
             // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
             // by name.
             if voice == Voice::Own && !typed.is_empty() {
-                found.extend(members.iter().map(|it| Candidate::new(&it.name, "")));
+                found.extend(members.iter().map(|member| Candidate::new(&member.name, "")));
             }
         }
         "--endpoints" => {

@@ -209,8 +209,8 @@ impl Context {
     /// If all configured endpoints are on this machine, allows sending the credentials to `urls`, so that `--cluster`
     /// works as in etcdctl.
     pub fn trust_if_local(&mut self, urls: &[String]) {
-        let config = self.settings.as_mut().map(|it| &mut it.config);
-        if let Some(config) = config.filter(|it| it.is_local()) {
+        let config = self.settings.as_mut().map(|settings| &mut settings.config);
+        if let Some(config) = config.filter(|config| config.is_local()) {
             config.trusted_urls = urls.to_vec();
         }
     }

@@ -216,7 +216,7 @@ mod tests {
     fn the_help_names_every_command() {
         let root = program(Voice::Own);
         let help = kv_cli::help::help(&[&root]);
-        for command in root.get_subcommands().filter(|it| !it.is_hide_set()) {
+        for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
             let line = format!("\n  {} ", command.get_name());
             assert!(help.contains(&line), "{line}");
         }

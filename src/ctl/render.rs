@@ -125,7 +125,7 @@ pub fn render(
         Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
         Format::Wide => {
             let width = usize::MAX;
-            let unlimited = options.terminal.map(|it| Terminal { width, ..it });
+            let unlimited = options.terminal.map(|terminal| Terminal { width, ..terminal });
             page.line(table::draw(&reply.table(), unlimited));
         }
         Format::Protobuf => page.text = reply.protobuf(),

@@ -57,7 +57,7 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
         lacks_stored_keys: !is_running,
         used_leases: BTreeSet::new(),
         has_written: false,
-        was_corrupt: (directory.known_alarms.iter()).any(|it| it.1 == AlarmType::Corrupt),
+        was_corrupt: (directory.known_alarms.iter()).any(|alarm| alarm.1 == AlarmType::Corrupt),
     };
     directory.convert_log(&mut |position, entry| {
         let is_early = entry.membership.is_some() && position.term > committed_term;
@@ -113,7 +113,7 @@ impl Trial<'_> {
         }
         if !command::changes_data(command) {
             self.was_corrupt |=
-                matches!(command, Command::Alarm(it) if it.alarm() == AlarmType::Corrupt);
+                matches!(command, Command::Alarm(request) if request.alarm() == AlarmType::Corrupt);
             // Early releases of 3.4 and 3.5 accept a permission for an empty range.
             let is_invalid = matches!(
                 (command, self.apply(proposal)?),
@@ -161,11 +161,11 @@ impl Trial<'_> {
         else {
             return false;
         };
-        old.retain(|it| it.key == new.key);
+        old.retain(|permission| permission.key == new.key);
         old.len() > 1
             && old
                 .iter()
-                .any(|it| it.range_end == new.range_end && it != new)
+                .any(|permission| permission.range_end == new.range_end && permission != new)
     }
 
     /// Applies the proposal to the state machine without keys, and returns the error if that rejects it.
@@ -175,7 +175,7 @@ impl Trial<'_> {
             ..Context::default()
         };
         let mut effect = (self.machine).apply(context, std::slice::from_ref(proposal), None)?;
-        Ok(effect.outcomes.pop().and_then(|it| it.reply.err()))
+        Ok(effect.outcomes.pop().and_then(|outcome| outcome.reply.err()))
     }
 
     fn note_write(&mut self, command: &Command) {

@@ -190,7 +190,7 @@ impl Database {
     }
 
     fn pairs(&self, name: &[u8]) -> impl Iterator<Item = Result<Pair>> + use<> {
-        let found = self.buckets.iter().find(|(it, _)| it == name);
+        let found = self.buckets.iter().find(|(bucket, _)| bucket == name);
         found.map(|(_, pairs)| pairs.clone()).into_iter().flatten()
     }
 
@@ -221,7 +221,7 @@ impl Database {
         match (bucket, key) {
             (bucket::META, key::CONSISTENT_INDEX) => self.applied = number()?,
             (bucket::META, key::SCHEDULED_COMPACTION | key::FINISHED_COMPACTION) => {
-                let revision = RevisionKey::decode(&value).filter(|it| it.main < REVISION_LIMIT)?;
+                let revision = RevisionKey::decode(&value).filter(|revision| revision.main < REVISION_LIMIT)?;
                 self.compacted = self.compacted.max(Some(revision.main));
             }
             (bucket::META, key::TERM | key::CONF_STATE | key::STORAGE_VERSION)
@@ -306,7 +306,7 @@ impl Database {
                     }
                     continue;
                 };
-                history.add(&change).map_err(|it| self.bolt.damaged(it))?;
+                history.add(&change).map_err(|reason| self.bolt.damaged(reason))?;
                 let (key, record) = change.record(&encoder);
                 contents.records += 1;
                 contents.bytes += (key.len() + record.len()) as u64;
@@ -358,7 +358,7 @@ impl Database {
 
     fn records(&self) -> Records<'_> {
         let encoder = Encoder::new(&Origin::default());
-        let records = self.changes().map(move |it| Ok(it?.record(&encoder)));
+        let records = self.changes().map(move |change| Ok(change?.record(&encoder)));
         let records: Box<dyn Iterator<Item = _> + Send> = Box::new(records);
         records.peekable()
     }

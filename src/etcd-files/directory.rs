@@ -92,7 +92,7 @@ impl Directory {
         let alarms = database.cluster.alarms(AlarmType::None.into());
         let mut directory = Directory {
             has_alarms: database.cluster.has_alarms(),
-            known_alarms: alarms.iter().map(|it| (it.member_id, it.alarm())).collect(),
+            known_alarms: alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect(),
             database,
             log,
             applied: Position { term, index },
@@ -147,7 +147,7 @@ impl Directory {
         // cleared one in the database, but the entries in between must still be rejected.
         for request in alarms
             .values()
-            .filter(|it| it.action() == AlarmAction::Activate)
+            .filter(|request| request.action() == AlarmAction::Activate)
         {
             self.database.raise(request);
         }
@@ -240,13 +240,13 @@ impl Directory {
 /// Up to etcd 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
 /// snapshot. Since 3.6, etcd trusts the database, and 3.7 runs without `.snap` files.
 fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, Members, bool)> {
-    for snapshot in log.snapshots().filter(|it| log.has_entries_after(it.index)) {
+    for snapshot in log.snapshots().filter(|snapshot| log.has_entries_after(snapshot.index)) {
         let path = snap.join(wal::file_name(snapshot.term, snapshot.index, "snap"));
         let found = match snapshot.index {
             0 => Some((Members::default(), false)),
             _ => fs::read(path)
                 .ok()
-                .and_then(|it| Members::from_snap_file(&it)),
+                .and_then(|bytes| Members::from_snap_file(&bytes)),
         };
         if let Some((members, has_v2_keys)) = found {
             return Ok((snapshot.index, members, has_v2_keys));

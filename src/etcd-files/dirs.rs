@@ -102,7 +102,7 @@ impl Dirs {
         if !matches!(engine::find(&snap), Ok(None)) {
             return false;
         }
-        let is_snap = |path: &PathBuf| path.extension().is_some_and(|it| it == "snap");
+        let is_snap = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "snap");
         // Recognise etcd's log files by their first frame, which is a short checksum record.
         let is_log =
             |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);
@@ -160,7 +160,7 @@ impl Dirs {
             .chain(own.wal);
         format!(
             "rm -rf {}",
-            Vec::from_iter(paths.map(|it| quote(&it))).join(" ")
+            Vec::from_iter(paths.map(|path| quote(&path))).join(" ")
         )
     }
 
@@ -253,7 +253,7 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
     }
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again.
-    let disk = |path: &Path| path.metadata().map(|it| it.dev());
+    let disk = |path: &Path| path.metadata().map(|metadata| metadata.dev());
     match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
         (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::WrongFiles(format!(
             "etcd's database is on another disk than {}, where kv would store its files; mount that disk at the data \

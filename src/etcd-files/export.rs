@@ -147,7 +147,7 @@ impl Export<'_> {
             (self.progress)(
                 pairs
                     .iter()
-                    .map(|it| (it.0.len() + it.1.len()) as u64)
+                    .map(|pair| (pair.0.len() + pair.1.len()) as u64)
                     .sum(),
             );
             let bytes = database.encode(table, pairs, walk.done)?;
@@ -230,11 +230,11 @@ impl<F: Fn(&Record) -> bool + Send> Database<F> {
 
 impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
     fn encode(&mut self, table: Table, pairs: Vec<Pair>, is_last: bool) -> Result<Vec<u8>, Fault> {
-        if let Some(position) = TABLES.iter().position(|it| it.0 == table) {
+        if let Some(position) = TABLES.iter().position(|known| known.0 == table) {
             for (_, name) in &TABLES[mem::replace(&mut self.ended, position)..position] {
                 self.writer.end_bucket(name);
             }
-            pairs.into_iter().try_for_each(|it| self.put(table, it))?;
+            pairs.into_iter().try_for_each(|pair| self.put(table, pair))?;
         }
         if !is_last {
             return Ok(self.writer.take());
@@ -266,13 +266,13 @@ fn other_buckets(machine: &Machine, cluster_version: Option<&str>) -> Vec<(&'sta
         pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
     ];
     let alarms = cluster.alarms(AlarmType::None as i32).into_iter();
-    let alarms = alarms.map(|it| pair(&it.encode_to_vec(), []));
+    let alarms = alarms.map(|alarm| pair(&alarm.encode_to_vec(), []));
     let hex = |id: u64| format!("{id:x}").into_bytes();
     let members = cluster
         .members()
-        .map(|it| pair(&hex(it.id), member_json(it).to_string()));
+        .map(|member| pair(&hex(member.id), member_json(member).to_string()));
     let removed = cluster.removed().map(|id| pair(&hex(id), "removed"));
-    let version = cluster_version.map(|it| pair(key::CLUSTER_VERSION, it));
+    let version = cluster_version.map(|version| pair(key::CLUSTER_VERSION, version));
     vec![
         (bucket::ALARM, alarms.collect()),
         (bucket::AUTH, auth),
@@ -307,8 +307,8 @@ fn raft_snapshot(machine: &Machine) -> SnapshotMetadata {
     let ids = |learner| {
         let members = machine.cluster.members();
         members
-            .filter(|it| it.is_learner == learner)
-            .map(|it| it.id)
+            .filter(|member| member.is_learner == learner)
+            .map(|member| member.id)
             .collect()
     };
     SnapshotMetadata {
@@ -349,7 +349,7 @@ fn directory_names(cluster: &Cluster) -> Vec<String> {
     let name = |member: &Member| {
         let is_unique = cluster
             .members()
-            .filter(|it| it.name == member.name)
+            .filter(|other| other.name == member.name)
             .count()
             == 1;
         let is_plain = Path::new(&member.name).file_name() == Some(member.name.as_ref());

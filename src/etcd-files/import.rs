@@ -164,9 +164,9 @@ pub fn origin(database: &database::Database) -> String {
     // Ignore version 3.0, which a new cluster has until all its members have started.
     let version = versions
         .into_iter()
-        .find(|it| !matches!(it.as_str(), "" | "3.0.0"));
-    version.map_or("etcd".into(), |it| {
-        format!("etcd {}", it.strip_suffix(".0").unwrap_or(it))
+        .find(|version| !matches!(version.as_str(), "" | "3.0.0"));
+    version.map_or("etcd".into(), |version| {
+        format!("etcd {}", version.strip_suffix(".0").unwrap_or(version))
     })
 }
 
@@ -213,7 +213,7 @@ fn report(text: &str) {
 
 /// Estimates the disk space for kv's tables. Without `contents`, all pages of the database count as used.
 pub fn table_bytes(database: &database::Database, contents: Option<&Contents>) -> u64 {
-    let bytes = contents.map_or(database.size(), |it| it.bytes + 16 * it.records);
+    let bytes = contents.map_or(database.size(), |contents| contents.bytes + 16 * contents.records);
     BASE_BYTES + bytes + bytes / 4
 }
 

@@ -88,11 +88,11 @@ impl Members {
     pub fn change(&mut self, change: &ConfChange, member: Member, max_learners: usize) -> bool {
         let id = change.member_id;
         let others = || self.current.values().filter(|other| other.id != id);
-        let is_taken = |url| others().any(|it| it.peer_urls.iter().flatten().any(|own| own == url));
+        let is_taken = |url| others().any(|other| other.peer_urls.iter().flatten().any(|own| own == url));
         let is_free = !member.peer_urls.iter().flatten().any(is_taken);
         let is_learner = change.kind == ConfChange::ADD_LEARNER;
         let has_capacity =
-            !is_learner || others().filter(|it| it.is_learner).count() < max_learners;
+            !is_learner || others().filter(|other| other.is_learner).count() < max_learners;
         let is_new = !self.has_known(id);
         match (change.kind, self.current.get_mut(&id)) {
             (ConfChange::ADD, Some(old)) if member.is_promote && old.is_learner => {

@@ -113,11 +113,11 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
         let priority = records[at].priority;
         let equals = records[at..]
             .iter()
-            .take_while(|it| it.priority == priority);
-        let sum: u32 = equals.clone().map(|it| u32::from(it.weight)).sum();
+            .take_while(|record| record.priority == priority);
+        let sum: u32 = equals.clone().map(|record| u32::from(record.weight)).sum();
         let mut left = chance(sum);
-        let chosen = equals.clone().position(|it| {
-            let weight = u32::from(it.weight);
+        let chosen = equals.clone().position(|record| {
+            let weight = u32::from(record.weight);
             let found = left <= weight;
             left = left.saturating_sub(weight);
             found
@@ -128,7 +128,7 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
 
 fn servers() -> Vec<SocketAddr> {
     if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
-        let given = given.split(',').filter_map(|it| it.trim().parse().ok());
+        let given = given.split(',').filter_map(|address| address.trim().parse().ok());
         return given.take(MAX_SERVERS).collect();
     }
     let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
@@ -330,7 +330,7 @@ mod tests {
         let records = read(&answer).expect("a good answer");
         let names = records
             .iter()
-            .map(|it| name(&answer, it.at).expect("a name").0);
+            .map(|record| name(&answer, record.at).expect("a name").0);
         let names: Vec<String> = names.collect();
         assert_eq!(names, ["m1.etcd.in-addr.arpa.", "m2.etcd.in-addr.arpa."]);
         for end in 0..answer.len() {
@@ -360,7 +360,7 @@ mod tests {
                 break (udp, tcp);
             }
         };
-        let addresses = [&failing, &udp].map(|it| it.local_addr().expect("bound"));
+        let addresses = [&failing, &udp].map(|socket| socket.local_addr().expect("bound"));
         tokio::spawn(async move {
             const SERVER_FAILURE: u16 = 2;
             answer_with_flags(&failing, SERVER_FAILURE).await;
@@ -380,7 +380,7 @@ mod tests {
     async fn srv_records_come_from_the_first_server_that_responds() {
         let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let gone = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let addresses = [&gone, &server].map(|it| it.local_addr().expect("bound"));
+        let addresses = [&gone, &server].map(|socket| socket.local_addr().expect("bound"));
         drop(gone);
         let serve = async {
             let mut asked = [0; 512];
@@ -396,7 +396,7 @@ mod tests {
         let records = records.expect("an answer");
         let shown: Vec<String> = records
             .iter()
-            .map(|it| format!("{} {} {}:{}", it.priority, it.weight, it.target, it.port))
+            .map(|record| format!("{} {} {}:{}", record.priority, record.weight, record.target, record.port))
             .collect();
         assert_eq!(
             shown,
@@ -423,7 +423,7 @@ mod tests {
         for (drawn, ports) in cases {
             let mut records = all.clone();
             in_order(&mut records, &mut |limit| drawn.min(limit));
-            assert_eq!(records.map(|it| it.port), ports, "{drawn}");
+            assert_eq!(records.map(|record| record.port), ports, "{drawn}");
         }
     }
 
@@ -432,7 +432,7 @@ mod tests {
         let hosts = "127.0.0.1 localhost\n10.0.0.1\tm1 m1.etcd # us\n#10.0.0.1 old\n";
         assert_eq!(in_hosts(hosts, [10, 0, 0, 1].into()), ["m1", "m1.etcd"]);
         let settings = "search a\nnameserver 10.0.0.2\nnameserver x\nnameserver ::1\n";
-        let found: Vec<String> = servers_in(settings).map(|it| it.to_string()).collect();
+        let found: Vec<String> = servers_in(settings).map(|address| address.to_string()).collect();
         assert_eq!(found, ["10.0.0.2", "::1"]);
     }
 }

@@ -53,7 +53,7 @@ async fn resolve_with(
             hosts.clear();
         }
         let entry = hosts.entry(host.to_string()).or_default();
-        entry.lookup.take_if(|it| it.has_changed().is_err());
+        entry.lookup.take_if(|lookup| lookup.has_changed().is_err());
         let lookup = entry
             .lookup
             .get_or_insert_with(|| start(host.to_string(), look_up));
@@ -61,7 +61,7 @@ async fn resolve_with(
     };
     let found = tokio::select! {
         biased;
-        found = lookup.wait_for(Option::is_some) => found.ok().and_then(|it| it.clone()),
+        found = lookup.wait_for(Option::is_some) => found.ok().and_then(|addresses| addresses.clone()),
         () = tokio::time::sleep(SLOW_LOOKUP), if known.is_some() => known.map(Ok),
     };
     let found = found.ok_or(io::ErrorKind::Interrupted)?;
@@ -101,7 +101,7 @@ mod tests {
     #[tokio::test]
     async fn result_of_an_abandoned_lookup_replaces_a_slow_one() {
         const HOST: &str = "slow.test:1";
-        let [old, new] = [1, 2].map(|it| vec![SocketAddr::from(([10, 0, 0, it], 1))]);
+        let [old, new] = [1, 2].map(|octet| vec![SocketAddr::from(([10, 0, 0, octet], 1))]);
         let held = || {
             let (answer, answered) = mpsc::channel();
             (

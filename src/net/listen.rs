@@ -483,7 +483,7 @@ mod tests {
         // A stale socket file, as a killed process leaves it.
         drop(UnixListener::bind(&path).expect("a socket"));
         let first = Bound::bind(&url, false).expect("the socket is unused");
-        let refused = Bound::bind(&url, false).err().map(|it| it.to_string());
+        let refused = Bound::bind(&url, false).err().map(|error| error.to_string());
         let text = "bind: address already in use";
         assert_eq!(
             refused,

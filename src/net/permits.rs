@@ -70,7 +70,7 @@ impl Permits {
         let mut queue = |connection: Option<usize>| {
             if queues.len() == queues.capacity() {
                 // Remove the unused semaphores. Keep half of the map free, so that this happens rarely.
-                queues.retain(|_, it| Arc::strong_count(it) > 1);
+                queues.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
                 let used = queues.len();
                 queues.reserve(used);
             }
@@ -91,13 +91,13 @@ impl Permits {
         let connection = connection.acquire_many_owned(count).await;
         let address = Turns::exempt(pin!(address.acquire_many_owned(count))).await;
         let all = Turns::exempt(pin!(all.acquire_many_owned(count))).await;
-        [connection, address, all].map(|it| it.expect("never closed"))
+        [connection, address, all].map(|permit| permit.expect("never closed"))
     }
 
     #[cfg(test)]
     fn try_acquire(&self, account: &Account) -> Option<[OwnedSemaphorePermit; 3]> {
         let [connection, address, all] = self.semaphores(account);
-        let take = |it: Arc<Semaphore>| it.try_acquire_owned().ok();
+        let take = |semaphore: Arc<Semaphore>| semaphore.try_acquire_owned().ok();
         Some([take(connection)?, take(address)?, take(all)?])
     }
 
@@ -154,7 +154,7 @@ mod tests {
         let permits = Permits::new(2);
         let accounts: Vec<Account> = (0..1000).map(|_| Account::default()).collect();
         let _held = permits.try_acquire(&accounts[0]).expect("a free permit");
-        assert!(accounts.iter().all(|it| permits.try_acquire(it).is_none()));
+        assert!(accounts.iter().all(|account| permits.try_acquire(account).is_none()));
         assert!(permits.queues.lock().len() < 20);
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
         let held = permits.acquire_shared(&busy.memory).now_or_never();
         let mut calls =
-            [&busy, &busy, &other].map(|it| Box::pin(permits.acquire_shared(&it.memory)));
+            [&busy, &busy, &other].map(|remote| Box::pin(permits.acquire_shared(&remote.memory)));
         for call in &mut calls {
             assert!(call.as_mut().now_or_never().is_none());
         }

@@ -78,7 +78,7 @@ impl Pool {
         connection: Connection<S>,
         socket: Accepted,
     ) -> impl Future<Output = ()> + Send + use<S> {
-        let thread = self.0.iter().min_by_key(|it| Arc::strong_count(it));
+        let thread = self.0.iter().min_by_key(|thread| Arc::strong_count(thread));
         let thread = thread.expect("a pool has a thread").clone();
         async move {
             // The pool thread and the accepting thread share this slot. The first one to take the connection serves it.

@@ -381,7 +381,7 @@ mod tests {
         let listeners = [listen(), listen()];
         let [silent, open] = listeners
             .each_ref()
-            .map(|it| it.local_addr().expect("an address"));
+            .map(|listener| listener.local_addr().expect("an address"));
         // With a full backlog, the kernel drops further attempts.
         let _queued = TcpStream::connect(silent).await.expect("a connection");
         let stream = connect_any(vec![silent, open], None)

@@ -239,7 +239,7 @@ mod tests {
             flood(&Handle::current(), &remote.turns, 1)
         };
         let floods: Vec<_> = (0..100).map(connection).collect();
-        let count = async move { floods.iter().map(|it| it.load(Relaxed)).sum() };
+        let count = async move { floods.iter().map(|counter| counter.load(Relaxed)).sum() };
         let ahead = tokio::spawn(other.turns.clone().run(boxed(count)));
         ahead.await.expect("it ran")
     }

@@ -608,7 +608,7 @@ mod tests {
         let (last, before) = bytes.split_last().expect("not empty");
         for size in 1..=before.len() {
             let mut scanner = Scanner::new();
-            let counted: usize = before.chunks(size).map(|it| scanner.scan(it)).sum();
+            let counted: usize = before.chunks(size).map(|chunk| scanner.scan(chunk)).sum();
             assert_eq!(counted, 5 + FRAME_OVERHEAD, "{size} bytes at a time");
             assert_eq!(scanner.scan(&[*last]), 300 + FRAME_OVERHEAD);
         }

@@ -359,10 +359,10 @@ impl http_body::Body for Body {
             },
             Body::Messages(frames, trailers) => match frames.next() {
                 Some(frame) => data(piece(frame)),
-                None => Poll::Ready(trailers.take().map(|it| Ok(Frame::trailers(it)))),
+                None => Poll::Ready(trailers.take().map(|headers| Ok(Frame::trailers(headers)))),
             },
             Body::Streamed(streamed, max_bytes) => match ready!(streamed.poll(cx)) {
-                Some(Ok(frame)) => match max_bytes.take().map(|it| check_length(&frame, it)) {
+                Some(Ok(frame)) => match max_bytes.take().map(|limit| check_length(&frame, limit)) {
                     Some(Err(status)) => self.end(status),
                     _ => Poll::Ready(Some(Ok(frame.map_data(piece)))),
                 },

@@ -29,7 +29,7 @@ impl Caller {
         let token = headers.get("token").or(headers.get("authorization"));
         Caller {
             token: token.cloned(),
-            needs_leader: headers.get("hasleader").is_some_and(|it| it == "true"),
+            needs_leader: headers.get("hasleader").is_some_and(|value| value == "true"),
         }
     }
 

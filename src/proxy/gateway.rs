@@ -151,7 +151,7 @@ impl Endpoints {
         let mut records = self.records.clone();
         dns::arrange(&mut records);
         let addresses = records.iter().map(discovery::address);
-        let named = |address: String| self.all.iter().find(|it| it.address == address);
+        let named = |address: String| self.all.iter().find(|endpoint| endpoint.address == address);
         addresses.filter_map(named).collect()
     }
 

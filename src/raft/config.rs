@@ -127,7 +127,7 @@ mod tests {
                 pre_vote: false,
             };
             let config = config(&timing, 10);
-            let got = config.as_ref().ok().map(|it| it.election_timeout_min);
+            let got = config.as_ref().ok().map(|config| config.election_timeout_min);
             assert_eq!(got, min, "{heartbeat} {election}");
             if let Ok(config) = config {
                 assert_eq!(config.enable_pre_vote, Some(false));

@@ -121,7 +121,7 @@ impl Tail {
             size += change.bytes();
             // Skip the events before revision `from`. One change can span several revisions: if several leases expire
             // together, each gets its own.
-            let later = change.events.iter().filter(|it| it.revision() >= from);
+            let later = change.events.iter().filter(|event| event.revision() >= from);
             events.extend(later.cloned());
             next = change.revision + 1;
         }

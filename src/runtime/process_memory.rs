@@ -89,7 +89,7 @@ pub fn installed(root: &Path) -> Option<u64> {
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
-            [_, names, group] if names.split(',').any(|it| it == "memory") => {
+            [_, names, group] if names.split(',').any(|name| name == "memory") => {
                 ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group)
             }
             _ => continue,
@@ -105,11 +105,11 @@ pub fn installed(root: &Path) -> Option<u64> {
 /// Returns the bytes of socket buffers in the process's cgroup, if they count against a limit of that cgroup.
 pub fn socket_bytes(root: &Path) -> Option<usize> {
     let groups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let group = groups.lines().find_map(|it| it.strip_prefix("0::/"))?;
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let read = |file| read_to_string(root.join("sys/fs/cgroup").join(group).join(file)).ok();
     read("memory.max")?.trim().parse::<u64>().ok()?;
     let statistics = read("memory.stat")?;
-    let bytes = statistics.lines().find_map(|it| it.strip_prefix("sock "))?;
+    let bytes = statistics.lines().find_map(|line| line.strip_prefix("sock "))?;
     bytes.parse().ok()
 }
 

@@ -86,13 +86,13 @@ impl Threads {
     /// Returns the main thread and the connection threads, without duplicates.
     pub fn serving(&self) -> impl Iterator<Item = &Handle> {
         let others = self.connections.iter();
-        std::iter::once(&self.main).chain(others.filter(|it| it.id() != self.main.id()))
+        std::iter::once(&self.main).chain(others.filter(|runtime| runtime.id() != self.main.id()))
     }
 
     /// The number of tasks on all threads.
     pub fn tasks(&self) -> usize {
         let all = self.serving().chain([&self.consensus, &self.monitor]);
-        all.map(|it| it.metrics().num_alive_tasks()).sum()
+        all.map(|runtime| runtime.metrics().num_alive_tasks()).sum()
     }
 }
 

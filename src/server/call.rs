@@ -166,7 +166,7 @@ impl Credentials {
         let token = headers
             .get(head::TOKEN)
             .or_else(|| headers.get(http::header::AUTHORIZATION));
-        let has_name = remote.is_some_and(|it| it.common_name.is_some());
+        let has_name = remote.is_some_and(|remote| remote.common_name.is_some());
         Credentials {
             token: token.cloned(),
             remote: remote.cloned(),
@@ -225,7 +225,7 @@ impl Member {
         if method.access() != Access::RootUpToDate {
             self.node.read_index().await?;
         }
-        let is_v3_root = |it: &Machine| it.auth.check_root(who).map(|()| it.auth.is_enabled());
+        let is_v3_root = |machine: &Machine| machine.auth.check_root(who).map(|()| machine.auth.is_enabled());
         match self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
             true => Ok(()),
             false => Err(Unlisted::NeedsV2Root.into()),
@@ -319,7 +319,7 @@ impl Member {
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
                     false => {
                         let shared = credentials.clone();
-                        let client = credentials.remote.as_ref().map(|it| &it.memory);
+                        let client = credentials.remote.as_ref().map(|remote| &remote.memory);
                         let client = client.unwrap_or(&self.node.limits().memory);
                         jwt.run(client, move |jwt| jwt.bearer(shared.token()?, now))
                             .await

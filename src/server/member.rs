@@ -84,7 +84,7 @@ impl Member {
 
     /// Returns a response header with the store's current revision.
     pub fn header(&self) -> ResponseHeader {
-        let revision = self.node.query_local(|it| it.store.revision());
+        let revision = self.node.query_local(|machine| machine.store.revision());
         self.header_at(revision)
     }
 
@@ -245,7 +245,7 @@ pub(super) async fn hash_page(
     let hashed = blocking(move || {
         let _permit = permit;
         scan.read(&**node.tables())?;
-        let hash = node.query_local(|it| scan.feed(&it.store));
+        let hash = node.query_local(|machine| scan.feed(&machine.store));
         Ok((scan, hash))
     });
     hashed.await

@@ -249,7 +249,7 @@ impl kv_net::Service for Proxy {
             "/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::text()),
             "/v2/config/local/proxy" => {
                 let endpoints = self.endpoints.lock();
-                let urls: Vec<String> = endpoints.iter().map(|it| it.url.to_string()).collect();
+                let urls: Vec<String> = endpoints.iter().map(|endpoint| endpoint.url.to_string()).collect();
                 answer(
                     StatusCode::OK,
                     JSON,
@@ -291,7 +291,7 @@ impl Proxy {
         let now = Instant::now();
         let endpoints = self.endpoints.lock();
         let mut ordered: Vec<&Endpoint> = endpoints.iter().collect();
-        ordered.sort_by_key(|it| it.failed_until.filter(|end| *end > now));
+        ordered.sort_by_key(|endpoint| endpoint.failed_until.filter(|end| *end > now));
         ordered
             .iter()
             .map(|endpoint| endpoint.url.clone())
@@ -300,7 +300,7 @@ impl Proxy {
 
     fn mark_failed(&self, url: &Url) {
         let mut endpoints = self.endpoints.lock();
-        for endpoint in endpoints.iter_mut().filter(|it| it.url == *url) {
+        for endpoint in endpoints.iter_mut().filter(|endpoint| endpoint.url == *url) {
             endpoint.failed_until = Some(Instant::now() + self.options.failure_wait);
         }
     }

@@ -123,26 +123,26 @@ fn ranges() -> Vec<Row> {
     use range_request::SortOrder;
     use range_request::SortTarget;
     let sorted = |target: SortTarget| {
-        move |it: &mut RangeRequest| {
-            it.sort_target = target as i32;
-            it.sort_order = SortOrder::Descend as i32;
+        move |request: &mut RangeRequest| {
+            request.sort_target = target as i32;
+            request.sort_order = SortOrder::Descend as i32;
         }
     };
     let options: [&dyn Fn(&mut RangeRequest); 14] = [
         &|_| {},
-        &|it| it.serializable = true,
-        &|it| it.count_only = true,
-        &|it| it.keys_only = true,
-        &|it| it.limit = 1,
-        &|it| it.revision = 2,
+        &|request| request.serializable = true,
+        &|request| request.count_only = true,
+        &|request| request.keys_only = true,
+        &|request| request.limit = 1,
+        &|request| request.revision = 2,
         &sorted(SortTarget::Key),
         &sorted(SortTarget::Version),
         &sorted(SortTarget::Create),
         &sorted(SortTarget::Value),
-        &|it| it.min_mod_revision = 1,
-        &|it| it.max_mod_revision = 1,
-        &|it| it.min_create_revision = 1 << 40,
-        &|it| it.max_create_revision = 1,
+        &|request| request.min_mod_revision = 1,
+        &|request| request.max_mod_revision = 1,
+        &|request| request.min_create_revision = 1 << 40,
+        &|request| request.max_create_revision = 1,
     ];
     let rows = options.iter().flat_map(|option| {
         SPANS.map(|span| {
@@ -276,12 +276,12 @@ fn txns() -> Vec<Row> {
 fn watches() -> Vec<Row> {
     let options: [&dyn Fn(&mut WatchCreateRequest); 7] = [
         &|_| {},
-        &|it| it.prev_kv = true,
-        &|it| it.progress_notify = true,
-        &|it| it.filters = vec![0, 1],
-        &|it| it.fragment = true,
-        &|it| it.start_revision = 2,
-        &|it| it.start_revision = 1 << 40,
+        &|request| request.prev_kv = true,
+        &|request| request.progress_notify = true,
+        &|request| request.filters = vec![0, 1],
+        &|request| request.fragment = true,
+        &|request| request.start_revision = 2,
+        &|request| request.start_revision = 1 << 40,
     ];
     let rows = options.iter().flat_map(|option| {
         SPANS.map(|span| {
@@ -320,15 +320,15 @@ fn rows(method: Method) -> Vec<Row> {
     match method {
         Method::Range => ranges(),
         Method::RangeStream => {
-            let early = |it: Row| {
-                let asked = RangeRequest::decode(&it.message[..]).expect("a request");
+            let early = |row: Row| {
+                let asked = RangeRequest::decode(&row.message[..]).expect("a request");
                 let filters = asked.min_mod_revision
                     + asked.max_mod_revision
                     + asked.min_create_revision
                     + asked.max_create_revision;
                 match asked.sort_order == 0 && filters == 0 {
-                    true => it,
-                    false => it.with_outcome(RejectedBeforeAuth),
+                    true => row,
+                    false => row.with_outcome(RejectedBeforeAuth),
                 }
             };
             ranges().into_iter().map(early).collect()
@@ -441,7 +441,7 @@ fn rows(method: Method) -> Vec<Row> {
                 let changes = vec![Change { key, revision }];
                 row(OriginsRequest { changes }, [Read(*span)])
             };
-            SPANS.iter().filter(|it| it.1.is_empty()).map(ask).collect()
+            SPANS.iter().filter(|span| span.1.is_empty()).map(ask).collect()
         }
         Method::RevisionAt => vec![row(RevisionAtRequest::default(), [Authenticated])],
         Method::AuthEnable => vec![row(AuthEnableRequest {}, root())],
@@ -711,7 +711,7 @@ async fn every_method_enforces_permissions_for_every_caller() {
                         world
                             .callers
                             .iter()
-                            .map(|it| call_and_expect(it, *method, &row)),
+                            .map(|caller| call_and_expect(caller, *method, &row)),
                     )
                     .await
                 }

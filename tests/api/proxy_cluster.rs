@@ -43,7 +43,7 @@ async fn writes_go_to_the_leader_and_reads_to_all_nearby_members() {
                 let mut sum = 0.0;
                 for server in servers
                     .iter()
-                    .filter(|it| !std::ptr::eq(*it, &servers[leads]))
+                    .filter(|server| !std::ptr::eq(*server, &servers[leads]))
                 {
                     sum += calls(server, "Put").await;
                 }

@@ -138,7 +138,7 @@ async fn only_the_name_benchmark_repeats_a_value() {
                 ..Default::default()
             };
             let kvs = client.kv().range(all).await.expect("the keys").kvs;
-            let values = std::collections::HashSet::<_>::from_iter(kvs.iter().map(|it| &it.value));
+            let values = std::collections::HashSet::<_>::from_iter(kvs.iter().map(|kv| &kv.value));
             assert_eq!(values.len(), distinct, "{name} {load:?}");
         }
     }
@@ -412,7 +412,7 @@ impl FaultyProxy {
             let watch = proxy.client.watch();
             loop {
                 tokio::select! {
-                    request = requests.message() => match request.ok().flatten().and_then(|it| it.request_union) {
+                    request = requests.message() => match request.ok().flatten().and_then(|request| request.request_union) {
                         Some(RequestUnion::CreateRequest(request)) => {
                             watch.feed(request, output.clone()).expect("a watch");
                         }

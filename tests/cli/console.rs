@@ -558,7 +558,7 @@ fn a_restarted_member_that_has_forgotten_the_token_causes_a_new_login() {
     add_users(&servers[0]);
     let others = [1, 2].map(|at| format!("--endpoints={}", servers[at].client_url()));
     let local = Local::start(&servers[0], &["--user=root:pw", &others[0], &others[1]]);
-    let all_answer = |it: &Value| it["summary"].to_string().contains("3 of 3");
+    let all_answer = |report: &Value| report["summary"].to_string().contains("3 of 3");
     ask_until(|| local.1.call("members", json!({})), all_answer);
     servers[2].stop();
     servers[2].restart();
@@ -574,7 +574,7 @@ fn an_advertised_loopback_address_gets_credentials_only_if_it_is_named() {
     // The other member's error shows that the request had no token.
     let other = servers[1].client_url();
     let wanted = format!("({other}): etcdserver: user name is empty");
-    let is_hidden = |it: &Value| it["findings"].to_string().contains(&wanted);
+    let is_hidden = |report: &Value| report["findings"].to_string().contains(&wanted);
     ask_until(|| local.1.call("members", json!({})), is_hidden);
     let doctor = |words: &str| {
         let output = kv(&servers[0], words).output().unwrap();
@@ -628,22 +628,22 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
     let first = Local::start(&servers[0], &["--write"]);
     let (member, local) = (&first.1, Local::start(&servers[2], &[]));
     let members = |browser: &Browser| browser.ok("members", json!({}));
-    let cluster = ask_until(|| members(member), |it| it["leader"].is_string());
+    let cluster = ask_until(|| members(member), |cluster| cluster["leader"].is_string());
     let target = usize::from(cluster["members"][0]["role"] == "leader");
     let id = &cluster["members"][target]["id"];
     ask_until(
         || member.call("move-leader", json!({ "id": id })),
-        |it| it["error"].is_null(),
+        |reply| reply["error"].is_null(),
     );
     let is_measured =
-        |it: &Value| it["role"] == "leader" && it["memory"].is_number() && it["lag"].is_number();
+        |member: &Value| member["role"] == "leader" && member["memory"].is_number() && member["lag"].is_number();
     ask_until(
         || members(&local.1),
-        |it| is_measured(&it["members"][target]),
+        |cluster| is_measured(&cluster["members"][target]),
     );
 
     servers[2].kill();
-    let is_lost = |it: &Value| it["members"][2]["problem"] == "connection refused";
+    let is_lost = |cluster: &Value| cluster["members"][2]["problem"] == "connection refused";
     let cluster = ask_until(|| members(member), is_lost);
     assert!(
         cluster["findings"]
@@ -660,5 +660,5 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
         "{error}"
     );
     servers[2].restart();
-    ask_until(|| local.1.call("tree", json!({})), |it| it["total"] == 0);
+    ask_until(|| local.1.call("tree", json!({})), |tree| tree["total"] == 0);
 }

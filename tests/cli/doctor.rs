@@ -59,7 +59,7 @@ impl Target {
         let output = run(&format!("{}kv doctor -w json", self.0), false);
         let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
         let findings = report["findings"].as_array().expect("findings").iter();
-        let names = findings.map(|it| it["condition"].as_str().expect("a name").to_string());
+        let names = findings.map(|finding| finding["condition"].as_str().expect("a name").to_string());
         let names: BTreeSet<String> = names.collect();
         let is_broken = report.to_string().contains("\"broken\"");
         assert_eq!(output.status.success(), !is_broken, "{report}");
@@ -125,7 +125,7 @@ fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
     target.0 += "export ETCDCTL_COMMAND_TIMEOUT=300s; ";
     let put = "head -c 95000 /dev/urandom | kv put key";
     target.sh(&format!("while {put}; do :; done"));
-    let report = ask_until(|| target.sh("kv doctor"), |it| it.contains("alarm NOSPACE"));
+    let report = ask_until(|| target.sh("kv doctor"), |output| output.contains("alarm NOSPACE"));
     let lines = report.lines().map(str::trim);
     let commands = lines
         .skip_while(|line| !line.contains("kv compaction"))
@@ -188,7 +188,7 @@ fn reports_a_lost_quorum_although_the_login_fails() {
     let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
     ask_until(
         || target.sh(enable),
-        |it| it.contains("Enabled") || it.contains("user name is empty"),
+        |output| output.contains("Enabled") || output.contains("user name is empty"),
     );
     target.0 += "export ETCDCTL_USER=root:secret; ";
     servers[0].kill();
@@ -199,7 +199,7 @@ fn reports_a_lost_quorum_although_the_login_fails() {
     );
     ask_until(
         || target.sh("kv doctor"),
-        |it| it.contains("broken: No quorum") && it.contains(&survivor),
+        |output| output.contains("broken: No quorum") && output.contains(&survivor),
     );
 }
 
@@ -208,7 +208,7 @@ fn names_the_reason_why_a_running_member_does_not_answer() {
     let dir = TempDir::new("doctor-waits");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
     let target = Target::of(&servers);
-    let reports = |words: &str| ask_until(|| target.sh("kv doctor"), |it| it.contains(words));
+    let reports = |words: &str| ask_until(|| target.sh("kv doctor"), |output| output.contains(words));
     reports("3 of 3 members answer");
     servers[2].signal("-STOP");
     reports("it accepts connections, but does not serve clients");

@@ -283,7 +283,7 @@ fn top_shows_the_latency_of_a_few_requests() {
         let cells = Vec::from_iter(row.split_whitespace());
         cells
             .windows(3)
-            .any(|it| it[0] == "ms" && it[2].ends_with('B'))
+            .any(|window| window[0] == "ms" && window[2].ends_with('B'))
     };
     ask_until(|| text(&run(&line, false)), has_latency);
 }

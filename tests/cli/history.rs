@@ -549,7 +549,7 @@ async fn log_finds_rare_changes_across_its_windows() {
         let (found, _) = history::log(&store.client, &filter, 1, wanted[0] + 1, limit)
             .await
             .unwrap();
-        let found = Vec::from_iter(found.iter().map(|it| it.revision));
+        let found = Vec::from_iter(found.iter().map(|entry| entry.revision));
         assert_eq!(found, wanted[..limit.min(4)]);
     }
     // Pages that are limited by their size still have each revision once.

@@ -257,7 +257,7 @@ fn compacted_records_are_left_out_before_they_are_reclaimed() {
         "newest",
     ];
     assert_eq!(
-        texts.map(|it| written.matches(it).count()),
+        texts.map(|text| written.matches(text).count()),
         [0, 0, 0, 1, 1, 1]
     );
 }
@@ -280,7 +280,7 @@ fn lease_checkpoints_are_left_out() {
             generation: 0,
         }
         .encode_to_vec();
-        written.windows(record.len()).any(|it| it == record)
+        written.windows(record.len()).any(|window| window == record)
     };
     assert!(has(0) && !has(remaining_ttl));
 }

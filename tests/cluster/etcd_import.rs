@@ -70,7 +70,7 @@ impl Fixture {
     ) {
         for (words, expected) in self.json::<Vec<(Vec<String>, Vec<String>)>>(name) {
             let is_kept = |line: &&str| {
-                is_compared(&words, line) && !VOLATILE.iter().any(|it| line.starts_with(it))
+                is_compared(&words, line) && !VOLATILE.iter().any(|prefix| line.starts_with(prefix))
             };
             let found = ctl(
                 server,
@@ -91,7 +91,7 @@ impl Fixture {
 }
 
 fn position(bytes: &[u8], part: &[u8]) -> usize {
-    let found = bytes.windows(part.len()).rposition(|it| it == part);
+    let found = bytes.windows(part.len()).rposition(|window| window == part);
     found.expect("the bytes are in the file")
 }
 
@@ -316,7 +316,7 @@ fn unusable_directory_is_refused_and_not_changed() {
             edit(&data.join(DB), |bytes| {
                 while let Some(at) = bytes
                     .windows(19)
-                    .position(|it| it == b"clusterVersion3.5.0")
+                    .position(|window| window == b"clusterVersion3.5.0")
                 {
                     bytes[at + 16] = b'9';
                 }
@@ -344,7 +344,7 @@ fn unusable_directory_is_refused_and_not_changed() {
         // The import finds this damage only after it has written most of its files.
         ("does not follow from the earlier version", |data| {
             edit(&data.join(DB), |bytes| {
-                while let Some(at) = bytes.windows(10).position(|it| it == b"\n\x08many/099") {
+                while let Some(at) = bytes.windows(10).position(|window| window == b"\n\x08many/099") {
                     bytes[at + 2] = b'A' + (at / 4096 % 26) as u8;
                 }
             });
@@ -532,7 +532,7 @@ fn damaged_directory_is_rejected_or_read_completely() {
         let whole = read(&data).expect("the directory is valid");
         let mut snaps = contents(&data)
             .into_keys()
-            .filter(|it| it.extension().is_some_and(|it| it == "snap"));
+            .filter(|path| path.extension().is_some_and(|extension| extension == "snap"));
         let (db, snap) = (data.join(DB), snaps.next_back().expect("a .snap file"));
         let files = [&db, &db, &data.join(WAL), &data.join(WAL), &snap];
         for _ in 0..number("DAMAGED").unwrap_or(200) / 4 {

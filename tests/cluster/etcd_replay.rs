@@ -260,7 +260,7 @@ fn entries_with_the_same_result_in_all_releases_are_replayed() {
         server.restart();
         let keys = ctl(&server, &["get", "user3", "--prefix", "--keys-only", ROOT]);
         let expected =
-            ["allowed", "first", "nested", "root", "second"].map(|it| format!("user3/{it}"));
+            ["allowed", "first", "nested", "root", "second"].map(|name| format!("user3/{name}"));
         assert_eq!(Vec::from_iter(keys.split_whitespace()), expected);
         assert!(ctl(&server, &["member", "list", ROOT]).contains("unix://new:2380"));
     }

@@ -258,7 +258,7 @@ impl Writers {
     fn start(clusters: [&Cluster; 2]) -> Writers {
         let state = Arc::new(Route::default());
         let start = |number| {
-            let clients = clusters.map(|it| it.client.clone());
+            let clients = clusters.map(|cluster| cluster.client.clone());
             tokio::spawn(Writers::write(number, clients, state.clone()))
         };
         let tasks = (0..3).map(start).collect();
@@ -281,7 +281,7 @@ impl Writers {
                 _ => Request::RequestPut(put("hot", 0)),
             };
             let ops = [Request::RequestPut(put(&key, number as i64 % 2)), last];
-            let success = ops.map(|it| RequestOp { request: Some(it) }).into();
+            let success = ops.map(|op| RequestOp { request: Some(op) }).into();
             match client
                 .kv()
                 .txn(TxnRequest {
@@ -422,7 +422,7 @@ async fn there_and_back(etcd: Option<&Path>) {
             .maintenance()
             .hash_kv(HashKvRequest { revision: last })
             .await;
-        hashed.map(|it| (it.hash, it.compact_revision)).unwrap()
+        hashed.map(|response| (response.hash, response.compact_revision)).unwrap()
     };
     assert_eq!(hash(&new).await, hash(&old).await);
     let ttls = new.leases().await.into_iter().map(|(id, ttl, _)| (id, ttl));
@@ -670,7 +670,7 @@ async fn follower_copies_compactions_and_revisions_above_the_request_limit() {
     old.ctl("compaction 3");
     ask_until(
         || new.ctl("endpoint hashkv -w json"),
-        |it| it.contains("\"compact_revision\":3"),
+        |output| output.contains("\"compact_revision\":3"),
     );
 }
 

@@ -268,7 +268,7 @@ async fn damage_leaf(server: &mut Server) {
     let files = files_below(&server.data_dir().join("member/snap"));
     for path in files {
         let mut bytes = fs::read(&path).expect("a readable file");
-        while let Some(at) = bytes.windows(part.len()).position(|it| it == part) {
+        while let Some(at) = bytes.windows(part.len()).position(|window| window == part) {
             bytes[at] ^= 1;
             fs::write(&path, &bytes).expect("a writable file");
         }
@@ -363,7 +363,7 @@ async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
     let mut watches = WatchClient::new(damaged.channel());
     eventually("watches are refused", async || {
         let refused = watches.watch(stream_with_leader()).await;
-        refused.is_err_and(|it| it.message().contains("no leader"))
+        refused.is_err_and(|error| error.message().contains("no leader"))
     })
     .await;
     let plain = watches.watch(stream_with_leader().into_inner()).await;

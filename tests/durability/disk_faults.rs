@@ -632,8 +632,8 @@ fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
     });
     cluster.assert_commands_succeed("kv");
     let doctor = || text(&run(&format!("{}kv doctor", cluster.shell), false));
-    ask_until(doctor, |it| {
-        it.contains("broken: The disk of m2 is nearly full")
+    ask_until(doctor, |output| {
+        output.contains("broken: The disk of m2 is nearly full")
     });
 }
 

@@ -81,7 +81,7 @@ pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> 
             let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else {
                 continue;
             };
-            let copies = [&client, &server].map(|it| it.try_clone().expect("a socket"));
+            let copies = [&client, &server].map(|socket| socket.try_clone().expect("a socket"));
             for (from, to) in copies.into_iter().zip([server, client]) {
                 let pass = pass.clone();
                 std::thread::spawn(move || forward(from, to, pass));

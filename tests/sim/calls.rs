@@ -44,7 +44,7 @@ pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bo
             revision: header.map_or(0, |header| header.revision),
             body,
         })),
-        Err(status) => refusal(&status).map_or(Outcome::Unknown, |it| Outcome::Answered(Err(it))),
+        Err(status) => refusal(&status).map_or(Outcome::Unknown, |error| Outcome::Answered(Err(error))),
     }
 }
 

@@ -196,7 +196,7 @@ impl World {
                 let url = self.server(host).peer_url();
                 let former = self.eventually("a list of members", async |world, client| {
                     let list = world.members(client).await?;
-                    list.iter().find(|it| it.1 == url).map(|it| it.0)
+                    list.iter().find(|member| member.1 == url).map(|member| member.0)
                 });
                 let server = self.server(host);
                 server.kill();
@@ -237,10 +237,10 @@ impl World {
         let gone = self.server(host).peer_url();
         self.context
             .recorder
-            .with(|records| records.hosts.retain(|it| *it != host));
+            .with(|records| records.hosts.retain(|other| *other != host));
         self.eventually("a removal", async |world, client| {
             let list = world.members(client).await?;
-            let Some(member) = list.iter().find(|it| it.1 == gone) else {
+            let Some(member) = list.iter().find(|member| member.1 == gone) else {
                 return Some(());
             };
             let remove = MemberRemoveRequest { id: member.0 };
@@ -258,7 +258,7 @@ impl World {
         let url = server.peer_url();
         self.eventually("an addition", async |world, client| {
             let list = world.members(client).await?;
-            if list.iter().any(|it| it.1 == url) {
+            if list.iter().any(|member| member.1 == url) {
                 return Some(());
             }
             let add = MemberAddRequest {
@@ -283,10 +283,10 @@ impl World {
     fn await_vote(&self, url: &str, former: Option<u64>) {
         self.eventually("a vote for the new member", async |world, client| {
             let list = world.members(client).await?;
-            let (id, _) = list.iter().find(|it| it.1 == url)?;
+            let (id, _) = list.iter().find(|member| member.1 == url)?;
             let promoted = format!("is now a voter\",\"added-peer-id\":\"{id:x}\"");
             let mut servers = world.servers.values();
-            let votes = former == Some(*id) || servers.any(|it| it.log().contains(&promoted));
+            let votes = former == Some(*id) || servers.any(|server| server.log().contains(&promoted));
             votes.then_some(())
         });
     }
@@ -299,7 +299,7 @@ impl World {
         let members = list.members.into_iter();
         Some(
             members
-                .map(|mut it| (it.id, it.peer_ur_ls.remove(0)))
+                .map(|mut member| (member.id, member.peer_ur_ls.remove(0)))
                 .collect(),
         )
     }

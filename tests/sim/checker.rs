@@ -50,8 +50,8 @@ pub fn check_run(records: &mut Records, fastest: u32) -> Vec<String> {
     };
     if let Err(stuck) = linearizability::check_against(&applied, &history) {
         if let Some(path) = std::env::var_os("KV_SIM_HISTORY") {
-            history.sort_by_key(|it| it.call);
-            let lines: Vec<String> = history.iter().map(|it| it.to_string()).collect();
+            history.sort_by_key(|operation| operation.call);
+            let lines: Vec<String> = history.iter().map(|operation| operation.to_string()).collect();
             std::fs::write(path, lines.join("\n")).expect("written");
         }
         let next = records.revision_log.since(stuck.revision + 1).next();
@@ -135,7 +135,7 @@ fn changes(before: &State, after: &State) -> Vec<Event> {
     let (before, after) = (before.keys(&ALL), after.keys(&ALL));
     let gone = before
         .iter()
-        .filter(|kv| after.iter().all(|it| it.key != kv.key));
+        .filter(|kv| after.iter().all(|kept| kept.key != kv.key));
     let gone = gone.map(|kv| Event {
         key: kv.key,
         kv: None,

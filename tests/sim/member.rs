@@ -201,7 +201,7 @@ impl Member {
         }
         let log = data_dir(self.host).join("member/wal");
         let mut files = self.disk.list(&log).unwrap_or_default();
-        let is_segment = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
+        let is_segment = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
         files.retain(|path| loss == Loss::LogDisk || is_segment(path));
         for path in files {
             self.disk.remove(&path).expect("it has power");
@@ -557,7 +557,7 @@ async fn accept(
         }
         let own = node.identity();
         // A removed member must learn of its removal, whichever member it meant to reach.
-        let is_removed = node.query_local(|it| it.cluster.is_removed(arrival.purpose));
+        let is_removed = node.query_local(|machine| machine.cluster.is_removed(arrival.purpose));
         if is_removed || is_meant_for(&arrival, own) {
             let node = node.clone();
             tokio::spawn(async move {
@@ -575,7 +575,7 @@ async fn accept(
 async fn record_applied(host: Host, node: Node, recorder: Recorder) {
     let (mut tail, mut newest) = node.tail();
     loop {
-        let mut next = node.query_local(|it| it.store.compacted()) + 1;
+        let mut next = node.query_local(|machine| machine.store.compacted()) + 1;
         while next <= newest {
             let read = tail
                 .read_back(next, newest, EVENTS_PER_READ, usize::MAX)

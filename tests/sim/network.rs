@@ -227,8 +227,8 @@ impl Network {
 
     fn complete_handshakes(&self, links: &mut Links, now: Duration) {
         let cuts = &links.cuts;
-        let arrives = |it: &mut Handshake| {
-            it.at <= now && !cuts.contains(&(it.from, it.to)) && !cuts.contains(&(it.to, it.from))
+        let arrives = |handshake: &mut Handshake| {
+            handshake.at <= now && !cuts.contains(&(handshake.from, handshake.to)) && !cuts.contains(&(handshake.to, handshake.from))
         };
         for handshake in links.handshakes.extract_if(.., arrives) {
             let Handshake {

@@ -122,7 +122,7 @@ mod tests {
     fn round_trip(name: &str, text: &str) -> String {
         let of = find_message(name).expect("a message");
         let message = read(&of, text.as_bytes(), 0).expect("well formed");
-        let pieces = write(&of, &message[..], Escape::Needed).map(|it| it.expect("a message"));
+        let pieces = write(&of, &message[..], Escape::Needed).map(|piece| piece.expect("a message"));
         let pieces = pieces.inspect(|piece| assert!(piece.len() < 3 * PIECE_BYTES));
         pieces.collect()
     }

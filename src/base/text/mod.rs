@@ -101,7 +101,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let prefixes = ["", "K", "M", "G", "T"];
     let power = prefixes
         .iter()
-        .position(|it| it.eq_ignore_ascii_case(prefix));
+        .position(|known| known.eq_ignore_ascii_case(prefix));
     let size = power.and_then(|power| base.pow(power as u32).checked_mul(number.parse().ok()?));
     size.ok_or_else(|| "expected a size such as 512MiB or 2GiB".to_string())
 }

@@ -218,9 +218,9 @@ impl<'a> Cursor<'a> {
     fn commands(&self) -> Vec<Candidate> {
         let voice = Voice::of_program(self.path[0]);
         let commands = self.command().get_subcommands();
-        let commands = commands.filter(|it| !it.is_hide_set() && voice.has_command(it));
+        let commands = commands.filter(|command| !command.is_hide_set() && voice.has_command(command));
         commands
-            .map(|it| Candidate::new(it.get_name(), first_line(it.get_about())))
+            .map(|command| Candidate::new(command.get_name(), first_line(command.get_about())))
             .collect()
     }
 
@@ -280,7 +280,7 @@ fn files(typed: &str, only_directories: bool) -> Vec<Candidate> {
     let entries = fs::read_dir(cursor).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| {
         let file = entry.file_name().into_string().ok()?;
-        let is_directory = fs::metadata(entry.path()).is_ok_and(|it| it.is_dir());
+        let is_directory = fs::metadata(entry.path()).is_ok_and(|metadata| metadata.is_dir());
         let fits = file.starts_with(name) && (name.starts_with('.') || !file.starts_with('.'));
         let end = if is_directory { "/" } else { "" };
         let wanted = fits && (is_directory || !only_directories);

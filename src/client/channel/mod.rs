@@ -151,7 +151,7 @@ impl Channel {
             )
         });
         let nodes: Vec<Arc<Node>> = nodes.collect();
-        let stays = |node: &Arc<Node>| nodes.iter().any(|it| Arc::ptr_eq(it, node));
+        let stays = |node: &Arc<Node>| nodes.iter().any(|other| Arc::ptr_eq(other, node));
         if nodes.len() == old.len() && old.iter().all(stays) {
             return;
         }

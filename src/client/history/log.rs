@@ -84,7 +84,7 @@ impl Revision {
         let changes = self
             .changes
             .iter()
-            .map(|it| size_of::<Change>() + it.key.len());
+            .map(|change| size_of::<Change>() + change.key.len());
         size_of::<Revision>() + self.common_prefix.len() + changes.sum::<usize>()
     }
 }
@@ -162,17 +162,17 @@ impl Filter {
     /// Adds the author and time to each revision, and removes the revisions whose origin does not match.
     async fn attribute(&self, client: &Client, revisions: &mut Vec<Revision>) -> Result<()> {
         let firsts = revisions.iter();
-        let firsts = Vec::from_iter(firsts.map(|it| (&it.changes[0].key[..], it.revision)));
+        let firsts = Vec::from_iter(firsts.map(|entry| (&entry.changes[0].key[..], entry.revision)));
         let found = origins(client, &firsts).await?;
         for (revision, origin) in revisions.iter_mut().zip(found) {
             revision.origin = origin;
         }
         if let Some(name) = &self.author {
-            let is_author = |it: &Origin| [&it.user, &it.certificate, &it.address].contains(&name);
+            let is_author = |origin: &Origin| [&origin.user, &origin.certificate, &origin.address].contains(&name);
             revisions.retain(|revision| revision.origin.as_ref().is_some_and(is_author));
         }
         if self.action == Some(Action::Delete) {
-            let is_expiry = |it: &Origin| it.kind() == Kind::LeaseExpiry;
+            let is_expiry = |origin: &Origin| origin.kind() == Kind::LeaseExpiry;
             revisions.retain(|revision| !revision.origin.as_ref().is_some_and(is_expiry));
         }
         Ok(())
@@ -286,7 +286,7 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
             // The key does not exist at this revision. A read does not tell when it was deleted, so search the watch
             // events for the deletion.
             None => match log(client, &filter, bounds.oldest, at, 1).await {
-                Ok((deletions, _)) => deletions.first().map_or(0, |it| it.revision),
+                Ok((deletions, _)) => deletions.first().map_or(0, |deletion| deletion.revision),
                 Err(error) if versions.is_empty() => return Err(error),
                 // Return the versions found so far. The request for the next page will report the error.
                 Err(_) => break,

@@ -52,7 +52,7 @@ impl Point {
         };
         let has_only = |marks: &str| {
             text.chars()
-                .all(|it| it.is_ascii_digit() || marks.contains(it))
+                .all(|character| character.is_ascii_digit() || marks.contains(character))
         };
         // Choose the parser by the characters in the text. The parsers of local times would silently ignore a UTC
         // offset or a time zone, and the parser of durations would accept the time of day `14:05:30`.

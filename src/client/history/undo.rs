@@ -299,8 +299,8 @@ impl Planner<'_> {
         let (mut old, mut new) = (olds.next().await?, news.next().await?);
         while let Some(key) = old.iter().chain(&new).map(|kv| kv.key.clone()).min() {
             let (then, now) = (
-                old.take_if(|it| it.key == key),
-                new.take_if(|it| it.key == key),
+                old.take_if(|kv| kv.key == key),
+                new.take_if(|kv| kv.key == key),
             );
             if then.is_some() {
                 old = olds.next().await?;
@@ -331,7 +331,7 @@ impl Planner<'_> {
             }
         };
         let lease = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.lease);
-        let has_same_value = then.as_ref().map(|it| &it.value) == now.as_ref().map(|it| &it.value);
+        let has_same_value = then.as_ref().map(|kv| &kv.value) == now.as_ref().map(|kv| &kv.value);
         if has_same_value && lease(&then) == lease(&now) {
             return Ok(());
         }
@@ -433,7 +433,7 @@ impl Plan {
     ///
     /// A transaction cannot compare deletions: a key that was created and deleted again looks as if it never existed.
     async fn check_deletions(&self, client: &Client) -> Result<()> {
-        if !self.guards_range && self.steps.iter().all(|it| it.effect != Effect::Create) {
+        if !self.guards_range && self.steps.iter().all(|step| step.effect != Effect::Create) {
             return Ok(());
         }
         let bounds = bounds(client, &self.keys).await?;
@@ -441,11 +441,11 @@ impl Plan {
         let mut events = Events::open(client, &self.keys, revisions, Wanted::Deletions).await?;
         let has_step = |key: &[u8]| {
             self.steps
-                .binary_search_by(|it| it.key[..].cmp(key))
+                .binary_search_by(|step| step.key[..].cmp(key))
                 .is_ok()
         };
         while let Some(events) = events.next().await? {
-            let deletions = events.iter().filter(|it| it.r#type() == EventType::Delete);
+            let deletions = events.iter().filter(|event| event.r#type() == EventType::Delete);
             let mut deleted = deletions.flat_map(|event| &event.kv);
             if deleted.any(|kv| self.guards_range || has_step(&kv.key)) {
                 return Err(Error::Changed);
@@ -475,7 +475,7 @@ impl Plan {
         };
         let steps = &self.steps[start..end];
         let unchanged =
-            |it: &Step| guard(Keys::one(&it.key), CompareResult::Equal, it.mod_revision);
+            |step: &Step| guard(Keys::one(&step.key), CompareResult::Equal, step.mod_revision);
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
         // Each transaction checks that the keys from its first step up to the next transaction's first step are
         // unchanged. Earlier transactions wrote no key in this part of the range.

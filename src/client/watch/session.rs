@@ -605,7 +605,7 @@ mod tests {
         assert_eq!(received.collect::<Vec<_>>(), expected);
         assert_eq!(session.watchers[&2].request.start_revision, 5);
         let asked = std::iter::from_fn(|| sent.try_recv().ok()?.request_union);
-        let asked = asked.filter(|it| matches!(it, RequestUnion::ProgressRequest(_)));
+        let asked = asked.filter(|request| matches!(request, RequestUnion::ProgressRequest(_)));
         assert_eq!(asked.count(), 4);
     }
 
@@ -697,7 +697,7 @@ mod tests {
         let expected = [created(0), response(7, &[6], false), compacted(9)];
         assert_eq!(received.collect::<Vec<_>>(), expected);
         let asked = std::iter::from_fn(|| sent.try_recv().ok()?.request_union);
-        let starts = asked.filter_map(|it| match it {
+        let starts = asked.filter_map(|request| match request {
             RequestUnion::CreateRequest(create) => Some(create.start_revision),
             _ => None,
         });

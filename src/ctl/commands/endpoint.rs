@@ -186,7 +186,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
                 .metrics(METRICS_TIMEOUT)
                 .await
                 .and_then(|metrics| metrics.kv_version());
-            status.kv_versions.extend(version.map(|it| (endpoint, it)));
+            status.kv_versions.extend(version.map(|version| (endpoint, version)));
         }
         if wants_names && status.members.is_empty() {
             // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no

@@ -208,7 +208,7 @@ pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<
         ..Default::default()
     };
     let lease = client.kv().range(request).await;
-    let lease = lease.map(|it| it.kvs.first().map(|kv| kv.lease));
+    let lease = lease.map(|response| response.kvs.first().map(|kv| kv.lease));
     match (id, lease) {
         (None, lease) => match lease? {
             None => Err(Failure::args(format!(

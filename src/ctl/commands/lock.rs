@@ -140,11 +140,11 @@ fn add_descendants(family: &mut Vec<Pid>) {
     let mut others = Vec::from_iter(entries.filter_map(|entry| {
         let id = parse(entry.file_name().to_str()?)?;
         let status = std::fs::read_to_string(entry.path().join("status")).ok()?;
-        let parent = status.lines().find_map(|it| it.strip_prefix("PPid:"))?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
         Some((id, parse(parent)?))
     }));
     others.retain(|(id, _)| !family.contains(id));
-    while let Some(at) = others.iter().position(|it| family.contains(&it.1)) {
+    while let Some(at) = others.iter().position(|process| family.contains(&process.1)) {
         family.push(others.swap_remove(at).0);
     }
 }

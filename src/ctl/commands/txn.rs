@@ -107,7 +107,7 @@ impl Txn {
             false => error.into(),
         })?;
         let printed = context.print(&response);
-        let deleted = response.responses.iter().map(|it| match &it.response {
+        let deleted = response.responses.iter().map(|op| match &op.response {
             Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
             _ => 0,
         });
@@ -121,7 +121,7 @@ impl Txn {
 /// all keys could fail, because the user may lack permission to read them.
 fn written_keys(request: &TxnRequest) -> Keys {
     let operations = request.success.iter().chain(&request.failure);
-    let ranges = Vec::from_iter(operations.filter_map(|it| match it.request.as_ref()? {
+    let ranges = Vec::from_iter(operations.filter_map(|op| match op.request.as_ref()? {
         Request::RequestPut(put) => Some(KeyRange::new(&put.key, &[])),
         Request::RequestDeleteRange(del) => Some(KeyRange::new(&del.key, &del.range_end)),
         _ => None,

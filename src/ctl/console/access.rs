@@ -76,27 +76,27 @@ pub async fn session(call: &Call) -> Result<Value> {
     );
     let is_kv = !times
         .as_ref()
-        .is_err_and(|it| it.code() == tonic::Code::Unimplemented);
-    let is_root = !users.is_err_and(|it| it.is(ApiError::PermissionDenied));
+        .is_err_and(|error| error.code() == tonic::Code::Unimplemented);
+    let is_root = !users.is_err_and(|error| error.is(ApiError::PermissionDenied));
     // etcd 3.4 cannot report whether authentication is enabled, and etcd 3.5 reports it only to root.
-    let has_auth = enabled.map_or(!is_root || user.is_some(), |it| it.enabled);
+    let has_auth = enabled.map_or(!is_root || user.is_some(), |response| response.enabled);
     let (status, times, bounds) = (status.ok(), times.ok(), bounds.ok());
-    let header = status.as_ref().and_then(|it| it.header);
-    let header = header.or(times.as_ref().and_then(|it| it.header));
-    let revision = header.map(|it| it.revision);
+    let header = status.as_ref().and_then(|status| status.header);
+    let header = header.or(times.as_ref().and_then(|times| times.header));
+    let revision = header.map(|header| header.revision);
     Ok(json!({
         "write": call.is_writable,
         "endpoints": call.config.endpoints,
-        "cluster": header.and_then(|it| id(it.cluster_id)),
+        "cluster": header.and_then(|header| id(header.cluster_id)),
         "origins": is_kv,
         "auth": has_auth,
         "user": user.filter(|_| has_auth),
         "root": is_root,
         "prefixes": prefixes.unwrap_or_default(),
-        "revision": bounds.map(|it| it.newest).or(revision),
-        "oldest_revision": bounds.map(|it| it.oldest).or(times.as_ref().map(|it| it.oldest_revision)),
-        "oldest_time": times.as_ref().map(|it| it.oldest_time_ms).filter(|time| *time != 0),
-        "keep_history_ms": times.map(|it| it.keep_history_ms),
+        "revision": bounds.map(|bounds| bounds.newest).or(revision),
+        "oldest_revision": bounds.map(|bounds| bounds.oldest).or(times.as_ref().map(|times| times.oldest_revision)),
+        "oldest_time": times.as_ref().map(|times| times.oldest_time_ms).filter(|time| *time != 0),
+        "keep_history_ms": times.map(|times| times.keep_history_ms),
     }))
 }
 
@@ -113,8 +113,8 @@ async fn readable_prefixes(auth: &Auth, user: Option<&str>) -> kv_client::Result
         .filter(|role| *role != "root")
     {
         let readable = permissions_of(auth, role).await?.into_iter();
-        let readable = readable.filter(|it| it.perm_type() != Type::Write);
-        prefixes.extend(readable.filter_map(|it| prefix_of(&it).map(escape)));
+        let readable = readable.filter(|permission| permission.perm_type() != Type::Write);
+        prefixes.extend(readable.filter_map(|permission| prefix_of(&permission).map(escape)));
         prefixes.truncate(MAX_PERMISSIONS);
     }
     prefixes.sort();
@@ -177,7 +177,7 @@ pub async fn users_and_roles(call: &Call) -> Result<Value> {
         users.push(json!({ "name": name, "roles": roles_of(&auth, name).await? }));
     }
     Ok(json!({
-        "enabled": enabled.map_or(call.client.login_token().is_some(), |it| it.enabled),
+        "enabled": enabled.map_or(call.client.login_token().is_some(), |response| response.enabled),
         "truncated": users.len() < user_names.len() || roles.len() < role_names.len(),
         "users": users,
         "roles": roles,

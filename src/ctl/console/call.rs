@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn an_undo_target_is_a_revision_or_a_time() {
-        let to = |json: &str| Params::parse(json.as_bytes()).map(|it| it.to);
+        let to = |json: &str| Params::parse(json.as_bytes()).map(|params| params.to);
         assert!(matches!(to(r#"{"to":7}"#), Ok(Some(Point::Revision(7)))));
         assert!(matches!(to(r#"{"to":"1h"}"#), Ok(Some(Point::Text(_)))));
         let error = to(r#"{"to":[0]}"#).err().unwrap();

@@ -65,7 +65,7 @@ pub struct UndoProgress(Mutex<VecDeque<(u64, usize)>>);
 impl UndoProgress {
     fn record(&self, id: u64, written: usize) {
         let mut undos = self.0.lock();
-        undos.retain(|it| it.0 != id);
+        undos.retain(|undo| undo.0 != id);
         undos.push_front((id, written));
         undos.truncate(KEPT_UNDOS);
     }
@@ -73,7 +73,7 @@ impl UndoProgress {
     /// Returns the number of keys that an undo has written so far, or 0 for an unknown ID.
     fn written(&self, id: u64) -> usize {
         let undos = self.0.lock();
-        undos.iter().find(|it| it.0 == id).map_or(0, |it| it.1)
+        undos.iter().find(|undo| undo.0 == id).map_or(0, |undo| undo.1)
     }
 }
 

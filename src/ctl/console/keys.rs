@@ -80,7 +80,7 @@ impl Child {
 fn separator(params: &Params) -> Result<&[u8]> {
     let separator = params.separator.as_deref().unwrap_or(b"/");
     required(
-        Some(separator).filter(|it| it.len() <= MAX_PATTERN_BYTES),
+        Some(separator).filter(|separator| separator.len() <= MAX_PATTERN_BYTES),
         "separator",
     )
 }
@@ -183,13 +183,13 @@ async fn visit_keys(
 pub async fn search(call: &Call) -> Result<Value> {
     let query = call.params.query.as_deref();
     let query = required(
-        query.filter(|it| (1..=MAX_PATTERN_BYTES).contains(&it.len())),
+        query.filter(|query| (1..=MAX_PATTERN_BYTES).contains(&query.len())),
         "query",
     )?;
     let contains = |bytes: &[u8]| {
         bytes
             .windows(query.len())
-            .any(|it| it.eq_ignore_ascii_case(query))
+            .any(|window| window.eq_ignore_ascii_case(query))
     };
     let in_values = call.params.values == Some(true);
     let (mut items, mut bytes) = (Vec::new(), 0);
@@ -298,7 +298,7 @@ pub async fn get(call: &Call) -> Result<Value> {
         "entry": values::entry(&kv, true),
         "value": values::value(&kv.value),
         "origin": values::origin(origins[0].as_ref()),
-        "ttl": ttl.map(|it| it.ttl).filter(|ttl| *ttl >= 0),
+        "ttl": ttl.map(|lease| lease.ttl).filter(|ttl| *ttl >= 0),
     }))
 }
 
@@ -348,7 +348,7 @@ pub async fn delete(call: &Call) -> Result<Value> {
         prev_kv: false,
     });
     let mut response = write_if(call, keys, condition, delete).await?;
-    let deleted = match response.responses.pop().and_then(|it| it.response) {
+    let deleted = match response.responses.pop().and_then(|op| op.response) {
         Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
         _ => 0,
     };
@@ -395,7 +395,7 @@ async fn write_if(
         response => Some(response?),
     };
     let conflict = "another client has changed the data in the meantime; nothing was written";
-    let response = response.filter(|it| it.succeeded);
+    let response = response.filter(|response| response.succeeded);
     response.ok_or_else(|| Error::new(Code::Conflict, conflict))
 }
 

@@ -50,7 +50,7 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
         || first
             .token
             .as_ref()
-            .is_some_and(|it| it.matches('.').count() == 2)
+            .is_some_and(|token| token.matches('.').count() == 2)
     {
         return Ok((cluster, first));
     }
@@ -85,7 +85,7 @@ pub async fn list(call: &Call) -> Result<Value> {
         answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
     };
     let members = cluster.members.iter();
-    let mut members = Vec::from_iter(members.map(|it| describe(&cluster, Some(it), node_of(it))));
+    let mut members = Vec::from_iter(members.map(|member| describe(&cluster, Some(member), node_of(member))));
     if members.is_empty() {
         members.extend(
             cluster
@@ -126,9 +126,9 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
         .max()
         .unwrap_or(0);
     let metric = |name| node?.metrics.get(name);
-    let fsync = node.and_then(|it| {
-        it.metrics
-            .quantile("etcd_disk_wal_fsync_duration_seconds", 0.99, &it.before)
+    let fsync = node.and_then(|node| {
+        node.metrics
+            .quantile("etcd_disk_wal_fsync_duration_seconds", 0.99, &node.before)
     });
     let problem = node.map_or("it has not started yet", |node| &node.problem);
     json!({
@@ -139,16 +139,16 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
         "endpoint": node.map(|node| &node.endpoint),
         "peer_urls": member.map_or(&[][..], |member| &member.peer_ur_ls),
         "client_urls": member.map_or(&[][..], |member| &member.client_ur_ls),
-        "server": node.filter(|it| it.metrics.has_prefix("")).map(|it| if it.is_kv() { "kv" } else { "etcd" }),
-        "version": status.map(|it| &it.version),
-        "kv_version": node.and_then(|it| it.metrics.kv_version()),
-        "term": status.map(|it| it.raft_term),
-        "lag": status.map(|it| newest.saturating_sub(it.raft_applied_index)),
-        "db_size": status.map(|it| it.db_size),
-        "db_size_in_use": status.map(|it| it.db_size_in_use),
-        "quota": status.map(|it| it.db_size_quota).filter(|quota| *quota > 0),
-        "errors": status.map_or(&[][..], |it| &it.errors),
-        "disk_free": node.and_then(|it| it.metrics.by_label("kv_disk_free_bytes", "").into_iter().map(|it| it.1).reduce(f64::min)),
+        "server": node.filter(|node| node.metrics.has_prefix("")).map(|node| if node.is_kv() { "kv" } else { "etcd" }),
+        "version": status.map(|status| &status.version),
+        "kv_version": node.and_then(|node| node.metrics.kv_version()),
+        "term": status.map(|status| status.raft_term),
+        "lag": status.map(|status| newest.saturating_sub(status.raft_applied_index)),
+        "db_size": status.map(|status| status.db_size),
+        "db_size_in_use": status.map(|status| status.db_size_in_use),
+        "quota": status.map(|status| status.db_size_quota).filter(|quota| *quota > 0),
+        "errors": status.map_or(&[][..], |status| &status.errors),
+        "disk_free": node.and_then(|node| node.metrics.by_label("kv_disk_free_bytes", "").into_iter().map(|sample| sample.1).reduce(f64::min)),
         "memory": metric("process_resident_memory_bytes"),
         "watchers": metric("etcd_debugging_mvcc_watcher_total"),
         "cpu": node.and_then(|node| node.rate("process_cpu_seconds_total")),
@@ -186,7 +186,7 @@ pub async fn move_leader(call: &Call) -> Result<Value> {
 }
 
 pub async fn compact(call: &Call) -> Result<Value> {
-    let revision = required(call.params.revision.filter(|it| *it > 0), "revision")?;
+    let revision = required(call.params.revision.filter(|revision| *revision > 0), "revision")?;
     let request = CompactionRequest {
         revision,
         physical: false,
@@ -195,7 +195,7 @@ pub async fn compact(call: &Call) -> Result<Value> {
     // Read the oldest available revision from the server: with `--keep-history`, kv may have compacted fewer revisions
     // than requested.
     let history = call.client.revision_at(RevisionAtRequest::default()).await;
-    Ok(json!({ "oldest_revision": history.map_or(revision, |it| it.oldest_revision) }))
+    Ok(json!({ "oldest_revision": history.map_or(revision, |history| history.oldest_revision) }))
 }
 
 pub async fn disarm(call: &Call) -> Result<Value> {

@@ -161,14 +161,14 @@ impl Console {
     async fn route(&self, request: Request<RequestBody>) -> Result<Response<Bytes>> {
         let (head, body) = request.into_parts();
         // In HTTP/2, the host is in the URI instead of the `Host` header.
-        let authority = head.uri.authority().map(|it| it.as_str());
+        let authority = head.uri.authority().map(|authority| authority.as_str());
         let authority = authority
             .or(text(&head.headers, "host"))
             .unwrap_or_default();
         let parsed = authority.parse::<http::uri::Authority>();
         let host = parsed
             .as_ref()
-            .map_or("", |it| it.host().trim_matches(['[', ']']));
+            .map_or("", |authority| authority.host().trim_matches(['[', ']']));
         if host != "localhost" && !host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             let message = format!(
                 "the console does not accept the host name {host:?}, to prevent DNS rebinding; use its IP address"
@@ -225,7 +225,7 @@ impl Console {
 
 /// Rejects calls from other sites. This is a second defence, in addition to the token.
 fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
-    let origin = text(headers, "origin").and_then(|it| it.split_once("://"));
+    let origin = text(headers, "origin").and_then(|origin| origin.split_once("://"));
     if headers.contains_key("origin") && origin.is_none_or(|(_, own)| own != authority) {
         return Err(Error::new(
             Code::Denied,
@@ -234,7 +234,7 @@ fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
     }
     // Require a JSON content type, to prevent cross-site requests. An HTML form cannot send this type, and a script of
     // another site would need a CORS permission, which the console never gives.
-    match text(headers, "content-type").and_then(|it| it.split(';').next()) {
+    match text(headers, "content-type").and_then(|value| value.split(';').next()) {
         Some("application/json") => Ok(()),
         _ => Err(Error::new(
             Code::Invalid,
@@ -271,7 +271,7 @@ fn file(name: &str) -> Result<Response<Bytes>> {
     let dir = std::env::var("KV_CONSOLE_PAGE").ok();
     let content = match dir.filter(|_| cfg!(debug_assertions) && !name.contains('/')) {
         Some(dir) => std::fs::read(format!("{dir}/{name}")).ok().map(Bytes::from),
-        None => FILES.iter().find(|it| it.0 == name).map(|it| it.1.into()),
+        None => FILES.iter().find(|file| file.0 == name).map(|file| file.1.into()),
     };
     let content =
         content.ok_or_else(|| Error::new(Code::NotFound, "the console has no such file"))?;

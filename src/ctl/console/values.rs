@@ -55,7 +55,7 @@ impl TryFrom<String> for Key {
                     let digits = digit(high).zip(digit(low));
                     (digits.map(|(high, low)| (16 * high + low) as u8), 4)
                 }
-                [byte, ..] => (Some(byte).filter(|it| *it != b'\\'), 1),
+                [byte, ..] => (Some(byte).filter(|byte| *byte != b'\\'), 1),
             };
             key.push(byte.ok_or(r"in a key, write \\ for a backslash, and \xNN for any byte")?);
             rest = &rest[length..];

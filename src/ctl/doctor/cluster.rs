@@ -142,7 +142,7 @@ impl Node {
         let header = self.status.as_ref().and_then(|status| status.header);
         let metric = || self.metrics.get("etcd_debugging_mvcc_current_revision");
         header
-            .map(|it| it.revision)
+            .map(|header| header.revision)
             .or_else(|| Some(metric()? as i64))
     }
 
@@ -161,7 +161,7 @@ impl Node {
         let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
         let page = endpoint.http_get("/health", timeout).await.ok()?;
         let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
-        let reason = page["reason"].as_str().filter(|it| !it.is_empty())?;
+        let reason = page["reason"].as_str().filter(|reason| !reason.is_empty())?;
         let reason = reason.replace(char::is_control, "?");
         self.problem = format!("its /health reports {reason}");
         self.unhealthy = Some(reason);
@@ -178,10 +178,10 @@ impl Node {
         let mut days = self
             .metrics
             .by_label("kv_tls_certificate_days_left", "file");
-        days.extend(self.certificate.iter().map(|it| {
-            let seconds = it.not_after.as_second() - Timestamp::now().as_second();
+        days.extend(self.certificate.iter().map(|certificate| {
+            let seconds = certificate.not_after.as_second() - Timestamp::now().as_second();
             (
-                format!("{}: {it}", self.endpoint),
+                format!("{}: {certificate}", self.endpoint),
                 seconds as f64 / 86_400.0,
             )
         }));
@@ -241,7 +241,7 @@ impl Node {
             self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
         }
         // Before 3.6, etcd reports its quota only as a metric.
-        if let Some(status) = self.status.as_mut().filter(|it| it.db_size_quota == 0) {
+        if let Some(status) = self.status.as_mut().filter(|status| status.db_size_quota == 0) {
             let quota = self.metrics.get("etcd_server_quota_backend_bytes");
             status.db_size_quota = quota.unwrap_or_default() as i64;
         }
@@ -283,7 +283,7 @@ pub async fn logged_in(config: &Config) -> Config {
     let client = connect(config).await.ok();
     Config {
         token: client
-            .and_then(|it| it.login_token())
+            .and_then(|client| client.login_token())
             .or(config.token.clone()),
         ..config.clone()
     }
@@ -291,7 +291,7 @@ pub async fn logged_in(config: &Config) -> Config {
 
 /// Returns true if a disk of the member is nearly full.
 pub fn has_full_disk(status: &StatusResponse) -> bool {
-    status.errors.iter().any(|it| it == disk_space::WARNING)
+    status.errors.iter().any(|error| error == disk_space::WARNING)
 }
 
 impl Cluster {
@@ -327,7 +327,7 @@ impl Cluster {
             let given: BTreeSet<String> = config
                 .endpoints
                 .iter()
-                .map(|it| without_scheme(it))
+                .map(|endpoint| without_scheme(endpoint))
                 .collect();
             let urls = members.iter().flat_map(|member| &member.client_ur_ls);
             let urls: BTreeSet<&String> = urls
@@ -392,7 +392,7 @@ impl Cluster {
                 (node.silence, node.problem) = (Some(cause), cause.text().into());
             }
         }
-        self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
+        self.own_certificate = own_certificate(config).map(|(path, summary)| format!("{path}: {summary}"));
     }
 
     /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
@@ -493,7 +493,7 @@ impl Cluster {
         // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
         let own = own_certificate(config).filter(|_| self.alive().next().is_some());
         let own = own
-            .and_then(|(path, it)| Some((format!("the client certificate {path}"), it.objection?)));
+            .and_then(|(path, summary)| Some((format!("the client certificate {path}"), summary.objection?)));
         join_all(peers)
             .await
             .into_iter()
@@ -553,7 +553,7 @@ impl Cluster {
     /// status from another endpoint.
     pub fn hidden(&self) -> impl Iterator<Item = &Node> {
         let hidden = self.nodes.iter().filter(|node| node.is_hidden);
-        hidden.filter(|node| self.owner(node).is_none_or(|it| !self.has_status(it)))
+        hidden.filter(|node| self.owner(node).is_none_or(|member| !self.has_status(member)))
     }
 
     /// Returns the member that advertises the node's endpoint.

@@ -112,7 +112,7 @@ mod tests {
             let candidates = words.iter().map(|word| Candidate::new(*word, "")).collect();
             let found = replacements(candidates)
                 .into_iter()
-                .map(|it| it.replacement);
+                .map(|suggestion| suggestion.replacement);
             assert_eq!(found.collect::<Vec<_>>(), *wanted);
         }
     }

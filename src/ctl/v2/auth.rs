@@ -131,7 +131,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let users: Users = get(client, "/v2/auth/users".into()).await?;
-            users.users.iter().flatten().for_each(|it| say(&it.user));
+            users.users.iter().flatten().for_each(|user| say(&user.user));
         }
         "get" => {
             let user: User = get(client, page("users", name)).await?;
@@ -179,13 +179,13 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let roles: Roles = get(client, "/v2/auth/roles".into()).await?;
-            roles.roles.iter().flatten().for_each(|it| say(&it.role));
+            roles.roles.iter().flatten().for_each(|role| say(&role.role));
         }
         "get" => {
             let role: Role = get(client, page("roles", name)).await?;
             let list = |patterns: &Option<Vec<String>>| {
                 let patterns = patterns.iter().flatten();
-                patterns.map(|it| format!("\t{it}\n")).collect::<String>()
+                patterns.map(|pattern| format!("\t{pattern}\n")).collect::<String>()
             };
             let kv = &role.permissions.kv;
             let (read, write) = (list(&kv.read), list(&kv.write));

@@ -338,11 +338,11 @@ fn refusal(reply: &Reply) -> String {
         index: u64,
     }
     match serde_json::from_slice::<Refusal>(&reply.body) {
-        Ok(it) if it.error_code != 0 => {
-            let (code, index) = (it.error_code, it.index);
-            format!("{code}: {} ({}) [{index}]", it.message, it.cause)
+        Ok(refusal) if refusal.error_code != 0 => {
+            let (code, index) = (refusal.error_code, refusal.index);
+            format!("{code}: {} ({}) [{index}]", refusal.message, refusal.cause)
         }
-        Ok(it) => it.message,
+        Ok(refusal) => refusal.message,
         Err(_) => NO_ETCD.into(),
     }
 }

@@ -224,7 +224,7 @@ pub struct Line {
 impl Line {
     /// Returns the last value of a flag.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let found = self.flags.iter().rfind(|(it, _)| *it == name);
+        let found = self.flags.iter().rfind(|(flag, _)| *flag == name);
         found.map(|(_, value)| value.as_str())
     }
 
@@ -234,7 +234,7 @@ impl Line {
 
     /// Returns all values of a list flag, which may be comma-separated or repeated.
     pub fn list(&self, name: &str) -> Vec<String> {
-        let given = self.flags.iter().filter(|(it, _)| *it == name);
+        let given = self.flags.iter().filter(|(flag, _)| *flag == name);
         let items = given.flat_map(|(_, value)| value.split(','));
         let items = items.map(str::trim).filter(|item| !item.is_empty());
         items.map(str::to_string).collect()
@@ -293,9 +293,9 @@ pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
             Some(group) => format!("{group} {word}"),
             None => word.clone(),
         };
-        if let Some(found) = COMMANDS.iter().find(|it| it.name == name) {
+        if let Some(found) = COMMANDS.iter().find(|command| command.name == name) {
             (command, line.command) = (Some(found), found.name);
-        } else if let Some(found) = COMMANDS.iter().find(|it| group_of(it.name) == name) {
+        } else if let Some(found) = COMMANDS.iter().find(|command| group_of(command.name) == name) {
             group = Some(group_of(found.name));
         } else if name != "help" && name != "h" {
             return Err(ParseError::Command(name));
@@ -317,7 +317,7 @@ fn help(group: Option<&str>) -> String {
         "NAME:\n   etcdctl - A simple command line client for etcd.\n\nUSAGE:\n   etcdctl [global options] {shown}command [command options] [arguments...]\n\nCOMMANDS:\n"
     );
     let commands = COMMANDS.iter();
-    for command in commands.filter(|it| group.is_none_or(|group| group_of(it.name) == group)) {
+    for command in commands.filter(|command| group.is_none_or(|group| group_of(command.name) == group)) {
         let _ = writeln!(out, "   {:16}{}", command.name, command.help);
     }
     out.push_str("\nGLOBAL OPTIONS:\n");

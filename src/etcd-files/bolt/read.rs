@@ -59,7 +59,7 @@ impl Meta {
         let _flags = fields.get_u32_le();
         let [root, _sequence, _freelist, pages, transaction, stored] =
             [(); 6].map(|()| fields.get_u64_le());
-        let is_valid = is_known && stored == checksum && page_sizes().any(|it| it == page_bytes);
+        let is_valid = is_known && stored == checksum && page_sizes().any(|size| size == page_bytes);
         is_valid.then_some(Meta {
             page_bytes,
             root,

@@ -172,7 +172,7 @@ impl Writer {
         let mut data = Vec::with_capacity(node.bytes);
         for (at, (key, value)) in node.elements.iter().enumerate() {
             let position = (count - at) * ELEMENT_BYTES + data.len();
-            leaf_flags.into_iter().for_each(|it| page.put_u32_le(it));
+            leaf_flags.into_iter().for_each(|flags| page.put_u32_le(flags));
             page.put_u32_le(position as u32);
             page.put_u32_le(key.len() as u32);
             data.put_slice(key);
@@ -236,8 +236,8 @@ mod tests {
     fn every_branch_has_at_least_two_children() {
         for (pairs, key_bytes) in (0..150).flat_map(|pairs| [(pairs, 900), (pairs, 4000)]) {
             let (nodes, _) = nodes(pairs, key_bytes, 0);
-            let counts = |kind| nodes.iter().filter(move |it| it.0 == kind).map(|it| it.1);
-            assert!(counts(BRANCH_PAGE).all(|it| it >= 2), "{nodes:?}");
+            let counts = |kind| nodes.iter().filter(move |node| node.0 == kind).map(|node| node.1);
+            assert!(counts(BRANCH_PAGE).all(|count| count >= 2), "{nodes:?}");
             // The list of buckets adds one leaf element. Every node has a parent, except that list and the bucket's
             // root.
             assert_eq!(u32::from(counts(LEAF_PAGE).sum::<u16>()), pairs + 1);

@@ -112,7 +112,7 @@ impl Log {
             }
             _ => return Err("a record has an unknown type"),
         }
-        let newest = self.snapshots().next().map(|it| (it.index, it.term));
+        let newest = self.snapshots().next().map(|snapshot| (snapshot.index, snapshot.term));
         if let Some((index, term)) = newest {
             self.install(number, index, term);
         }
@@ -186,9 +186,9 @@ impl Log {
     }
 
     pub fn term_at(&self, index: u64) -> Result<u64> {
-        let snapshot = || self.snapshots().find(|it| it.index == index);
+        let snapshot = || self.snapshots().find(|snapshot| snapshot.index == index);
         let term = self.run_at(index).map(|run| run.term);
-        let term = term.or_else(|| snapshot().map(|it| it.term));
+        let term = term.or_else(|| snapshot().map(|snapshot| snapshot.term));
         term.ok_or_else(|| self.lacks(index))
     }
 
@@ -370,7 +370,7 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
     });
     // A corrupted length can also point into zeros or past the end of the file. Then the record itself is complete, so
     // this is damage and not a torn write.
-    let is_whole = length > 0 && unframed(&bytes[start..]).is_some_and(|it| follows(crc, &it));
+    let is_whole = length > 0 && unframed(&bytes[start..]).is_some_and(|record| follows(crc, &record));
     lacks_sector && !is_whole && !has_later_write(bytes, start)
 }
 
@@ -391,7 +391,7 @@ fn unframed(bytes: &[u8]) -> Option<Record> {
 fn has_later_write(bytes: &[u8], offset: usize) -> bool {
     /// Size limit for a hard state record, which has only three numbers and a checksum.
     const MAX_STATE_BYTES: usize = 48;
-    let is_short = |at: &usize| record_length(bytes, *at).is_some_and(|it| it <= MAX_STATE_BYTES);
+    let is_short = |at: &usize| record_length(bytes, *at).is_some_and(|length| length <= MAX_STATE_BYTES);
     let offsets = (offset..used_length(bytes)).step_by(8).filter(is_short);
     offsets
         .filter_map(|at| frame(bytes, at))

@@ -237,19 +237,19 @@ impl State {
                 .admitted
                 .iter()
                 .chain(waiting.into_iter().flatten())
-                .filter(|(_, it)| it.remote.memory.lacks_user());
+                .filter(|(_, entry)| entry.remote.memory.lacks_user());
             // Take the newest of each address first, so that a flood does not displace the logins of other addresses.
             let ranked = found.rev().enumerate();
             anonymous.extend(
-                ranked.map(|(rank, (number, it))| (it.is_heavy(), rank, Reverse(*number), *source)),
+                ranked.map(|(rank, (number, entry))| (entry.is_heavy(), rank, Reverse(*number), *source)),
             );
         }
         anonymous.sort_unstable();
         let light = anonymous.partition_point(|(is_heavy, ..)| !is_heavy);
         let kept = light.min(spared);
-        let evict = |(_, _, Reverse(number), source)| self.update(source, |it| it.remove(number));
+        let evict = |(_, _, Reverse(number), source)| self.update(source, |client| client.remove(number));
         let evicted = anonymous.into_iter().skip(kept).filter_map(evict);
-        evicted.map(|it| it.remote).collect()
+        evicted.map(|entry| entry.remote).collect()
     }
 
     /// Of the connections that are not light, evicts the heaviest, and among equals the newest. Leaves half of their
@@ -263,8 +263,8 @@ impl State {
                 }
             }
         }
-        ranked.sort_unstable_by_key(|it| Reverse(*it));
-        let mut left: usize = ranked.iter().map(|it| it.0).sum();
+        ranked.sort_unstable_by_key(|candidate| Reverse(*candidate));
+        let mut left: usize = ranked.iter().map(|candidate| candidate.0).sum();
         let kept = if is_half { left / 2 } else { 0 };
         let mut evicted = Vec::new();
         for (weight, number, source) in ranked {
@@ -273,7 +273,7 @@ impl State {
             }
             left -= weight;
             let entry = self.update(source, |client| client.admitted.remove(&number));
-            evicted.extend(entry.map(|it| it.remote));
+            evicted.extend(entry.map(|entry| entry.remote));
         }
         evicted
     }
@@ -333,7 +333,7 @@ impl Connections {
         }
         let is_evicted = slot.evicted.try_recv() == Err(TryRecvError::Closed);
         let own = state.clients.get(&slot.source);
-        let own_waiting = own.map_or(0, |it| it.waiting.len());
+        let own_waiting = own.map_or(0, |client| client.waiting.len());
         let is_rejected = state.sockets + usize::from(!is_essential) * reserved > max_sockets
             || own_waiting > 1 && own_waiting + state.waiting > MAX_WAITING;
         state.closed += usize::from(is_rejected && !is_evicted);
@@ -432,10 +432,10 @@ impl Connections {
         };
         let (idle, count) = state.update(source, |client| {
             let is_idle = |entry: &Entry| entry.remote.memory.total() == 0;
-            let idle = client.admitted.values().filter(|it| is_idle(it)).count();
+            let idle = client.admitted.values().filter(|entry| is_idle(entry)).count();
             let excess = idle.saturating_sub(limit / 5 / BUSY_BYTES).div_ceil(8);
             // Take the oldest, because a new connection is about to make its first call.
-            let evicted = client.admitted.extract_if(.., |_, it| is_idle(it));
+            let evicted = client.admitted.extract_if(.., |_, entry| is_idle(entry));
             (evicted.take(excess).count(), client.count())
         });
         state.closed += idle;
@@ -448,7 +448,7 @@ impl Connections {
     /// Closes the newer half of each client's waiting connections. They have no weight, but the kernel buffers their requests.
     pub(super) fn halve_waiting(&self) {
         let mut state = self.state.lock();
-        let crowded = state.clients.iter().filter(|(_, it)| it.waiting.len() > 1);
+        let crowded = state.clients.iter().filter(|(_, client)| client.waiting.len() > 1);
         for source in crowded.map(|(source, _)| *source).collect::<Vec<_>>() {
             state.closed += state.update(source, |client| {
                 let half = client.waiting.len() / 2;
@@ -631,7 +631,7 @@ mod tests {
     fn measure(connections: &Connections, percent: usize) -> Vec<usize> {
         let close = |_| connections.close_heaviest(LIMIT / 100 * percent, LIMIT);
         let closed = (0..PAUSE_MEASUREMENTS).flat_map(close);
-        closed.map(|it| it.memory.total() >> 10).collect()
+        closed.map(|remote| remote.memory.total() >> 10).collect()
     }
 
     #[test]
@@ -725,7 +725,7 @@ mod tests {
             Arc::get_mut(&mut remote).expect("not shared").memory = account;
             let slot = connections.open(&remote, false, SOCKETS);
             // The first half is admitted, and the second half waits.
-            flood.extend(slot.and_then(|it| if number < 500 { admit(it) } else { Some(it) }));
+            flood.extend(slot.and_then(|slot| if number < 500 { admit(slot) } else { Some(slot) }));
             flood.retain_mut(|slot| !is_evicted(slot));
         }
         assert!(!user.iter_mut().any(is_evicted));
@@ -750,7 +750,7 @@ mod tests {
             let connections = Connections::new();
             let mut open = anonymous(&connections, is_essential);
             connections.reduce_largest(LIMIT);
-            let first_open = open.iter_mut().position(|it| !is_evicted(it));
+            let first_open = open.iter_mut().position(|slot| !is_evicted(slot));
             assert_eq!(first_open, Some(10 - MIN_ANONYMOUS));
         }
     }
@@ -798,17 +798,17 @@ mod tests {
         let flood = remote(FLOOD);
         let connect = |_| Box::pin(connections.evicted(&flood, 0));
         let mut open: Vec<_> = (0..30).map(connect).collect();
-        assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(open.iter_mut().all(|eviction| eviction.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
         while connections.enforce(LIMIT, LIMIT) > 0 {}
         let closed: Vec<_> = open
             .iter_mut()
-            .map(|it| it.now_or_never().is_some())
+            .map(|eviction| eviction.now_or_never().is_some())
             .collect();
         assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
 
         let mut later: Vec<_> = (0..30).map(connect).collect();
-        assert!(later.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(later.iter_mut().all(|eviction| eviction.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
         assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
         drop((open, later));
@@ -848,7 +848,7 @@ mod tests {
             .into_iter()
             .map(|slot| Box::pin(unconstrained(slot.admit())))
             .collect();
-        assert!(waiting.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(waiting.iter_mut().all(|admission| admission.now_or_never().is_none()));
         connections.admissions.add_permits(2);
         let admitted = (0..=100).filter(|at: &usize| (&mut waiting[*at]).now_or_never().is_some());
         assert_eq!(admitted.collect::<Vec<_>>(), [0, 100]);
@@ -894,7 +894,7 @@ mod tests {
         assert_eq!((unserved.len(), admit_all(0).len()), (45, 1));
         assert!(!unserved.iter_mut().any(is_evicted));
         assert_eq!(admit_all(0).len(), 1, "they still wait for their turns");
-        unserved.iter_mut().for_each(|it| drop(it.take_unserved()));
+        unserved.iter_mut().for_each(|slot| drop(slot.take_unserved()));
         assert_eq!(
             admit_all(0).len(),
             45,
@@ -915,9 +915,9 @@ mod tests {
     fn a_flood_loses_its_waiting_connections_except_the_oldest() {
         let connections = Connections::new();
         let from = [FLOOD; 100].into_iter().chain([OPERATOR]);
-        let mut slots: Vec<_> = from.filter_map(|it| open(&connections, it)).collect();
+        let mut slots: Vec<_> = from.filter_map(|address| open(&connections, address)).collect();
         (0..10).for_each(|_| connections.halve_waiting());
         slots.retain_mut(|slot| !is_evicted(slot));
-        assert_eq!(Vec::from_iter(slots.iter().map(|it| it.number)), [0, 100]);
+        assert_eq!(Vec::from_iter(slots.iter().map(|slot| slot.number)), [0, 100]);
     }
 }

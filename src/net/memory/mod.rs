@@ -417,7 +417,7 @@ impl Account {
             self.budget.share(kind),
             &self.budget.pools[kind as usize].used_by,
         );
-        let capped = used_by.iter().map(|it| it.load(SeqCst).min(share / 2));
+        let capped = used_by.iter().map(|used| used.load(SeqCst).min(share / 2));
         self.is_light_address(kind) && capped.sum::<usize>() < share
     }
 
@@ -683,7 +683,7 @@ impl Charge {
                 true => self.pool_limit(&held, bytes, before, after),
                 false => usize::MAX,
             };
-            let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
+            let add = |used: usize| used.checked_add(after - before).filter(|total| *total <= most);
             if pool.used.fetch_update(SeqCst, SeqCst, add).is_err() {
                 // A client without a login is refused long before memory is short.
                 if account.budget.can_ever_fit(self.kind, bytes) && !account.lacks_user() {

@@ -88,7 +88,7 @@ async fn a_backlog_blocks_only_its_own_connection() {
         slow.caught_up().now_or_never().is_some(),
         "responses that are still being built do not count"
     );
-    unread = unread.into_iter().map(|it| it.unsent(MIB)).collect();
+    unread = unread.into_iter().map(|charge| charge.unsent(MIB)).collect();
     assert!(slow.caught_up().now_or_never().is_none());
     let mut urgent = slow.charge(Responses);
     urgent.set_urgent();
@@ -146,7 +146,7 @@ async fn only_connections_that_do_not_read_stall_and_only_under_pressure() {
         let stalled = timeout(10 * STALL_TIME, account.stalled());
         stalled.await.is_ok()
     };
-    let _unread = [&idle, &reading].map(|it| it.charge(Responses).unsent(10 * MIB));
+    let _unread = [&idle, &reading].map(|account| account.charge(Responses).unsent(10 * MIB));
     assert!(!is_stalled(&idle).await);
     let _reserved = building
         .try_charge(Responses, 20 * MIB)
@@ -287,7 +287,7 @@ fn one_address_does_not_crowd_out_the_events_of_another() {
     let [any] = accounts(1000 * MIB);
     let connect = |from: &str| Arc::new(Account::of(crate::testing::client_key(from), any.budget));
     let [first, second, other] = ["10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"].map(connect);
-    let mut held = [&first, &second].map(|it| it.charge(Kind::Events));
+    let mut held = [&first, &second].map(|account| account.charge(Kind::Events));
     held[0].set(200 * MIB);
     assert!(other.is_crowded_out(Kind::Events) && !first.is_crowded_out(Kind::Events));
     held[1].set(200 * MIB);

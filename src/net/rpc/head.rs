@@ -154,7 +154,7 @@ fn escape(text: &str) -> String {
 /// Returns the error for a path that matches no method.
 pub fn unknown(path: &str) -> Status {
     let path = excerpt(path.as_bytes());
-    let parts = path.strip_prefix('/').and_then(|it| it.rsplit_once('/'));
+    let parts = path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'));
     Status::from(match parts {
         Some((service, method)) if is_service(service) => Detailed::NoSuchMethod {
             service: service.into(),

@@ -73,7 +73,7 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
             match ids
                 .as_mut()
                 .filter(|_| has_memory)
-                .map(|it| it.poll_next_unpin(cx))
+                .map(|ids| ids.poll_next_unpin(cx))
             {
                 Some(Poll::Ready(Some(Ok(id)))) => waiting.push_back(id),
                 Some(Poll::Ready(end)) => (ids, failure) = (None, end.and_then(Result::err)),

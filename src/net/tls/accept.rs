@@ -256,7 +256,7 @@ impl LoadedServer {
             false => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(pair.into_resolver());
-        config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         // Create new ticket keys at each reload, so that sessions verified with older files cannot be resumed.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
         Ok(LoadedServer {

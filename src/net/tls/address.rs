@@ -64,7 +64,7 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
 
 async fn resolves_to(host: String, remote: IpAddr) -> bool {
     let addresses = hosts::resolve(&host).await.unwrap_or_default();
-    addresses.iter().any(|it| it.ip().to_canonical() == remote)
+    addresses.iter().any(|address| address.ip().to_canonical() == remote)
 }
 
 impl Names {

@@ -122,7 +122,7 @@ impl Revoked {
             .map_err(|error| format!("{path}: x509: malformed crl: {error}"))?;
         let revoked = list.iter_revoked_certificates();
         Ok(Revoked(
-            revoked.map(|it| strip_zeros(it.raw_serial())).collect(),
+            revoked.map(|certificate| strip_zeros(certificate.raw_serial())).collect(),
         ))
     }
 

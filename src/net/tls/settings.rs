@@ -74,7 +74,7 @@ impl Policy {
         let all = Settings::default();
         let (min, max) = check_versions(min, max, suites)?;
         let versions = all.versions.into_iter();
-        let versions = versions.filter(|it| (min..=max).contains(&rank(it.version)));
+        let versions = versions.filter(|supported| (min..=max).contains(&rank(supported.version)));
         let provider = match suites.is_empty() {
             true => Ok(all.provider),
             false => limited(suites, max).map(Arc::new),
@@ -210,7 +210,7 @@ mod tests {
             let suites = suites.split(',').filter(|name| !name.is_empty());
             let suites: Vec<String> = suites.map(str::to_string).collect();
             let settings = Settings::new(min, max, &suites);
-            let counts = settings.map(|it| (it.versions.len(), it.provider.cipher_suites.len()));
+            let counts = settings.map(|settings| (settings.versions.len(), settings.provider.cipher_suites.len()));
             assert_eq!(
                 counts,
                 expected.map_err(str::to_string),

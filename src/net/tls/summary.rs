@@ -39,7 +39,7 @@ impl Summary {
             is_self_signed: parsed.subject().as_raw() == parsed.issuer().as_raw(),
             not_before: date(parsed.validity().not_before.timestamp()),
             not_after: date(parsed.validity().not_after.timestamp()),
-            objection: verify::objection(chain, &[]).map(|it| errors::plain(&it)),
+            objection: verify::objection(chain, &[]).map(|error| errors::plain(&error)),
         })
     }
 
@@ -52,7 +52,7 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (from, until) = (self.not_before, self.not_after);
         write!(f, "issued by {}, valid from {from} to {until}", self.issuer)?;
-        self.objection.iter().try_for_each(|it| write!(f, "; {it}"))
+        self.objection.iter().try_for_each(|objection| write!(f, "; {objection}"))
     }
 }
 

@@ -83,7 +83,7 @@ impl Trusted {
 
     fn new(certificates: Vec<Certificate<'static>>, all: &RootCertStore) -> Trusted {
         let mut roots = RootCertStore::empty();
-        let signers = || certificates.iter().filter(|it| may_sign(it));
+        let signers = || certificates.iter().filter(|certificate| may_sign(certificate));
         roots.add_parsable_certificates(signers().cloned());
         let (mut from, mut until) = (i64::MIN, i64::MAX);
         for signer in signers().flat_map(parse) {
@@ -108,8 +108,8 @@ impl Trusted {
         if self.all_valid.contains(&(now.as_secs() as i64)) {
             return Ok(());
         }
-        let is_valid = |it: &&Certificate<'_>| {
-            may_sign(it) && parse(it).is_ok_and(|it| check_time(&it, now).is_ok())
+        let is_valid = |certificate: &&Certificate<'_>| {
+            may_sign(certificate) && parse(certificate).is_ok_and(|parsed| check_time(&parsed, now).is_ok())
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.certificates.iter().filter(is_valid).cloned());
@@ -122,7 +122,7 @@ impl Trusted {
     /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
     /// validity period or key usage, or if it is the certificate of an unknown CA.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
-        if !self.certificates.iter().any(|it| it == certificate) {
+        if !self.certificates.iter().any(|trusted| trusted == certificate) {
             // webpki would only report that a self-signed certificate is marked as a CA.
             return match is_self_signed_ca(certificate) {
                 true => Err(CertificateError::UnknownIssuer.into()),
@@ -154,7 +154,7 @@ fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Er
 }
 
 fn is_self_signed_ca(certificate: &Certificate<'_>) -> bool {
-    parse(certificate).is_ok_and(|it| it.is_ca() && it.subject().as_raw() == it.issuer().as_raw())
+    parse(certificate).is_ok_and(|parsed| parsed.is_ca() && parsed.subject().as_raw() == parsed.issuer().as_raw())
 }
 
 /// Returns webpki's error if it accepts a certificate chain neither from a client nor from a server.

@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn watcher_receives_only_new_events_that_pass_its_filters() {
         let only = |filter: &[FilterType]| WatchCreateRequest {
-            filters: filter.iter().map(|it| *it as i32).collect(),
+            filters: filter.iter().map(|kind| *kind as i32).collect(),
             ..WatchCreateRequest::default()
         };
         let cases: &[(&[FilterType], i64, &[i64])] = &[
@@ -198,7 +198,7 @@ mod tests {
         let pieces = encoded_responses(&watcher, 1, FRAGMENT_BYTES / 2 - 100);
         let shape: Vec<(usize, bool)> = pieces
             .iter()
-            .map(|it| (it.events.len(), it.fragment))
+            .map(|piece| (piece.events.len(), piece.fragment))
             .collect();
         assert_eq!(shape, [(2, true), (1, false)]);
         assert_eq!(encoded_responses(&watcher, 1, FRAGMENT_BYTES + 1).len(), 3);

@@ -83,7 +83,7 @@ impl Hub {
             .relay(Method::AuthStatus, headers, nothing)
             .await;
         let refusal = Status::from_header_map(answer.ok()?.headers())?;
-        Some(refusal).filter(|it| ApiError::from_status(it) == Some(ApiError::NoLeader))
+        Some(refusal).filter(|status| ApiError::from_status(status) == Some(ApiError::NoLeader))
     }
 
     /// Opens a watch stream to the cluster for a single client. Also returns a ticket that reserves one of the

@@ -280,7 +280,7 @@ pub fn term(id: &LogId) -> u64 {
 /// Encodes an entry as a `kvpb.LogEntry`, without building that message in memory.
 pub fn encode(entry: &Entry) -> wal::Entry {
     let payload = &entry.payload;
-    let kept = payload.plain().and_then(|it| it.0.encoded.get());
+    let kept = payload.plain().and_then(|batch| batch.0.encoded.get());
     if let Some(kept) = kept {
         return wal::Entry {
             index: entry.log_id.index(),
@@ -308,7 +308,7 @@ pub fn decode(record: &wal::Entry) -> io::Result<Entry> {
     let read = kvpb::LogEntry::decode(record.data.clone())
         .map_err(|error| damaged(format!("log entry {}: {error}", record.index)))?;
     let proposals = read.proposals;
-    let membership = read.membership.map(|it| membership_from(&it)).transpose()?;
+    let membership = read.membership.map(|record| membership_from(&record)).transpose()?;
     let payload = Payload {
         batch: (!proposals.is_empty()).then(|| Batch::new(proposals)),
         membership,

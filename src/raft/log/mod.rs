@@ -205,7 +205,7 @@ impl Log {
     pub fn term_at(&self, index: u64) -> Result<u64, Fault> {
         let entries = self.wal.read(index..index + 1, 1)?;
         let missing = || Fault::damaged("the log", format!("entry {index} is missing"));
-        entries.first().map(|it| it.term).ok_or_else(missing)
+        entries.first().map(|entry| entry.term).ok_or_else(missing)
     }
 
     /// The index up to which the log must be purged to fit in `bytes`. See [`Wal::surplus`].
@@ -260,7 +260,7 @@ impl Log {
             let step = self.entries(next..u64::MAX, SCAN_BYTES)?;
             let Some(end) = step.last() else { break };
             next = end.log_id.index() + 1;
-            let memberships = step.into_iter().filter_map(|it| it.payload.membership);
+            let memberships = step.into_iter().filter_map(|entry| entry.payload.membership);
             newest = memberships.last().or(newest);
         }
         Ok(newest)
@@ -384,7 +384,7 @@ impl Log {
         let (newest, _) = state
             .tail
             .back()
-            .filter(|(it, _)| sole_voter::is_lone(it))?;
+            .filter(|(entry, _)| sole_voter::is_lone(entry))?;
         debug_assert_eq!(
             newest.log_id.index(),
             self.last_index(),
@@ -482,7 +482,7 @@ impl Log {
             next += records.len() as u64;
         }
         let state = self.state.lock();
-        let first = state.tail.front().map_or(0, |(it, _)| it.log_id.index());
+        let first = state.tail.front().map_or(0, |(entry, _)| entry.log_id.index());
         if next < range.end && next >= first && next >= tail_start {
             let skip = (next - first) as usize;
             let wanted = (range.end - next) as usize;
@@ -511,7 +511,7 @@ impl Log {
         let from = state.purged.map_or(state.start, |id| id.index() + 1);
         let to = state.last.map_or(0, |id| id.index() + 1);
         let front = state.tail.front();
-        let tail_start = front.map_or(u64::MAX, |(it, _)| it.log_id.index());
+        let tail_start = front.map_or(u64::MAX, |(entry, _)| entry.log_id.index());
         let start = range.start.max(from);
         (start..range.end.min(to).max(start), tail_start)
     }
@@ -573,7 +573,7 @@ impl Log {
 
 /// Estimates the memory that an entry takes in addition to its encoded size, without keys and values.
 pub fn decoded_bytes(entry: &Entry) -> usize {
-    let proposals = entry.payload.batch.iter().flat_map(|it| it.proposals());
+    let proposals = entry.payload.batch.iter().flat_map(|batch| batch.proposals());
     let sizes = proposals.map(|proposal| {
         // A transaction can take a hundred times its encoded size.
         if let Some(Command::Txn(txn)) = command::of(proposal) {

@@ -59,7 +59,7 @@ impl RaftLogReader<Types> for LogStore {
         let read = blocking_if(start < first_in_memory, read).await;
         // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
         let mut entries = read.or_else(|_| self.log.entries(start..end, MESSAGE_BYTES))?;
-        if entries.first().is_some_and(|it| it.log_id.index() != start) {
+        if entries.first().is_some_and(|first| first.log_id.index() != start) {
             entries.clear();
         }
         Ok(entries)
@@ -80,7 +80,7 @@ impl RaftLogReader<Types> for LogStore {
                 return Ok(None);
             }
             let (_, first_in_memory) = log.clip(next..end);
-            let read = move || log.entries(next..end, MESSAGE_BYTES).map(|it| (it, log));
+            let read = move || log.entries(next..end, MESSAGE_BYTES).map(|entries| (entries, log));
             let (entries, log) = blocking_if(next < first_in_memory, read).await?;
             let next = next + entries.len() as u64;
             let step = (!entries.is_empty()).then(|| stream::iter(entries).map(Ok));

@@ -111,7 +111,7 @@ impl RaftStateMachine<Types> for Reference {
             if let Some(membership) = entry.get_membership() {
                 self.membership = StoredMembership::new(self.applied, membership);
             }
-            responder.into_iter().for_each(|it| it.send(()));
+            responder.into_iter().for_each(|responder| responder.send(()));
         }
         Ok(())
     }

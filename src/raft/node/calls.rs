@@ -358,7 +358,7 @@ impl Node {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
             };
-            if let Some(header) = proposal.request.as_mut().and_then(|it| it.header.as_mut()) {
+            if let Some(header) = proposal.request.as_mut().and_then(|request| request.header.as_mut()) {
                 header.min_keys = min_keys;
             }
             let pending = Pending {
@@ -395,9 +395,9 @@ impl Node {
             return Ok(0);
         }
         // Count the keys first. A deletion that is applied meanwhile then shows in the count, if not in the memory.
-        let (keys, key_bytes) = self.query_local(|it| {
-            let keys = it.store.live_keys().max(1);
-            (keys, it.store.deletion_bytes(keys as usize) / keys as usize)
+        let (keys, key_bytes) = self.query_local(|machine| {
+            let keys = machine.store.live_keys().max(1);
+            (keys, machine.store.deletion_bytes(keys as usize) / keys as usize)
         });
         let left = process_memory::spare_for_deletion()
             .checked_sub(bytes)
@@ -525,7 +525,7 @@ impl Node {
         let done = tokio::time::timeout(inner.timing.request(), async {
             if alone {
                 let mut applied = self.applied();
-                let reached = applied.wait_for(|it| it.index >= committed);
+                let reached = applied.wait_for(|applied| applied.index >= committed);
                 let reached = inner.tasks.stop.run_until_cancelled(reached).await?;
                 return reached.ok().map(drop);
             }
@@ -592,7 +592,7 @@ impl Node {
     pub(super) async fn apply_until(&self, index: u64) {
         let mut applied = self.applied();
         // Ignore an error: it means that the member is stopping, which the caller detects by itself.
-        let _ = applied.wait_for(|it| it.index >= index).await;
+        let _ = applied.wait_for(|applied| applied.index >= index).await;
     }
 
     /// Waits until entry `index` is applied, but at most half an election timeout, so that a lease renewal is answered

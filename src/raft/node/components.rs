@@ -107,7 +107,7 @@ impl Components {
         placement: &Arc<Placement>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
-        let opened = snapshot::meta(&state.machine.read()).map_err(|it| cannot_start(&it))?;
+        let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
         let built = self
             .build_once(config.clone(), opened.clone(), links, placement)
             .await;

@@ -142,12 +142,12 @@ impl Node {
         has_space
             && !pong.slow
             && !is_futile
-            && self.is_near_log_end(pong.applied.map_or(0, |it| it.index))
+            && self.is_near_log_end(pong.applied.map_or(0, |applied| applied.index))
     }
 
     /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.
     pub(super) fn is_near_log_end(&self, index: u64) -> bool {
-        let last = self.log_end().map_or(0, |it| it.index);
+        let last = self.log_end().map_or(0, |end| end.index);
         last.saturating_sub(index) <= MAX_LAG_ENTRIES
             && self.log().bytes_after(index) <= MAX_LAG_BYTES
     }

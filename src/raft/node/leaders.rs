@@ -127,7 +127,7 @@ impl Leaders {
         let seen = reports.borrow_watched();
         let memberships = [&seen.membership_config, &seen.committed_membership_config];
         seen.state == ServerState::Leader
-            && memberships.into_iter().all(|it| it.nodes().count() <= 1)
+            && memberships.into_iter().all(|membership| membership.nodes().count() <= 1)
     }
 
     /// Returns true while this leader has no quorum, and afterwards until it has applied the entries that it appended

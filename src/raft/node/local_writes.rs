@@ -48,7 +48,7 @@ impl Node {
         }
         let batch = machine.store.release_held(records.min(RELEASED_AT_ONCE));
         let (applied, has_deleted) = (
-            machine.applied().map_or(0, |it| it.index),
+            machine.applied().map_or(0, |applied| applied.index),
             !batch.is_empty(),
         );
         self.tables().write(batch, applied);
@@ -74,7 +74,7 @@ impl Node {
     pub fn take_lease_checkpoints(&self, now: Uptime, limit: usize) -> LeaseCheckpointRequest {
         let lessor = &mut self.machine_mut().lessor;
         let due = lessor.take_checkpoints(now, limit).into_iter();
-        let due = due.filter_map(|it| Some((it, lessor.generation(LeaseId(it.id))?)));
+        let due = due.filter_map(|checkpoint| Some((checkpoint, lessor.generation(LeaseId(checkpoint.id))?)));
         let (checkpoints, generations) = due.unzip();
         LeaseCheckpointRequest {
             checkpoints,

@@ -170,7 +170,7 @@ impl Node {
             Some(Change::Add(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Remove(request)) => cluster.is_removed(request.id),
             Some(Change::Promote(request)) => {
-                cluster.member(request.id).is_some_and(|it| !it.is_learner)
+                cluster.member(request.id).is_some_and(|member| !member.is_learner)
             }
             Some(Change::Replace(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Update(_) | Change::Begin(_)) | None => false,
@@ -383,7 +383,7 @@ impl Node {
     /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
     /// not enough: it also counts members that lag far behind, have a full disk, or are still joining.
     fn is_needed_for_quorum(&self, id: u64) -> bool {
-        let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|it| *it == id);
+        let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|voter| *voter == id);
         let able = others.iter().filter(|id| self.takes_entries(**id));
         !removed.is_empty() && able.count() <= others.len() / 2
     }
@@ -508,7 +508,7 @@ impl Node {
     async fn set_peer(&self, id: u64, peer: Peer) -> Result<LogId, Failure> {
         let set = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
         let written = self.raft().change_membership(set, true).await;
-        read_outcome(written.map(|it| it.log_id))
+        read_outcome(written.map(|response| response.log_id))
     }
 
     async fn append_membership(
@@ -529,7 +529,7 @@ impl Node {
             .raft()
             .append_membership(membership, Payload::default(), [unchanged])
             .await;
-        read_outcome(written.map(|it| it.log_id))
+        read_outcome(written.map(|response| response.log_id))
     }
 
     /// While this member leads, promotes added members to voters once they have caught up.

@@ -21,7 +21,7 @@ impl Node {
         changes: &[Change],
         client: &Account,
     ) -> Result<(Vec<Origin>, i64), Error> {
-        let find = |it: &Machine| Ok((it.changes(who, changes)?, it.store.revision()));
+        let find = |machine: &Machine| Ok((machine.changes(who, changes)?, machine.store.revision()));
         self.read_for_client(client, find, |(changes, revision), view| {
             Ok((changes.origins(view)?, revision))
         })
@@ -30,7 +30,7 @@ impl Node {
 
     /// Returns the revision that the store had at the wall clock time `time_ms`. Any authenticated user may ask.
     pub async fn moment(&self, who: &Who, time_ms: i64, client: &Account) -> Result<Moment, Error> {
-        let find = |it: &Machine| it.auth.check_user(who).map(|()| it.store.timeline());
+        let find = |machine: &Machine| machine.auth.check_user(who).map(|()| machine.store.timeline());
         self.read_for_client(client, find, move |timeline, view| {
             timeline.find(view, time_ms)
         })

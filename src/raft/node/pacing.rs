@@ -98,7 +98,7 @@ impl Node {
             let others: Vec<u64> = voters.filter(|id| *id != own).collect();
             // Each value has taken three permits. A member with a backlog has to load an eighth more, also for each other
             // member that may propose as many.
-            let permits: usize = used.iter().map(|it| it.num_permits()).sum();
+            let permits: usize = used.iter().map(|permit| permit.num_permits()).sum();
             let values = (permits * others.len() * 3 / 8) as u64;
             let others = others.into_iter().filter(|id| self.peers().is_active(*id));
             let loaded = join_all(others.map(|id| self.wait_while_loading(id, index, values)));
@@ -137,9 +137,9 @@ mod tests {
     #[test]
     fn running_writes_block_only_their_own_address() {
         let pacing = Pacing::default();
-        let mut clients = Vec::from_iter((1..9).map(|it| Remote::new(format!("10.0.0.{it}:1"))));
-        clients.sort_by_key(|it| it.memory.group());
-        clients.dedup_by_key(|it| it.memory.group());
+        let mut clients = Vec::from_iter((1..9).map(|host| Remote::new(format!("10.0.0.{host}:1"))));
+        clients.sort_by_key(|client| client.memory.group());
+        clients.dedup_by_key(|client| client.memory.group());
         let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();
         let _running = [0, 1].map(|at| admit(at, MAX_STORED_VALUES).expect("free permits"));
         assert!(admit(2, 1).is_none(), "the other voters may be loading");

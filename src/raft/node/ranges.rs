@@ -330,7 +330,7 @@ impl Node {
             memory.account().next_step().await;
             let known = response.keys.len();
             let (more, all) =
-                self.query_local(|it| (it.add_lease_keys(response), it.lessor.key_count(id)));
+                self.query_local(|machine| (machine.add_lease_keys(response), machine.lessor.key_count(id)));
             let keys = response.keys.len();
             bytes += response
                 .keys

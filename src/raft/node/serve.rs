@@ -374,13 +374,13 @@ impl Connection {
     fn is_duplicate(&self) -> bool {
         let introduction = self.introduction.get();
         let peers = self.node.peers();
-        introduction.is_some_and(|it| peers.is_duplicate(self.from, it.process))
+        introduction.is_some_and(|introduction| peers.is_duplicate(self.from, introduction.process))
     }
 
     /// Returns true if the sender is the process that last responded at the peer address of its member.
     fn was_at_address(&self) -> bool {
         let (introduction, peers) = (self.introduction.get(), self.node.peers());
-        introduction.is_some_and(|it| peers.is_at_address(self.from, it.process))
+        introduction.is_some_and(|introduction| peers.is_at_address(self.from, introduction.process))
     }
 
     /// Returns true if the sender is the process at the peer address of its member. Only that process may get votes or
@@ -520,7 +520,7 @@ impl Connection {
         // openraft handles requests in order, so it has seen the heartbeat when this runs.
         let follows = node
             .raft()
-            .with_raft_state(move |it| *it.vote_ref() == vote);
+            .with_raft_state(move |state| *state.vote_ref() == vote);
         follows.await.unwrap_or(false)
             && node.log().saved_term() == vote.leader_id().term()
             && node.stall().is_none()
@@ -642,7 +642,7 @@ impl Connection {
         let stall = self
             .node
             .stall()
-            .filter(|it| *it != Stall::Apply || is_applying);
+            .filter(|stall| *stall != Stall::Apply || is_applying);
         if let Some(stall) = stall.filter(|_| part.offset == 0) {
             return Ok(refuse(stall));
         }

@@ -135,8 +135,8 @@ impl Node {
 
     /// Returns true if a running member has more than `count` entries after the end of this member's log.
     pub(super) fn lacks_entries_beyond(&self, count: u64) -> bool {
-        let own = self.log_end().map(|it| it.index + count);
-        let is_longer = |(_, last): &(u64, Option<LogId>)| last.map(|it| it.index) > own;
+        let own = self.log_end().map(|end| end.index + count);
+        let is_longer = |(_, last): &(u64, Option<LogId>)| last.map(|last| last.index) > own;
         self.peers().active().iter().any(is_longer)
     }
 

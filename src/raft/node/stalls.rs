@@ -146,8 +146,8 @@ impl Watchdog {
         Progress {
             is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
             lags,
-            stall: waits.iter().find(|it| it.1 >= limit).map(|it| it.0),
-            is_slow: waits.iter().any(|it| it.1 >= limit / 2),
+            stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
+            is_slow: waits.iter().any(|wait| wait.1 >= limit / 2),
         }
     }
 }
@@ -184,7 +184,7 @@ impl Node {
         let before = *self.0.progress.borrow();
         self.0
             .progress
-            .send_if_modified(|it| std::mem::replace(it, now) != now);
+            .send_if_modified(|progress| std::mem::replace(progress, now) != now);
         metrics::STALLED.set(i64::from(now.stall.is_some()));
         match now.stall {
             stall if stall == before.stall => {}
@@ -225,7 +225,7 @@ impl Node {
     /// Returns once this member has had a leader for several seconds, but has not [followed](Node::follows_leader) it.
     /// A call that waits for a change must then end. Otherwise its client could get a lock, and never learn of it.
     pub async fn stuck(&self) -> Unlisted {
-        let _ = self.0.progress.subscribe().wait_for(|it| it.is_stuck).await;
+        let _ = self.0.progress.subscribe().wait_for(|progress| progress.is_stuck).await;
         // Clients open their stream again at once, possibly on this member.
         tokio::time::sleep(self.timing().election).await;
         Unlisted::MemberStuck

@@ -113,7 +113,7 @@ impl WatchStarts {
         let answers = self.answers.lock();
         answers
             .iter()
-            .find(|it| (it.from..=it.until).contains(&at))
+            .find(|answer| (answer.from..=answer.until).contains(&at))
             .copied()
     }
 }
@@ -233,7 +233,7 @@ mod tests {
                 applied: None,
             });
         }
-        let found = [10, 110, 70].map(|ms| starts.find(at(ms)).map(|it| it.from));
+        let found = [10, 110, 70].map(|ms| starts.find(at(ms)).map(|answer| answer.from));
         assert_eq!(found, [Some(at(0)), Some(at(100)), None]);
     }
 

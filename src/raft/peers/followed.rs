@@ -58,7 +58,7 @@ impl Followed {
     pub fn acknowledged(&self, id: u64) -> (kvpb::LogId, kvpb::LogId) {
         let known = self.0.lock().get(&id).copied().unwrap_or_default();
         let own = known.last.filter(|last| entry::term(last) == known.term);
-        let record = |it: Option<LogId>| it.as_ref().map(entry::log_id_record).unwrap_or_default();
+        let record = |log_id: Option<LogId>| log_id.as_ref().map(entry::log_id_record).unwrap_or_default();
         (record(known.committed), record(own))
     }
 
@@ -67,7 +67,7 @@ impl Followed {
     pub fn is_recent_majority(&self, own: u64, voters: &[u64], term: u64, limit: Duration) -> bool {
         let followers = self.0.lock();
         let is_recent =
-            |it: &Acknowledged| it.term == term && it.sent.is_some_and(|at| at.elapsed() < limit);
+            |known: &Acknowledged| known.term == term && known.sent.is_some_and(|at| at.elapsed() < limit);
         let follows = |id: &&u64| **id == own || followers.get(id).is_some_and(is_recent);
         voters.iter().filter(follows).count() * 2 > voters.len()
     }
@@ -96,7 +96,7 @@ mod tests {
         for (term, synced, commit, expected) in steps {
             followed.accepted(2, term, Instant::now(), synced, commit);
             let (committed, own) = followed.acknowledged(2);
-            assert_eq!([committed, own].map(|it| (it.term, it.index)), expected);
+            assert_eq!([committed, own].map(|log_id| (log_id.term, log_id.index)), expected);
         }
     }
 

@@ -45,7 +45,7 @@ impl Receiver {
     /// Returns the term and the index that the receiver's log must have reached. A synced entry leaves a log only if it
     /// is not committed, and only through the leader of a later term. This holds however old the introduction is.
     pub fn expected(&self, introduction: &Introduction) -> LogId {
-        let acknowledged = introduction.acknowledged.filter(|it| it.term >= self.term);
+        let acknowledged = introduction.acknowledged.filter(|log_id| log_id.term >= self.term);
         let committed = introduction.committed.unwrap_or_default();
         committed.highest(acknowledged.unwrap_or_default())
     }

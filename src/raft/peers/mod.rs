@@ -203,7 +203,7 @@ impl Peers {
         let known = self.known.lock();
         known
             .values()
-            .any(|it| it.holds_clients && it.active_since.is_some())
+            .any(|peer| peer.holds_clients && peer.active_since.is_some())
     }
 
     /// The bytes that deletions can still write to the member's disks. `None` if it has never responded.

@@ -151,7 +151,7 @@ impl Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let metrics = self.metrics.get();
-        let membership = metrics.and_then(|it| *it.borrow_watched().membership_config.log_id());
+        let membership = metrics.and_then(|metrics| *metrics.borrow_watched().membership_config.log_id());
         let ask = Ask::RequestVote(message::request_vote(request, pre, membership));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {

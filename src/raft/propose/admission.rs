@@ -136,10 +136,10 @@ mod tests {
         let mut small: Vec<_> = (0..100)
             .map(|_| Box::pin(admission.admit(&other, 0, 1)))
             .collect();
-        assert!(small.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(small.iter_mut().all(|request| request.now_or_never().is_none()));
         drop(huge);
         assert!(next.as_mut().now_or_never().is_none());
-        let admitted = small.iter_mut().filter_map(|it| it.now_or_never());
+        let admitted = small.iter_mut().filter_map(|request| request.now_or_never());
         assert_eq!(admitted.count(), 100);
     }
 }

@@ -284,7 +284,7 @@ fn refused(registered: &Waiters, batch: &Batch, term: u64) -> Vec<Pending> {
     if waiters.is_empty() {
         let proposals = batch.proposals().iter();
         waiters = proposals
-            .map(|it| registered.take_refused(it, term))
+            .map(|proposal| registered.take_refused(proposal, term))
             .collect();
     }
     Pending::of(batch, waiters)

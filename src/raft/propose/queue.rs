@@ -168,7 +168,7 @@ impl Queue {
         if proposals.is_empty() {
             return None;
         }
-        for origin in proposals.iter_mut().flat_map(|it| &mut it.origin) {
+        for origin in proposals.iter_mut().flat_map(|proposal| &mut proposal.origin) {
             origin.wall_time_ms = now_ms;
         }
         Some((Batch::with_waiters(proposals, waiters), taken))
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn ids(batch: &Batch) -> Vec<u64> {
-        let requests = batch.proposals().iter().flat_map(|it| &it.request);
+        let requests = batch.proposals().iter().flat_map(|proposal| &proposal.request);
         requests.map(|request| request.id).collect()
     }
 
@@ -250,11 +250,11 @@ mod tests {
         let (mut queue, _responses) = queue([1, 1, 1]);
         let batches = [10..12, 20..23, 100..355].map(|ids| forwarded(7, ids));
         let (batches, _results): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
-        batches.into_iter().for_each(|it| queue.push_forwarded(it));
+        batches.into_iter().for_each(|batch| queue.push_forwarded(batch));
         let (batch, taken) = queue.next_entry(NOW).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
-        let origins = batch.proposals().iter().flat_map(|it| &it.origin);
+        let origins = batch.proposals().iter().flat_map(|proposal| &proposal.origin);
         let times: Vec<i64> = origins.map(|origin| origin.wall_time_ms).collect();
         assert_eq!(times, [NOW; 8], "all proposals have the leader's time");
         let waiters = batch.take_waiters();
@@ -282,9 +282,9 @@ mod tests {
                 result
             });
             queue.refuse_outdated(to);
-            let terms: Vec<u64> = queue.forwarded.iter().map(|it| it.term).collect();
+            let terms: Vec<u64> = queue.forwarded.iter().map(|batch| batch.term).collect();
             assert_eq!(terms, stay, "{to:?}");
-            let refused = result.into_iter().filter_map(|mut it| it.try_recv().ok());
+            let refused = result.into_iter().filter_map(|mut receiver| receiver.try_recv().ok());
             assert_eq!(refused.collect::<Vec<_>>(), vec![false; 2 - stay.len()]);
         }
     }
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn eight_changes_of_roles_share_an_entry() {
         let (mut queue, _responses) = queue([0; 10]);
-        for request in queue.own.iter_mut().flat_map(|it| &mut it.proposal.request) {
+        for request in queue.own.iter_mut().flat_map(|queued| &mut queued.proposal.request) {
             request.command = Some(Command::AuthRoleGrantPermission(Default::default()));
         }
         assert_eq!(next_ids(&mut queue).expect("an entry").len(), 8);

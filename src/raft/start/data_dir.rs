@@ -52,7 +52,7 @@ impl DataDir {
             disk.create_dir(dir)?;
         }
         let lock = Arc::new(disk.lock(&member)?);
-        let above = path.parent().filter(|it| !it.as_os_str().is_empty());
+        let above = path.parent().filter(|parent| !parent.as_os_str().is_empty());
         disk.sync_dir(above.unwrap_or(Path::new(".")))?;
         disk.sync_dir(path)?;
         disk.sync_dir(&member)?;
@@ -136,11 +136,11 @@ fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
         paths => paths?,
     };
     let names = paths.iter().filter_map(|path| path.file_name());
-    Ok(names.map(|it| it.to_string_lossy().into_owned()).collect())
+    Ok(names.map(|name| name.to_string_lossy().into_owned()).collect())
 }
 
 fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
-    let has = |name: &str| names.iter().any(|it| it == name);
+    let has = |name: &str| names.iter().any(|present| present == name);
     match (has("member"), has("proxy")) {
         (true, true) => {
             return Err(Fault::WrongFiles(

@@ -119,10 +119,10 @@ impl Opened {
     fn members(&self) -> Result<BTreeMap<u64, entry::Peer>, Fault> {
         let cluster = self.state.cluster().clone();
         if cluster.member(self.identity.member_id).is_none() {
-            let applied = self.state.machine.read().applied().map(|it| it.index);
+            let applied = self.state.machine.read().applied().map(|applied| applied.index);
             let newest = self.log.membership_after(applied);
             let newest = newest.map_err(|error| Fault::damaged("the log", error.to_string()))?;
-            let nodes = newest.iter().flat_map(|it| it.nodes());
+            let nodes = newest.iter().flat_map(|membership| membership.nodes());
             return Ok(nodes.map(|(id, peer)| (*id, peer.clone())).collect());
         }
         let peers = cluster.members().map(|member| {
@@ -232,7 +232,7 @@ fn align_log(
         successor::forget(disk, &dir.snap)?;
     }
     let members = entry::stored_membership(machine.membership());
-    let known = members.and_then(|it| log.find_membership(&it, applied.map(|it| it.index())));
+    let known = members.and_then(|stored| log.find_membership(&stored, applied.map(|log_id| log_id.index())));
     known.map_err(|error| Fault::damaged("the log", error.to_string()))?;
     if let Some(applied) = applied {
         log.set_applied(applied.index());
@@ -275,8 +275,8 @@ fn open_wal(
     let wal_options = wal::Options {
         segment_bytes: options.segment_bytes,
         no_sync: options.no_sync,
-        cluster_id: identity.map_or(0, |it| it.cluster_id),
-        member_id: identity.map_or(0, |it| it.member_id),
+        cluster_id: identity.map_or(0, |identity| identity.cluster_id),
+        member_id: identity.map_or(0, |identity| identity.member_id),
         ..wal::Options::default()
     };
     let fatal = environment.fatal.clone();

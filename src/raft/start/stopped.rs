@@ -101,7 +101,7 @@ impl Stopped {
             term_at,
         )?;
         let view = Overlay::new(tables)?;
-        let next = |machine: &Machine| machine.applied().map_or(0, |it| it.index + 1);
+        let next = |machine: &Machine| machine.applied().map_or(0, |applied| applied.index + 1);
         while next(&machine) <= self.last.index {
             for record in self.read(next(&machine))? {
                 let writes = apply(&mut machine, &view, &record)?;
@@ -136,7 +136,7 @@ fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<
         let membership = payload.membership.as_ref().map(entry::membership_record);
         return Ok(machine.skip(context, membership.as_ref(), payload.incarnation));
     };
-    let values = machine.values(batch.proposals()).map(|it| it.load(view));
+    let values = machine.values(batch.proposals()).map(|values| values.load(view));
     Ok(machine.apply(context, batch.proposals(), values)?.writes)
 }
 
@@ -152,7 +152,7 @@ impl Overlay {
         let mut copy = Batch::default();
         for table in Table::ALL
             .into_iter()
-            .filter(|it| ![Table::Revisions, Table::Storage].contains(it))
+            .filter(|table| ![Table::Revisions, Table::Storage].contains(table))
         {
             for (key, value) in tables::whole_table(&stored, table)? {
                 copy.put(table, key, value);

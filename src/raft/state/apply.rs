@@ -181,7 +181,7 @@ impl Applier {
             // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
-        responders.into_iter().for_each(|it| it.send(()));
+        responders.into_iter().for_each(|responder| responder.send(()));
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
             state.recent_changes.notify();
@@ -377,7 +377,7 @@ impl Applier {
                 Some(_) => {}
             }
         }
-        for member in before.members().filter(|it| now.member(it.id).is_none()) {
+        for member in before.members().filter(|member| now.member(member.id).is_none()) {
             info!(
                 "cluster-id" = cluster,
                 "local-member-id" = own,
@@ -391,7 +391,7 @@ impl Applier {
 
     fn record_duration(&self, batch: &Batch, took: Duration) {
         let first = batch.proposals().first();
-        let command = first.and_then(|it| it.request.as_ref()?.command.as_ref());
+        let command = first.and_then(|proposal| proposal.request.as_ref()?.command.as_ref());
         let op = command.map_or("None", operation);
         metrics::APPLY_DURATION
             .with_label_values(&["v3", op, "true"])

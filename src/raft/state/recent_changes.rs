@@ -234,7 +234,7 @@ impl RecentChanges {
     pub fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
         let position = cursor.0.clone();
         async move {
-            let is_ready = || position.upgrade().is_none_or(|it| it.next.get().is_some());
+            let is_ready = || position.upgrade().is_none_or(|position| position.next.get().is_some());
             loop {
                 let mut more = std::pin::pin!(self.more.notified());
                 more.as_mut().enable();

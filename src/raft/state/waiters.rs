@@ -34,7 +34,7 @@ impl Waiters {
     /// Moves the waiters of `batch` here, before it is sent to the leader of `term`.
     pub fn add(&self, batch: &Batch, term: u64) {
         let mut parked = self.parked.lock();
-        parked.retain(|_, it| !it.waiter.is_closed());
+        parked.retain(|_, entry| !entry.waiter.is_closed());
         for (at, waiter) in batch.take_waiters().into_iter().enumerate() {
             let id = entry::proposal_id(&batch.proposals()[at]);
             let batch = batch.clone();
@@ -60,7 +60,7 @@ impl Waiters {
 
     /// Removes the waiter of a proposal that the leader of `term` has rejected, unless it was resent in another term.
     pub fn take_refused(&self, proposal: &kvpb::Proposal, term: u64) -> Option<Waiter> {
-        self.take_if(proposal, |it| it.term == term)
+        self.take_if(proposal, |entry| entry.term == term)
     }
 
     fn take_if(&self, proposal: &kvpb::Proposal, fits: impl Fn(&Parked) -> bool) -> Option<Waiter> {
@@ -69,22 +69,22 @@ impl Waiters {
         }
         let mut parked = self.parked.lock();
         let found = match parked.entry(entry::proposal_id(proposal)) {
-            hash_map::Entry::Occupied(it) if fits(it.get()) => Some(it.remove()),
+            hash_map::Entry::Occupied(slot) if fits(slot.get()) => Some(slot.remove()),
             _ => None,
         };
         self.waiting.store(parked.len(), Ordering::Release);
-        found.map(|it| it.waiter)
+        found.map(|entry| entry.waiter)
     }
 
     /// Fails the proposals of `term` and earlier terms after a snapshot was installed. The snapshot may or may not
     /// contain them, so their outcome is unknown.
     pub(super) fn fail_covered(&self, term: u64) {
         let mut parked = self.parked.lock();
-        let covered: Vec<_> = parked.extract_if(|_, it| it.term <= term).collect();
+        let covered: Vec<_> = parked.extract_if(|_, entry| entry.term <= term).collect();
         self.waiting.store(parked.len(), Ordering::Release);
         drop(parked);
-        for (_, it) in covered {
-            it.waiter.send(Err(ApiError::LeaderChanged.into())).ok();
+        for (_, entry) in covered {
+            entry.waiter.send(Err(ApiError::LeaderChanged.into())).ok();
         }
     }
 
@@ -95,11 +95,11 @@ impl Waiters {
             return Vec::new();
         }
         let mut parked = self.parked.lock();
-        let mut lost: Vec<_> = parked.extract_if(|_, it| it.term < term).collect();
+        let mut lost: Vec<_> = parked.extract_if(|_, entry| entry.term < term).collect();
         self.waiting.store(parked.len(), Ordering::Release);
         lost.sort_unstable_by_key(|(id, _)| *id);
         let lost = lost.into_iter();
-        lost.map(|(_, it)| (it.batch.proposals()[it.at].clone(), it.waiter))
+        lost.map(|(_, entry)| (entry.batch.proposals()[entry.at].clone(), entry.waiter))
             .collect()
     }
 }
@@ -153,7 +153,7 @@ mod tests {
         assert!(waiting.take_lost(3).is_empty(), "its term has not ended");
         assert!(waiting.take(&proposal(6)).is_some());
         let lost = waiting.take_lost(4);
-        let ids: Vec<u64> = lost.iter().map(|(it, _)| entry::proposal_id(it)).collect();
+        let ids: Vec<u64> = lost.iter().map(|(proposal, _)| entry::proposal_id(proposal)).collect();
         assert_eq!(ids, [4, 5]);
     }
 
@@ -196,7 +196,7 @@ mod tests {
             };
             let proposers = [proposer(1), proposer(2)];
             let lost = waiting.take_lost(4).len();
-            let answered = proposers.map(|it| it.join().unwrap().0);
+            let answered = proposers.map(|proposer| proposer.join().unwrap().0);
             assert_eq!(answered.iter().sum::<usize>() + lost, 2);
             assert_eq!(waiting.waiting.load(Ordering::Acquire), 0);
         });

@@ -830,7 +830,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
     let succeeded = kv_api::error::Succeeded::of(&refused.into()).expect("it has a revision");
-    assert_eq!(succeeded.0, node.query_local(|it| it.store.revision()));
+    assert_eq!(succeeded.0, node.query_local(|machine| machine.store.revision()));
     assert!(update("newer", 1).await.is_ok(), "a small value fits");
     drop(others);
     assert!(update("newest", 100).await.is_ok());
@@ -895,7 +895,7 @@ async fn a_write_may_compare_a_thousand_values() {
     let propose = |txn| node.propose(Command::Txn(txn), Caller::default());
     let puts = TxnRequest {
         success: (0..=1000)
-            .map(|it| put_op(&format!("k{it:04}"), "v"))
+            .map(|number| put_op(&format!("k{number:04}"), "v"))
             .collect(),
         ..TxnRequest::default()
     };

@@ -104,7 +104,7 @@ fn known(node: &Node, own: Identity) -> KnownMember {
     let members = node.machine().member_list().into_iter();
     KnownMember {
         own,
-        members: members.map(|it| (it.id, it.peer_ur_ls)).collect(),
+        members: members.map(|member| (member.id, member.peer_ur_ls)).collect(),
         has_run: node.cluster().has_started(own.member_id),
         removed: node.cluster().removed().collect(),
         dispensable: true,
@@ -116,7 +116,7 @@ fn known(node: &Node, own: Identity) -> KnownMember {
 async fn founded(here: usize, members: usize) -> Option<Duration> {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = (1..=here).map(|number| founder(&scratch, number, members));
-    let newcomers: Vec<_> = options.map(|it| net.newcomer(&it)).collect();
+    let newcomers: Vec<_> = options.map(|options| net.newcomer(&options)).collect();
     let start = tokio::time::Instant::now();
     let founded = newcomers.iter().map(|newcomer| newcomer.found(&find_none));
     let founded = futures_util::future::try_join_all(founded);
@@ -233,7 +233,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     net.stop(lost).await;
 
     let members = nodes[0].machine().member_list();
-    let number = members.iter().position(|it| it.id == own.member_id);
+    let number = members.iter().position(|member| member.id == own.member_id);
     let number = members[number.expect("a member")].peer_ur_ls[0][8..9]
         .parse()
         .expect("a number");
@@ -781,7 +781,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let away = nodes.remove((leader(&nodes).await + 1) % 3);
     let id = away.identity().member_id;
     let members = nodes[0].machine().member_list();
-    let own = members.iter().find(|it| it.id == id);
+    let own = members.iter().find(|member| member.id == id);
     let url = own.expect("a member").peer_ur_ls[0].clone();
     let number = url[8..9].parse().expect("a number");
     let know_it = || nodes.iter().all(|node| node.peers().version(id).is_some());
@@ -791,7 +791,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let first = nodes[0].clone();
     let at_address = || {
         let members = first.machine().member_list();
-        let own = members.iter().find(|it| it.peer_ur_ls[0] == url);
+        let own = members.iter().find(|member| member.peer_ur_ls[0] == url);
         Identity {
             member_id: own.expect("a member").id,
             ..first.identity()

@@ -69,7 +69,7 @@ async fn no_member_campaigns_during_a_leadership_transfer() {
         // A member without a leader considers a campaign in each round of pings.
         let rounds = async {
             loop {
-                nodes.iter().for_each(|it| it.peers().changed.notify_one());
+                nodes.iter().for_each(|node| node.peers().changed.notify_one());
                 tokio::task::yield_now().await;
             }
         };
@@ -327,7 +327,7 @@ async fn member_whose_disk_hangs_rejects_entries_and_snapshots() {
         let answer = answer.expect("in time").expect("an answer");
         let expected = "disk writes of this member hang";
         assert!(
-            matches!(&answer, Answer::Refusal(it) if it.reason == expected),
+            matches!(&answer, Answer::Refusal(refusal) if refusal.reason == expected),
             "{answer:?}"
         );
     }
@@ -484,15 +484,15 @@ async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
 /// Makes `node` wrongly believe that `gone` was removed, as after a mistaken `--force-new-cluster`.
 fn pretend_removed(node: &Node, gone: u64) {
     let mut machine = node.machine_mut();
-    let members = machine.cluster.members().filter(|it| it.id != gone);
+    let members = machine.cluster.members().filter(|member| member.id != gone);
     let nodes: Vec<Place> = members
-        .map(|it| Place {
-            id: it.id,
-            peer_urls: it.peer_ur_ls.clone(),
+        .map(|member| Place {
+            id: member.id,
+            peer_urls: member.peer_ur_ls.clone(),
             ..Place::default()
         })
         .collect();
-    let voters = nodes.iter().map(|it| it.id).collect();
+    let voters = nodes.iter().map(|place| place.id).collect();
     let membership = Membership {
         configs: vec![Config { voters }],
         nodes,

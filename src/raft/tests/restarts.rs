@@ -12,7 +12,7 @@ async fn acknowledged_writes_survive_a_restart() {
     let node = start(scratch.options(Kind::Memory)).await;
     let mut leadership = node.leadership();
     let led = leadership
-        .wait_for(|it| it.leader)
+        .wait_for(|leadership| leadership.leader)
         .await
         .expect("openraft is running");
     let first_term = led.term;

@@ -63,7 +63,7 @@ impl<T> Queue<T> {
         }
         if let Some(left) = PATIENCE.checked_sub(state.waited) {
             self.changed
-                .wait_while_for(&mut state, |it| it.bytes > 0, left);
+                .wait_while_for(&mut state, |state| state.bytes > 0, left);
             state.waited += start.elapsed();
         }
     }
@@ -71,14 +71,14 @@ impl<T> Queue<T> {
     /// Waits until all lines are written, but at most for `limit`.
     pub fn flush(&self, limit: Duration) {
         self.changed
-            .wait_while_for(&mut self.state.lock(), |it| it.bytes > 0, limit);
+            .wait_while_for(&mut self.state.lock(), |state| state.bytes > 0, limit);
     }
 
     /// Waits for the next line, and passes it to `write`, with the number of lines that were dropped since the last one.
     pub fn write_next(&self, write: impl FnOnce(T, u64)) {
         let mut state = self.state.lock();
         self.changed
-            .wait_while(&mut state, |it| it.lines.is_empty());
+            .wait_while(&mut state, |state| state.lines.is_empty());
         let (line, bytes) = state.lines.pop_front().expect("it has waited for one");
         let dropped = std::mem::take(&mut state.dropped);
         MutexGuard::unlocked(&mut state, || write(line, dropped));

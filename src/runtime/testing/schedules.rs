@@ -24,7 +24,7 @@ thread_local! {
 /// deadlock, because the clock never advances. A failure prints a `failing seed`. To repeat its schedule, set
 /// `SHUTTLE_RANDOM_SEED` to that number.
 pub fn explore(test: impl Fn() + Send + Sync + 'static) {
-    let schedules = std::env::var("SCHEDULES").map_or(SCHEDULES, |it| it.parse().unwrap());
+    let schedules = std::env::var("SCHEDULES").map_or(SCHEDULES, |count| count.parse().unwrap());
     let timers = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)

@@ -313,7 +313,7 @@ fn set(
         Kind::Uint => Value::Uint(value.as_u64().ok_or_else(|| wrong(uint))?),
         Kind::Size if value.is_number() => Value::Uint(value.as_u64().ok_or_else(|| wrong(uint))?),
         Kind::Uint32 => {
-            let number = value.as_u64().filter(|it| *it <= u32::MAX.into());
+            let number = value.as_u64().filter(|number| *number <= u32::MAX.into());
             Value::Uint(number.ok_or_else(|| wrong("uint32"))?)
         }
         Kind::Duration => Value::Duration(value.as_i64().ok_or_else(|| wrong("time.Duration"))?),
@@ -463,7 +463,7 @@ client-transport-security:
 ";
         let typed = read(text).expect("a good file");
         let texts = ["cert-file", "key-file", "trusted-ca-file", "name"];
-        assert_eq!(texts.map(|it| typed.text(it)), ["own", "k", "ca", "n"]);
+        assert_eq!(texts.map(|flag| typed.text(flag)), ["own", "k", "ca", "n"]);
         assert!(typed.bool("client-cert-auth"));
     }
 
@@ -505,7 +505,7 @@ snapshot-count: 10000
         assert_eq!(config.progress_interval.as_secs(), 5);
         assert!(config.gates.initial_corrupt_check);
         let warnings = crate::config::warnings(&typed);
-        let renamed = warnings.iter().filter(|it| it.contains("was renamed"));
+        let renamed = warnings.iter().filter(|warning| warning.contains("was renamed"));
         assert_eq!(renamed.count(), 2);
     }
 

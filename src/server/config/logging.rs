@@ -85,7 +85,7 @@ mod tests {
             ),
         ];
         for (line, message) in cases {
-            let refusal = logging(&typed(line)).err().map(|it| it.to_string());
+            let refusal = logging(&typed(line)).err().map(|error| error.to_string());
             assert_eq!(refusal.as_deref(), Some(message));
         }
     }

@@ -213,7 +213,7 @@ mod tests {
         };
         for (size, id, expected) in cases {
             let found = cluster_of(&members, size, id.map(own).as_ref()).map_err(refusal);
-            let expected = expected.map(|it| it.map(str::to_string));
+            let expected = expected.map(|cluster| cluster.map(str::to_string));
             assert_eq!(found, expected, "{size} {id:x?}");
         }
         let twice = ["a", "b"].map(|id| (id.to_string(), format!("x=http://{id}:1")));

@@ -72,7 +72,7 @@ fn check(config: &Config, members: &[(String, String)]) -> Result<(), String> {
     match config
         .advertise_peer
         .iter()
-        .find(|it| it.is_secure() != secure)
+        .find(|url| url.is_secure() != secure)
     {
         Some(other) => Err(format!(
             "the SRV record {url} and --initial-advertise-peer-urls {other} have different schemes; use http or https for both"

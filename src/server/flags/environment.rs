@@ -42,8 +42,8 @@ pub fn read_environment(
 ) -> Result<Vec<Note>, Conflict> {
     let mut notes = Vec::new();
     let mut known = BTreeSet::new();
-    let current = FLAGS.iter().map(|it| (it.name, FoundFlag::Flag(it)));
-    let former = FORMER.iter().map(|it| (it.name, FoundFlag::Former(it)));
+    let current = FLAGS.iter().map(|flag| (flag.name, FoundFlag::Flag(flag)));
+    let former = FORMER.iter().map(|former| (former.name, FoundFlag::Former(former)));
     for (name, flag) in current.chain(former).filter(|(_, flag)| flag.is_typed()) {
         let name = variable(name);
         let value = environment.iter().find(|(key, _)| *key == name);
@@ -57,7 +57,7 @@ pub fn read_environment(
             _ if value.is_empty() => {}
             // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command
             // line sets the flag that replaced it, ignore the variable without an error.
-            FoundFlag::Former(former) if former.flag().is_some_and(|it| typed.is_explicit(it)) => {
+            FoundFlag::Former(former) if former.flag().is_some_and(|flag| typed.is_explicit(flag)) => {
                 notes.push(Note::Unknown(format!("{name}={value}")));
             }
             _ => {

@@ -46,7 +46,7 @@ pub fn parse_with_port(
         let name = environment.iter().find(|(key, _)| key == "ETCD_NAME");
         let name = name
             .map(|(_, value)| value.as_str())
-            .filter(|it| !it.is_empty());
+            .filter(|value| !value.is_empty());
         let name = name.unwrap_or(typed.text("name"));
         let urls = typed.urls("initial-advertise-peer-urls").iter();
         let members = Vec::from_iter(urls.map(|url| format!("{name}={url}")));

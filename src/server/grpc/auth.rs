@@ -36,9 +36,9 @@ async fn change(call: &mut Call, command: Command) -> Result<Option<ResponseHead
 /// Defines the Auth methods that only propose their request to the Raft log. A method marked `if fits` first checks the
 /// request against the size limits for auth changes.
 macro_rules! changes {
-    ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($it:ident: $user:expr, $role:expr))?;)*) => {
+    ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($binding:ident: $user:expr, $role:expr))?;)*) => {
         $(pub async fn $name(call: &mut Call, request: $request) -> Result<$response> {
-            $(let $it = &request;
+            $(let $binding = &request;
             check_size(call, $user, $role, request.encoded_len())?;)?
             let header = change(call, Command::$command(request)).await?;
             Ok($response { header })
@@ -91,7 +91,7 @@ pub async fn user_add(
 ) -> Result<AuthUserAddResponse> {
     check_size(call, &request.name, "", request.encoded_len())?;
     let password = std::mem::take(&mut request.password);
-    request.hashed_password = match request.options.is_some_and(|it| it.no_password) {
+    request.hashed_password = match request.options.is_some_and(|options| options.no_password) {
         true => String::new(),
         false => hash(call, password).await?,
     };
@@ -118,7 +118,7 @@ pub async fn user_change_password(
 pub async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
     let node = &call.member.node;
     let (enabled, auth_revision) = node
-        .query(|it| (it.auth.is_enabled(), it.auth.revision()))
+        .query(|machine| (machine.auth.is_enabled(), machine.auth.revision()))
         .await?;
     Ok(AuthStatusResponse {
         header: Some(call.member.header()),
@@ -131,7 +131,7 @@ pub async fn user_get(call: &Call, request: AuthUserGetRequest) -> Result<AuthUs
     let Call { member, who, .. } = call;
     let roles = member
         .node
-        .query(|it| it.user_get(who, &request.name))
+        .query(|machine| machine.user_get(who, &request.name))
         .await??;
     let header = Some(member.header());
     Ok(AuthUserGetResponse { header, roles })
@@ -139,7 +139,7 @@ pub async fn user_get(call: &Call, request: AuthUserGetRequest) -> Result<AuthUs
 
 pub async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
     let Call { member, who, .. } = call;
-    let users = member.node.query(|it| it.user_list(who)).await??;
+    let users = member.node.query(|machine| machine.user_list(who)).await??;
     let header = Some(member.header());
     Ok(AuthUserListResponse { header, users })
 }
@@ -148,7 +148,7 @@ pub async fn role_get(call: &Call, request: AuthRoleGetRequest) -> Result<AuthRo
     let Call { member, who, .. } = call;
     let perm = member
         .node
-        .query(|it| it.role_get(who, &request.role))
+        .query(|machine| machine.role_get(who, &request.role))
         .await??;
     let header = Some(member.header());
     Ok(AuthRoleGetResponse { header, perm })
@@ -156,7 +156,7 @@ pub async fn role_get(call: &Call, request: AuthRoleGetRequest) -> Result<AuthRo
 
 pub async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
     let Call { member, who, .. } = call;
-    let roles = member.node.query(|it| it.role_list(who)).await??;
+    let roles = member.node.query(|machine| machine.role_list(who)).await??;
     let header = Some(member.header());
     Ok(AuthRoleListResponse { header, roles })
 }

@@ -243,7 +243,7 @@ const LOGGED_KEY_BYTES: usize = 1 << 10;
 
 /// A key range in the text form of Go's protobuf. Long keys are cut off.
 pub fn describe(key: &[u8], end: &[u8]) -> String {
-    let [key, end] = [key, end].map(|it| &it[..it.len().min(LOGGED_KEY_BYTES)]);
+    let [key, end] = [key, end].map(|bytes| &bytes[..bytes.len().min(LOGGED_KEY_BYTES)]);
     let key = format!("key:\"{}\" ", key.escape_ascii());
     match end {
         [] => key,

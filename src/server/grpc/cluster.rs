@@ -102,7 +102,7 @@ pub async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListR
 pub async fn promote(call: &Call, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
     let members = change(call, Change::Promote(request), 0).await;
     let failures = &metrics::LEARNER_PROMOTE_FAILURES;
-    let members = members.inspect_err(|it| failures.with_label_values(&[it.message()]).inc())?;
+    let members = members.inspect_err(|status| failures.with_label_values(&[status.message()]).inc())?;
     metrics::LEARNER_PROMOTE_SUCCESSES.inc();
     let header = Some(call.member.header_at(0));
     Ok(MemberPromoteResponse { header, members })

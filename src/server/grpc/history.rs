@@ -46,7 +46,7 @@ mod tests {
             let _kept = permits.acquire_shared(&busy.memory).await;
             let held = permits.acquire_shared(&busy.memory).await;
             let mut calls =
-                [&busy, &busy, &other].map(|it| Box::pin(node.origins(&who, &[], &it.memory)));
+                [&busy, &busy, &other].map(|remote| Box::pin(node.origins(&who, &[], &remote.memory)));
             for pending in &mut calls {
                 assert!(pending.as_mut().now_or_never().is_none());
             }

@@ -186,7 +186,7 @@ pub async fn compact(
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        let check = member.node.query(|it| it.check_access(&call.who, &command));
+        let check = member.node.query(|machine| machine.check_access(&call.who, &command));
         check.await??;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
@@ -201,7 +201,7 @@ pub async fn compact(
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
         // records are deleted.
-        Err(Error::Api(ApiError::Compacted)) => Some(node.query_local(|it| it.store.compacted())),
+        Err(Error::Api(ApiError::Compacted)) => Some(node.query_local(|machine| machine.store.compacted())),
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {

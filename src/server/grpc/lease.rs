@@ -76,12 +76,12 @@ pub async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &call.member.node;
     // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
-    let allowed = call.member.allow(|it| match request.keys {
-        true => it
+    let allowed = call.member.allow(|machine| match request.keys {
+        true => machine
             .auth
             .check_user(&call.who)
-            .and_then(|()| it.check_lease(&call.who, Access::Read, LeaseId(request.id))),
-        false => it.auth.check_user(&call.who),
+            .and_then(|()| machine.check_lease(&call.who, Access::Read, LeaseId(request.id))),
+        false => machine.auth.check_user(&call.who),
     });
     allowed.await?;
     let response = node.time_to_live(request, &mut call.memory).await?;
@@ -96,7 +96,7 @@ pub async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesR
         ..
     } = call;
     // Check the user first, because an anonymous client must not reserve memory.
-    member.allow(|it| it.auth.check_user(who)).await?;
+    member.allow(|machine| machine.auth.check_user(who)).await?;
     let count = member.node.query_local(|machine| machine.lessor.len());
     if memory.reserve(count * LISTED_BYTES, 0).is_err() {
         memory.retry().await?;
@@ -107,7 +107,7 @@ pub async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesR
     let permit = lists.acquire_shared(memory.account()).await;
     let (leases, revision) = member
         .node
-        .query_local(|it| (it.lease_leases(who), it.store.revision()));
+        .query_local(|machine| (machine.lease_leases(who), machine.store.revision()));
     let leases = leases?;
     let (ids, _) = blocking_if(leases.len() >= LISTED_INLINE, move || {
         (leases.ids(), permit)
@@ -176,7 +176,7 @@ impl Renewals {
             // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
             // uses this epoch or a newer one.
             let epoch = member.node.query_local(|machine| machine.auth.epoch());
-            member.allow(|it| it.check_renewal(&who, id)).await?;
+            member.allow(|machine| machine.check_renewal(&who, id)).await?;
             match member
                 .node
                 .renew_for(id, Some(epoch), &who, &self.call.remote.memory)
@@ -230,11 +230,11 @@ mod tests {
             let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
             let requests = Inbound::new(body, Encoding::Identity, 1024, &call.remote);
             let mut responses = keep_alive(call, requests);
-            node.change_local(|it| it.lessor.demote());
+            node.change_local(|machine| machine.lessor.demote());
             assert!(responses.frame().now_or_never().is_none());
             assert!(account.used(Kind::Requests) > 0);
             let (now, grace) = (node.clock().uptime(), node.timing().election);
-            node.change_local(|it| it.lessor.promote(now, grace));
+            node.change_local(|machine| machine.lessor.promote(now, grace));
             until("the renewal ends", || account.used(Kind::Requests) == 0).await;
         })
         .await;
@@ -279,7 +279,7 @@ mod tests {
             let mut call = single_member::call(&server);
             let granted = grant(&mut call, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
-            let attach = |key: &[u8]| node.change_local(|it| it.lessor.attach(key, LeaseId(7)));
+            let attach = |key: &[u8]| node.change_local(|machine| machine.lessor.attach(key, LeaseId(7)));
             attach(b"k");
             let [account] = accounts(100 << 20);
             let mut all_memory = account.charge(Kind::Responses);

@@ -264,7 +264,7 @@ impl Attempt<'_> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let call = &self.client.call;
         let who = call.who.clone().without_expiry();
-        let allowed = |it: &Machine| it.auth.check_keys(&who, Access::Write, &self.key, &[]);
+        let allowed = |machine: &Machine| machine.auth.check_keys(&who, Access::Write, &self.key, &[]);
         let checked = call.member.allow(allowed).await;
         checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
@@ -295,7 +295,7 @@ impl Attempt<'_> {
             let (turn, line) = queued.await.inspect_err(|status| {
                 // The transaction may have created the lock key although it reports an error. Record the key's
                 // revision, so that the key is deleted when the call ends.
-                let created = Succeeded::of(status).map(|it| it.0);
+                let created = Succeeded::of(status).map(|succeeded| succeeded.0);
                 self.keys().note(&self.key, created);
             })?;
             let since = turn.revision();
@@ -545,7 +545,7 @@ impl LocalWatch {
             // Locks and elections need only a deletion, or else the newest value. Decoding all events of a large
             // revision takes 10 ms, and thousands of observers can get it at once.
             let events = frame.events.as_slice();
-            let deletion = events.iter().find(|it| Event::is_encoded_deletion(it));
+            let deletion = events.iter().find(|event| Event::is_encoded_deletion(event));
             let needed = deletion.or(events.last()).cloned();
             frame.events = needed.map_or(frame::Events::None, frame::Events::One);
         }

@@ -315,7 +315,7 @@ mod tests {
             let (busy, other) = (single_member::call(&server), single_member::call(&server));
             let _kept = hash_permit(&busy).await.expect("a permit");
             let held = hash_permit(&busy).await.expect("a permit");
-            let mut calls = [&busy, &busy, &other].map(|it| Box::pin(hash_permit(it)));
+            let mut calls = [&busy, &busy, &other].map(|remote| Box::pin(hash_permit(remote)));
             for pending in &mut calls {
                 assert!(pending.as_mut().now_or_never().is_none());
             }

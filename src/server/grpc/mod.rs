@@ -396,7 +396,7 @@ async fn until<T>(
 
 /// Returns true if the client wants an immediate error while there is no leader. Only the first `hasleader` counts.
 fn needs_leader(headers: &HeaderMap) -> bool {
-    headers.get(head::HAS_LEADER).is_some_and(|it| it == "true")
+    headers.get(head::HAS_LEADER).is_some_and(|value| value == "true")
 }
 
 fn unimplemented(method: Method) -> Status {

@@ -52,7 +52,7 @@ pub const MAX_STEPS: usize = 2;
 
 /// Waits until the memory for sending a snapshot is reserved.
 pub async fn reserve(call: &mut Call) -> Result<()> {
-    let leases = call.member.node.query_local(|it| it.lessor.len());
+    let leases = call.member.node.query_local(|machine| machine.lessor.len());
     Ok(call
         .memory
         .wait(BUFFER_BYTES + leases * LEASE_BYTES)
@@ -73,7 +73,7 @@ impl Format {
     pub fn of(call: &Call, headers: &HeaderMap) -> Format {
         let is_current = headers
             .get(head::API_VERSION)
-            .is_some_and(|it| it == CLUSTER_VERSION);
+            .is_some_and(|version| version == CLUSTER_VERSION);
         match headers.get(head::SNAPSHOT_FORMAT) {
             Some(format) if format == "kv" => Format::Kv,
             None if !call.member.config.snapshots_for_etcd => Format::Kv,
@@ -89,26 +89,26 @@ pub async fn snapshot(
     format: Format,
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
     let node = &call.member.node;
-    let (export, version) = node.query_local(|it| {
+    let (export, version) = node.query_local(|machine| {
         // Check the root role again on the exported data: entries may have been applied since the first check.
-        it.auth.check_root(&call.who)?;
-        let mut export = Export::begin(it);
+        machine.auth.check_root(&call.who)?;
+        let mut export = Export::begin(machine);
         if format != Format::Kv {
-            if has_v2_data(it) {
+            if has_v2_data(machine) {
                 warn!("a snapshot in etcd's format lacks the keys and users of the v2 API; save them with `kv snapshot save`");
             }
-            let (node, compacted) = (node.clone(), it.store.compacted());
+            let (node, compacted) = (node.clone(), machine.store.compacted());
             let survives = move |record: &Record| {
                 record.at.main > compacted
-                    || node.query_local(|it| it.store.survives_compaction(record, compacted))
+                    || node.query_local(|machine| machine.store.survives_compaction(record, compacted))
             };
-            let mut database = Database::new(it, None, survives);
+            let mut database = Database::new(machine, None, survives);
             if format == Format::CurrentEtcd {
-                database.set_storage_version(&it.storage_version());
+                database.set_storage_version(&machine.storage_version());
             }
             export = export.with_format(database);
         }
-        Ok::<_, ApiError>((export, it.storage_version()))
+        Ok::<_, ApiError>((export, machine.storage_version()))
     })?;
     call.memory.set(export.held());
     let export = Arc::new(Mutex::new(export));

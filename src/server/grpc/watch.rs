@@ -103,8 +103,8 @@ impl http_body::Body for Sent {
 /// Encodes responses, and records the duration in the metric for their kind: events, progress notifications, or
 /// replies to requests.
 fn timed(responses: Vec<Frame>) -> Data {
-    let events: usize = responses.iter().map(|it| it.events.as_slice().len()).sum();
-    let control = responses.iter().any(|it| !it.control.is_empty());
+    let events: usize = responses.iter().map(|frame| frame.events.as_slice().len()).sum();
+    let control = responses.iter().any(|frame| !frame.control.is_empty());
     let start = Instant::now();
     let data = messages(responses);
     let took = start.elapsed().as_secs_f64();
@@ -442,7 +442,7 @@ mod tests {
             let mut arrivals = arrived(node, &memory, request, 1);
             let (message, _, charge) = arrivals.next().await;
             let Ok(Some(Some(RequestUnion::CreateRequest(request)))) =
-                message.map(|it| it.map(|it| it.request_union))
+                message.map(|message| message.map(|request| request.request_union))
             else {
                 panic!("expected a create request");
             };

@@ -202,7 +202,7 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
     if is_serializable {
         return None;
     }
-    if member.is_some_and(|it| it.node.tables().read_only().is_some()) {
+    if member.is_some_and(|member| member.node.tables().read_only().is_some()) {
         return Some(format!("DAMAGED:{READ_ONLY}"));
     }
     let Some(member) = member.filter(|member| member.node.has_leader()) else {

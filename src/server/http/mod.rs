@@ -150,7 +150,7 @@ impl Http {
             .is_some_and(|name| !name.is_empty());
         let is_call =
             self.gateway.is_some() && (path.starts_with("/v3/") || path.starts_with("/v3beta/"));
-        if !is_named || !is_call || !self.member.node.query_local(|it| it.auth.is_enabled()) {
+        if !is_named || !is_call || !self.member.node.query_local(|machine| machine.auth.is_enabled()) {
             return None;
         }
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
@@ -309,7 +309,7 @@ fn version(member: &Member) -> Response<Body> {
     let cluster = member
         .cluster_version()
         .unwrap_or_else(|| "not_decided".to_string());
-    let storage = member.node.query_local(|it| it.storage_version());
+    let storage = member.node.query_local(|machine| machine.storage_version());
     let storage = if storage.is_empty() {
         "unknown"
     } else {

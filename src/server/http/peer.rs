@@ -131,7 +131,7 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
 
 /// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
-    let list = member.node.query_local(|it| it.member_list());
+    let list = member.node.query_local(|machine| machine.member_list());
     let rows = Vec::from_iter(list.iter().map(messages::Member::from));
     let text = format!("{}\n", json!(rows));
     let mut response = answer(StatusCode::OK, JSON, text);
@@ -179,7 +179,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
 async fn downgrade(member: &Member) -> Response<Body> {
     let response = match member.node.read_index().await {
         Ok(()) => {
-            let enabled = member.node.query_local(|it| it.cluster.downgrade().enabled);
+            let enabled = member.node.query_local(|machine| machine.cluster.downgrade().enabled);
             let kind = HeaderValue::from_static("text/plain");
             answer(StatusCode::OK, kind, enabled.to_string())
         }

@@ -95,7 +95,7 @@ impl Backlog {
         let (group, _) = first.0;
         let last = self.last_connections.get(&group);
         let next = last.and_then(|last| first_from((group, last + 1)));
-        let ((_, connection), _, stream) = next.filter(|it| it.0.0 == group).unwrap_or(first);
+        let ((_, connection), _, stream) = next.filter(|entry| entry.0.0 == group).unwrap_or(first);
         self.last_group = group;
         self.last_connections.insert(group, connection);
         Some(stream)

@@ -58,7 +58,7 @@ impl Synced {
 
     /// Returns all watchers, in no particular order.
     pub fn ids(&self) -> Vec<usize> {
-        let started = self.started.iter().flat_map(|it| it.watching.keys());
+        let started = self.started.iter().flat_map(|started| started.watching.keys());
         let future = self.future.iter().map(|(_, id)| id);
         started.chain(future).copied().collect()
     }
@@ -441,7 +441,7 @@ mod tests {
         for id in 1..1000 {
             watchers.add(id, KeyRange::new(format!("k{id:03}").as_bytes(), b"l"));
         }
-        let copied: usize = watchers.ranges.values().map(|it| copied(&it.root)).sum();
+        let copied: usize = watchers.ranges.values().map(|intervals| copied(&intervals.root)).sum();
         assert_eq!(copied, 100_000 + 999);
         assert_eq!(hits(&watchers, b"m"), [0]);
         assert_eq!(hits(&watchers, b"k500").len(), 501);

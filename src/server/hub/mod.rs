@@ -466,7 +466,7 @@ impl HubTask {
         // Lock the store separately for each watcher's permission check, because there may be a million watchers. If
         // permissions change meanwhile, all watchers are checked again before the next event.
         let may = |who: &Who, range: &KeyRange| {
-            self.node.query_local(|it| it.watch(who, range).map(drop))
+            self.node.query_local(|machine| machine.watch(who, range).map(drop))
         };
         self.core.recheck_permissions(may).await;
     }
@@ -504,7 +504,7 @@ impl HubTask {
             if to == i64::MAX {
                 let large = changes
                     .iter()
-                    .rfind(|it| it.events.len() > MAX_SYNCED_PREVIOUS);
+                    .rfind(|change| change.events.len() > MAX_SYNCED_PREVIOUS);
                 self.kept = large.cloned().or(self.kept.take());
                 return Ok(changes.len() == ITEMS_PER_STEP);
             }
@@ -520,9 +520,9 @@ impl HubTask {
     /// Sends one slice of history to unsynced watchers. Returns true if there were any. The other watchers are served
     /// while the slice is read.
     async fn read_back(&mut self) -> Result<bool, Fault> {
-        let is_old = |it: &Change| self.node.clock().uptime() > it.at + KEPT_TIME;
+        let is_old = |change: &Change| self.node.clock().uptime() > change.at + KEPT_TIME;
         self.kept
-            .take_if(|it| !self.core.has_backlog() || is_old(it));
+            .take_if(|change| !self.core.has_backlog() || is_old(change));
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
@@ -542,7 +542,7 @@ impl HubTask {
         let kept = self
             .kept
             .as_ref()
-            .filter(|it| (it.events[0].revision()..=it.revision).contains(&from));
+            .filter(|change| (change.events[0].revision()..=change.revision).contains(&from));
         let slice = match kept {
             Some(kept) => {
                 let events = &kept.events[before(&kept.events, from).len()..];
@@ -610,7 +610,7 @@ impl HubTask {
                     None => next.min(previous.to),
                     Some(&revision) if revision > from => revision,
                     Some(_) => {
-                        self.core.hold_back(&events, from, |it| previous.bytes(it));
+                        self.core.hold_back(&events, from, |event| previous.bytes(event));
                         from + 1
                     }
                 };

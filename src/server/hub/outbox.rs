@@ -233,7 +233,7 @@ impl Outbox {
             .as_slice()
             .last()
             .filter(|_| self.events.is_light_address(Kind::Events));
-        let is_small = events.bytes() - last.map_or(0, |it| it.len()) < SMALL_RESPONSE_BYTES;
+        let is_small = events.bytes() - last.map_or(0, |event| event.len()) < SMALL_RESPONSE_BYTES;
         self.queue.lock().needs_memory = !is_small;
         is_small.then_some(events)
     }
@@ -495,7 +495,7 @@ mod tests {
             let next = || block_on(std::future::poll_fn(|cx| outbox.poll(cx, 0)));
             let frames = std::iter::from_fn(|| next()?.ok()).flatten();
             assert_eq!(
-                frames.map(|it| it.watch_id).collect::<Vec<_>>(),
+                frames.map(|frame| frame.watch_id).collect::<Vec<_>>(),
                 [0, 1, 2, 3]
             );
         });

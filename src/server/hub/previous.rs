@@ -73,8 +73,8 @@ impl Previous {
         max_bytes: usize,
         late: &mut Option<Loading>,
     ) -> Result<Option<Previous>, Fault> {
-        late.take_if(|it| it.now_or_never().is_some());
-        let mut revisions = Vec::from_iter(events.iter().map(|it| it.revision()));
+        late.take_if(|loading| loading.now_or_never().is_some());
+        let mut revisions = Vec::from_iter(events.iter().map(|event| event.revision()));
         revisions.dedup();
         if late.is_none() && !events.is_empty() {
             let per_revision = |events| free_bytes(events).min(SLICE_BYTES);
@@ -215,7 +215,7 @@ impl Loader {
             self.omit();
             return None;
         }
-        self.node.query_local(|it| it.store.find_previous(event))
+        self.node.query_local(|machine| machine.store.find_previous(event))
     }
 
     fn omit(&mut self) {

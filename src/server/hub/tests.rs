@@ -55,7 +55,7 @@ async fn a_new_watch_receives_no_earlier_write() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
 
         let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         let created = late.create(request, Ok(Who::Anonymous), now).await;
         created.expect("a hub");
         while task.step().await.expect("the store is readable") {}
@@ -72,7 +72,7 @@ async fn a_new_watch_reports_writes_from_before_its_creation() {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         for is_compacted in [false, true] {
             let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-            let now = node.query_local(|it| it.store.revision());
+            let now = node.query_local(|machine| machine.store.revision());
             let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
             created.expect("a hub");
             put_names(node, 3).await;
@@ -203,9 +203,9 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
             .await
             .expect("a damaged record does not stop the hub")
         {}
-        let responses = responses(&stream).filter(|it| !it.created);
+        let responses = responses(&stream).filter(|response| !response.created);
         let received: Vec<_> = responses
-            .map(|it| (it.watch_id, it.compact_revision, it.events.len()))
+            .map(|response| (response.watch_id, response.compact_revision, response.events.len()))
             .collect();
         assert_eq!(received, [(0, 3, 0), (1, 0, 2)]);
     })
@@ -294,7 +294,7 @@ async fn short_histories_are_sent_while_many_previous_values_are_read() {
     with_member_on(held.clone(), 0, "held-replay", async |node, _| {
         put_names(node, KEYS).await;
         delete_names(node).await;
-        let deletion = node.query_local(|it| it.store.revision());
+        let deletion = node.query_local(|machine| machine.store.revision());
         let (hub, task) = Hub::new(node, 1 << 20, false);
         let stop = CancellationToken::new();
         let watch_from = async |revision| {
@@ -362,7 +362,7 @@ async fn previous_values_are_loaded_in_slices() {
             });
             node.propose(put, Caller::default()).await.expect("stored");
         }
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         task.slice_bytes = SMALL_SLICE_BYTES;
         let watch = async |task: &mut HubTask| {
@@ -373,8 +373,8 @@ async fn previous_values_are_loaded_in_slices() {
             stream
         };
         let previous_values = |stream: &Responses| -> Vec<usize> {
-            let responses = responses(stream).filter(|it| !it.created);
-            let count = |it: WatchResponse| it.events.iter().flat_map(|it| &it.prev_kv).count();
+            let responses = responses(stream).filter(|response| !response.created);
+            let count = |response: WatchResponse| response.events.iter().flat_map(|event| &event.prev_kv).count();
             responses.map(count).collect()
         };
         let synced = watch(&mut task).await;
@@ -421,9 +421,9 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
             expiry.leases.push(id);
             expiry
                 .generations
-                .extend(node.query_local(|it| it.lessor.generation(LeaseId(id))));
+                .extend(node.query_local(|machine| machine.lessor.generation(LeaseId(id))));
         }
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         let expired = node.propose_in(node.term(), Command::LeaseExpire(expiry));
         expired.await.expect("applied");
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
@@ -436,7 +436,7 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
         while events < LEASES as usize {
             assert!(task.read_back().await.expect("the store is readable"));
             // This panics if the slice has sent nothing.
-            events += responses(&stream).map(|it| it.events.len()).sum::<usize>();
+            events += responses(&stream).map(|response| response.events.len()).sum::<usize>();
             task.step().await.expect("the store is readable");
         }
         assert_eq!(events, LEASES as usize);
@@ -474,7 +474,7 @@ async fn new_changes_have_priority_after_a_slow_slice() {
             let busy = task.step_and_read_back().await;
             assert!(busy.expect("the store is readable"));
             assert_eq!(
-                responses(&stream).any(|it| !it.events.is_empty()),
+                responses(&stream).any(|response| !response.events.is_empty()),
                 has_history
             );
         }
@@ -496,7 +496,7 @@ async fn previous_values_of_one_revision_are_bounded() {
             let previous = loading.await.expect("readable").expect("no snapshot");
             let has_value: Vec<bool> = events
                 .iter()
-                .map(|it| previous.encode(it) != it.encoded())
+                .map(|event| previous.encode(event) != event.encoded())
                 .collect();
             assert_eq!(has_value, [is_first_loaded, false, false]);
             assert_eq!(previous.incomplete, [events[0].revision()]);
@@ -514,7 +514,7 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         }
         delete_names(node).await;
         put_names(node, 1).await;
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         let [slow, client] = accounts(100 << 20);
         let mut unread = slow.charge(Kind::Events);
         unread.set(100 << 20);
@@ -530,8 +530,8 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         while task.step().await.expect("the store is readable") {}
         while task.read_back().await.expect("the store is readable") {}
         let has_previous = |stream: &Responses| -> Vec<bool> {
-            let events = responses(stream).flat_map(|it| it.events);
-            events.map(|it| it.prev_kv.is_some()).collect()
+            let events = responses(stream).flat_map(|response| response.events);
+            events.map(|event| event.prev_kv.is_some()).collect()
         };
         assert!(has_previous(&streams[0]).is_empty());
         assert_eq!(has_previous(&streams[1]), [false]);
@@ -551,7 +551,7 @@ async fn a_large_deletion_is_kept_until_its_previous_values_are_sent() {
         put_names(node, KEYS).await;
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         watch
             .create(in_full(0), Ok(Who::Anonymous), now)
             .await
@@ -577,7 +577,7 @@ async fn large_previous_values_are_loaded_as_history() {
         }
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.query_local(|it| it.store.revision());
+        let now = node.query_local(|machine| machine.store.revision());
         let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
         created.expect("a hub");
         task.step().await.expect("the store is readable");
@@ -585,8 +585,8 @@ async fn large_previous_values_are_loaded_as_history() {
         while task.step().await.expect("the store is readable") {}
         assert_eq!(deletions_received(&stream), 0);
         while task.read_back().await.expect("the store is readable") {}
-        let events = responses(&stream).flat_map(|it| it.events);
-        assert_eq!(events.filter(|it| it.prev_kv.is_some()).count(), KEYS);
+        let events = responses(&stream).flat_map(|response| response.events);
+        assert_eq!(events.filter(|event| event.prev_kv.is_some()).count(), KEYS);
     })
     .await;
 }

@@ -36,7 +36,7 @@ pub async fn run(config: &Config) -> Result<(), Fault> {
     let Some(dirs) = config.etcd_dirs.clone() else {
         return Ok(());
     };
-    let [election, heartbeat] = [config.election, config.heartbeat].map(|it| it.as_millis() as u64);
+    let [election, heartbeat] = [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {
         engine: config.storage_engine,
         rules: Rules {

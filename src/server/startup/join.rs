@@ -209,7 +209,7 @@ async fn check_versions(dialer: &Dialer, others: &[Url]) -> Result<(), String> {
         };
         let versions: Option<Versions> = serde_json::from_slice(&page.body).ok();
         // Accept a cluster that has no version yet: it will choose one that this member supports.
-        let cluster = versions.and_then(|it| version::read(&it.etcdcluster));
+        let cluster = versions.and_then(|versions| version::read(&versions.etcdcluster));
         if cluster.is_some_and(|cluster| cluster < (3, 0) || Some(cluster) > own) {
             return Err("incompatible with current running cluster".into());
         }

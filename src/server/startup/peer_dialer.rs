@@ -94,7 +94,7 @@ impl Connect for PeerDialer {
         let own_urls = self.known.lock().get(&from.member_id).cloned();
         let (to, own_urls) = match lane {
             Lane::Hello => (ANY_MEMBER, None),
-            _ => (to, own_urls.and_then(|it| it.join(",").try_into().ok())),
+            _ => (to, own_urls.and_then(|urls| urls.join(",").try_into().ok())),
         };
         let ack_timeout = (lane == Lane::Append).then_some(ACK_TIMEOUT);
         let dialer = self.dialer.clone().with_ack_timeout(ack_timeout);

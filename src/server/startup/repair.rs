@@ -95,8 +95,8 @@ pub async fn save_peers(node: Node, data_dir: PathBuf) {
     let mut saved = None;
     loop {
         let (cluster, own) = (node.cluster(), node.identity().member_id);
-        let others = cluster.members().filter(|it| it.id != own);
-        let text = Vec::from_iter(others.flat_map(|it| it.peer_ur_ls.clone())).join("\n");
+        let others = cluster.members().filter(|member| member.id != own);
+        let text = Vec::from_iter(others.flat_map(|member| member.peer_ur_ls.clone())).join("\n");
         // A member that has just been replaced has no members yet.
         if saved.as_ref() != Some(&text) && cluster.member(own).is_some() {
             let member = member.clone();

@@ -83,7 +83,7 @@ impl Running {
         metrics: Vec<Bound>,
     ) -> Running {
         let (reclaimed, finished) =
-            watch::channel(node.query_local(|it| it.store.compaction_finished()));
+            watch::channel(node.query_local(|machine| machine.store.compaction_finished()));
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
         let limits = ReclaimLimits::of(&config);
         let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]

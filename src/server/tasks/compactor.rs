@@ -218,7 +218,7 @@ async fn run_revisions(member: &Member, keep: i64) {
 }
 
 fn revision(member: &Member) -> i64 {
-    member.node.query_local(|it| it.store.revision())
+    member.node.query_local(|machine| machine.store.revision())
 }
 
 /// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.
@@ -282,10 +282,10 @@ async fn reclaim_all(
     limits: ReclaimLimits,
     reclaimed: &watch::Sender<i64>,
 ) -> Result<(), Fault> {
-    while node.query_local(|it| it.store.is_reclaiming()) {
+    while node.query_local(|machine| machine.store.is_reclaiming()) {
         let hash = remember_hash(node).await?;
         let start = Instant::now();
-        let before = node.query_local(|it| it.store.compaction_finished());
+        let before = node.query_local(|machine| machine.store.compaction_finished());
         let finished = loop {
             wait_for_engine(node).await;
             let slice = Instant::now();
@@ -314,14 +314,14 @@ async fn reclaim_all(
             "finished scheduled compaction"
         );
     }
-    let finished = node.query_local(|it| it.store.compaction_finished());
+    let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
 }
 
 /// Deletes the tombstones that an older index checkpoint needed. A new compaction takes this over.
 async fn release_all(node: &Node) {
-    while node.query_local(|it| it.store.is_releasing()) {
+    while node.query_local(|machine| machine.store.is_releasing()) {
         wait_for_engine(node).await;
         match node.release_tombstones(writable_records(node)) {
             true => tokio::task::yield_now().await,
@@ -355,7 +355,7 @@ async fn wait_for_engine(node: &Node) {
         blocking(move || tables.flush())
     };
     let needed = || node.tables().buffered() / DROPPED_BYTES * PAGE_BYTES;
-    while needed() > writable_bytes(node) / 2 && flush().await.is_err_and(|it| it.is_full()) {
+    while needed() > writable_bytes(node) / 2 && flush().await.is_err_and(|fault| fault.is_full()) {
         tokio::time::sleep(SPACE_RETRY).await;
     }
     // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a
@@ -371,7 +371,7 @@ async fn wait_for_engine(node: &Node) {
 /// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
 /// revisions. It reads the records that were written before the last compaction or before this process started.
 async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
-    let scan = node.query_local(|it| it.store.compaction_hash());
+    let scan = node.query_local(|machine| machine.store.compaction_hash());
     let Some(mut scan) = scan else {
         return Ok(None);
     };
@@ -501,7 +501,7 @@ mod tests {
                     };
                     propose(Command::Put(put)).await;
                 }
-                let revision = node.query_local(|it| it.store.revision());
+                let revision = node.query_local(|machine| machine.store.revision());
                 let request = CompactionRequest {
                     revision,
                     physical: false,
@@ -516,7 +516,7 @@ mod tests {
             };
             let revision = compact().await;
             compact().await;
-            let result = node.query_local(|it| it.store.hash_kv(&**node.tables(), revision));
+            let result = node.query_local(|machine| machine.store.hash_kv(&**node.tables(), revision));
             assert!(result.is_ok(), "{result:?}");
         })
         .await;

@@ -47,8 +47,8 @@ struct Header {
 async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<PeerHash>)> {
     let own = member.identity().member_id;
     let (peers, any_live) = member.node.query_local(|machine| {
-        let others = machine.cluster.members().filter(|it| it.id != own);
-        let peers: Vec<_> = others.map(|it| (it.id, it.peer_ur_ls.clone())).collect();
+        let others = machine.cluster.members().filter(|peer| peer.id != own);
+        let peers: Vec<_> = others.map(|peer| (peer.id, peer.peer_ur_ls.clone())).collect();
         (peers, machine.store.any_live(revision))
     });
     if !any_live {

@@ -78,7 +78,7 @@ pub async fn continue_postponed(member: &Member) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let revision = member.postponed.load(Ordering::Relaxed);
-        let compacted = member.node.query_local(|it| it.store.compacted());
+        let compacted = member.node.query_local(|machine| machine.store.compacted());
         if revision <= compacted.max(0) {
             continue;
         }
@@ -101,9 +101,9 @@ fn shortage(member: &Member) -> Option<&'static str> {
     let mut alarms = node.alarms().into_iter();
     if quota.is_some_and(|quota| node.size() > quota / 4 * 3) {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")
-    } else if node.is_disk_low() || alarms.any(|it| it.alarm() == AlarmType::Nospace) {
+    } else if node.is_disk_low() || alarms.any(|alarm| alarm.alarm() == AlarmType::Nospace) {
         Some("a member is short of space; free some or shorten the period")
-    } else if node.query_local(|it| it.store.index_bytes()) > BUDGET.limit() / 3 {
+    } else if node.query_local(|machine| machine.store.index_bytes()) > BUDGET.limit() / 3 {
         Some(
             "the index uses a third of the memory limit; raise --memory-limit or shorten the period",
         )

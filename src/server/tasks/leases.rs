@@ -109,12 +109,12 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
     if count == 0 {
         return false;
     }
-    let bytes = member.node.query_local(|it| {
+    let bytes = member.node.query_local(|machine| {
         let keys = request
             .leases
             .iter()
-            .map(|id| it.lessor.key_count(LeaseId(*id)));
-        it.store.deletion_bytes(keys.sum())
+            .map(|id| machine.lessor.key_count(LeaseId(*id)));
+        machine.store.deletion_bytes(keys.sum())
     });
     match member
         .node
@@ -214,7 +214,7 @@ mod tests {
     }
 
     fn remaining(node: &Node) -> Option<i64> {
-        node.query_local(|it| it.lessor.remaining(LeaseId(7), node.clock().uptime()))
+        node.query_local(|machine| machine.lessor.remaining(LeaseId(7), node.clock().uptime()))
     }
 
     #[tokio::test]
@@ -315,7 +315,7 @@ mod tests {
             });
             assert_eq!(renewal.await.expect("renewed"), 600);
             assert_eq!(
-                node.query_local(|it| it.lessor.remaining(id, now)),
+                node.query_local(|machine| machine.lessor.remaining(id, now)),
                 Some(600)
             );
         })

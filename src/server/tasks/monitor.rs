@@ -144,7 +144,7 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
             let before = node.clock().uptime().0.saturating_sub(KEPT_TIME);
             node.evict_idle_history(Uptime(before));
             let (expiry, promotion) =
-                node.query_local(|it| (it.expiry_bytes(), it.lessor.promotion_bytes()));
+                node.query_local(|machine| (machine.expiry_bytes(), machine.lessor.promotion_bytes()));
             let limit = memory::BUDGET.limit();
             let (expiry, index) = (
                 expiry.min(limit / 5),
@@ -160,7 +160,7 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     let follow_auth = async {
         let mut changes = node.auth();
         loop {
-            memory::BUDGET.set_needs_users(node.query_local(|it| it.auth.is_enabled()));
+            memory::BUDGET.set_needs_users(node.query_local(|machine| machine.auth.is_enabled()));
             if changes.changed().await.is_err() {
                 return;
             }

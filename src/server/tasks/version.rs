@@ -85,7 +85,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Returns true if a downgrade is in progress and the check for its completion is enabled.
 fn is_downgrading(member: &Member) -> bool {
     let is_checked = !member.config.downgrade_check.is_zero();
-    is_checked && member.node.query_local(|it| it.cluster.downgrade().enabled)
+    is_checked && member.node.query_local(|machine| machine.cluster.downgrade().enabled)
 }
 
 async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
@@ -99,7 +99,7 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     });
     let versions = ids.into_iter().map(|id| match id == own {
         true => read(CLUSTER_VERSION),
-        false => member.node.peers().version(id).and_then(|it| read(&it)),
+        false => member.node.peers().version(id).and_then(|version| read(&version)),
     });
     let versions: Vec<Option<Version>> = versions.collect();
     let is_over = versions.iter().all(|version| *version == target);
@@ -192,7 +192,7 @@ fn announce(member: &Member, last: &str, version: &str) {
     metrics::CLUSTER_VERSION
         .with_label_values(&[version])
         .set(1);
-    let downgrade = member.node.query_local(|it| it.cluster.downgrade());
+    let downgrade = member.node.query_local(|machine| machine.cluster.downgrade());
     if downgrade.enabled && !last.is_empty() {
         info!(
             "target-version" = downgrade.target_version,

@@ -98,7 +98,7 @@ impl Auth {
     pub fn restore(view: &dyn View, token_ttl: Duration) -> tables::Result<Auth> {
         let damaged = |reason: String| Fault::damaged("users and roles", reason);
         let record = match view.get(Table::Meta, AUTH)? {
-            Some(record) => AuthRecord::decode(record).map_err(|it| damaged(it.to_string()))?,
+            Some(record) => AuthRecord::decode(record).map_err(|error| damaged(error.to_string()))?,
             None => AuthRecord {
                 enabled: false,
                 revision: 1,
@@ -116,15 +116,15 @@ impl Auth {
             tokens: Tokens::new(token_ttl),
         };
         let name =
-            |key: &[u8]| String::from_utf8(key.to_vec()).map_err(|it| damaged(it.to_string()));
+            |key: &[u8]| String::from_utf8(key.to_vec()).map_err(|error| damaged(error.to_string()));
         for (key, value) in tables::whole_table(view, Table::Roles)? {
             auth.bytes += value.len();
-            let role = Role::decode(value).map_err(|it| damaged(it.to_string()))?;
+            let role = Role::decode(value).map_err(|error| damaged(error.to_string()))?;
             auth.roles.insert(name(&key)?, role);
         }
         for (key, value) in tables::whole_table(view, Table::Users)? {
             auth.bytes += value.len();
-            let record = UserRecord::decode(value).map_err(|it| damaged(it.to_string()))?;
+            let record = UserRecord::decode(value).map_err(|error| damaged(error.to_string()))?;
             auth.users.insert(name(&key)?, User::new(record));
         }
         Ok(auth)
@@ -144,7 +144,7 @@ impl Auth {
                 enabled: self.enabled,
                 revision: self.revision,
             }),
-            users: self.users.values().map(|it| it.record.clone()).collect(),
+            users: self.users.values().map(|user| user.record.clone()).collect(),
             roles: self.roles.values().cloned().collect(),
         }
     }
@@ -177,7 +177,7 @@ impl Auth {
         }
         self.bytes = 0;
         for (table, names) in [(Table::Users, self.users()), (Table::Roles, self.roles())] {
-            names.iter().for_each(|it| self.write(batch, table, it, 0));
+            names.iter().for_each(|name| self.write(batch, table, name, 0));
         }
         self.tokens.clear();
         // Cap the auth revision so that `epoch`, which shifts it left by one bit, cannot overflow. Subtract one,
@@ -205,7 +205,7 @@ impl Auth {
     /// Returns true if the records of `user` and `role` may grow by `bytes`. The limit only protects memory, so it is
     /// checked before a change is proposed, not when the change is applied.
     pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
-        let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
+        let user = self.users.get(user).map_or(0, |user| user.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
         let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
         self.bytes + overhead + bytes <= self.max_bytes.min(MAX_BYTES)
@@ -282,7 +282,7 @@ impl Auth {
     /// `before` is the size of the old record in bytes, for updating the total size.
     fn write(&mut self, batch: &mut Batch, table: Table, name: &str, before: usize) {
         let record = match table {
-            Table::Users => self.users.get(name).map(|it| it.record.encode_to_vec()),
+            Table::Users => self.users.get(name).map(|user| user.record.encode_to_vec()),
             _ => self.roles.get(name).map(Role::encode_to_vec),
         };
         debug_assert!(

@@ -208,7 +208,7 @@ impl Auth {
     /// Returns the permissions of the roles, and an estimate of their memory in bytes.
     fn merge_roles(&self, names: &[String]) -> (Arc<Rights>, usize) {
         let mut rights = Rights::default();
-        let mut bytes = names.iter().map(|it| it.len() + ITEM_BYTES).sum();
+        let mut bytes = names.iter().map(|name| name.len() + ITEM_BYTES).sum();
         let roles = names.iter().filter_map(|name| self.roles.get(name));
         for permission in roles.flat_map(|role| &role.key_permission) {
             let (key, end) = (&permission.key, &permission.range_end);

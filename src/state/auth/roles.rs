@@ -74,14 +74,14 @@ impl Auth {
         }
         self.change_role(batch, &request.name, |permissions| {
             let same =
-                |it: &&mut Permission| it.key == given.key && it.range_end == given.range_end;
+                |permission: &&mut Permission| permission.key == given.key && permission.range_end == given.range_end;
             // A role from etcd can have several permissions for one range.
             let mut known = permissions.iter_mut().filter(same).peekable();
             if known.peek().is_some() {
-                known.for_each(|it| it.perm_type = given.perm_type);
+                known.for_each(|permission| permission.perm_type = given.perm_type);
                 return Ok(());
             }
-            let at = permissions.partition_point(|it| it.key <= given.key);
+            let at = permissions.partition_point(|permission| permission.key <= given.key);
             permissions.insert(at, given.clone());
             Ok(())
         })
@@ -93,11 +93,11 @@ impl Auth {
         request: &AuthRoleRevokePermissionRequest,
     ) -> Result<(), ApiError> {
         self.change_role(batch, &request.role, |permissions| {
-            let same = |it: &Permission| it.key == request.key && it.range_end == request.range_end;
+            let same = |permission: &Permission| permission.key == request.key && permission.range_end == request.range_end;
             if !permissions.iter().any(same) {
                 return Err(ApiError::PermissionNotGranted);
             }
-            permissions.retain(|it| !same(it));
+            permissions.retain(|permission| !same(permission));
             Ok(())
         })
     }

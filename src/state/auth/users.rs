@@ -45,13 +45,13 @@ impl User {
 
     pub(super) fn has_role(&self, role: &str) -> bool {
         self.roles()
-            .binary_search_by(|it| it.as_str().cmp(role))
+            .binary_search_by(|granted| granted.as_str().cmp(role))
             .is_ok()
     }
 
     pub(super) fn lose_role(&mut self, role: &str) {
         let user = self.record.user.get_or_insert_default();
-        user.roles.retain(|it| it != role);
+        user.roles.retain(|granted| granted != role);
     }
 
     /// The encoded size of the record.
@@ -211,7 +211,7 @@ impl Auth {
         if known.is_some_and(|known| !known.has_password()) {
             return Err(Unlisted::NoPassword.into());
         }
-        let any_user = || self.users.values().find(|it| !it.hash().is_empty());
+        let any_user = || self.users.values().find(|user| !user.hash().is_empty());
         let hash = known.or_else(any_user).map_or(&[][..], User::hash);
         Ok(Secret {
             hash: hash.to_vec(),

@@ -197,7 +197,7 @@ fn only_alarms_for_unknown_members_and_types_are_limited() {
         raise(0, 1),
         AlarmRequest::default(),
     ];
-    let accepted = requests.map(|it| cluster.has_room_for(&it));
+    let accepted = requests.map(|request| cluster.has_room_for(&request));
     assert_eq!(accepted, [false, false, true, true]);
 }
 

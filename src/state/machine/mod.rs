@@ -341,7 +341,7 @@ impl Machine {
 
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
         debug_assert!(
-            writes.writes.iter().all(|it| it.table() != Table::Storage),
+            writes.writes.iter().all(|write| write.table() != Table::Storage),
             "an entry writes only replicated tables"
         );
         self.applied = Some(log_id(context));
@@ -362,7 +362,7 @@ impl Machine {
             let all = writes.writes.iter();
             self.hash.number(context.index);
             self.hash
-                .writes(all.filter(|it| it.table() == Table::Revisions));
+                .writes(all.filter(|write| write.table() == Table::Revisions));
         }
         write_mark(&mut writes, log_id(context), self.hash);
         writes
@@ -491,7 +491,7 @@ impl Machine {
                 })
             }
             Command::LeaseGrant(request) => {
-                let generation = command::header(proposal).map_or(0, |it| it.generation);
+                let generation = command::header(proposal).map_or(0, |header| header.generation);
                 Reply::LeaseGrant(self.lease_grant(batch, now, request, generation)?)
             }
             Command::LeaseRevoke(request) => {

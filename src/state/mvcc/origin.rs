@@ -105,7 +105,7 @@ fn pack(origin: &Origin, lease: i64, out: &mut Vec<u8>) {
 
 /// Decodes a stored origin, without its length prefix. Returns `None` if it is damaged.
 pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
-    let Some((&flags, mut rest)) = stored.split_first().filter(|(it, _)| **it & PACKED != 0) else {
+    let Some((&flags, mut rest)) = stored.split_first().filter(|(flags, _)| **flags & PACKED != 0) else {
         return Origin::decode(stored).ok();
     };
     let mut time = [0; 8];
@@ -367,7 +367,7 @@ mod tests {
             let (store, tables) = history(&origins, compacted);
             let changes = store.changes((1..=6).map(|revision| (key, revision)));
             let found = changes.origins(&tables).expect("readable");
-            found.iter().map(|it| it.wall_time_ms).collect::<Vec<_>>()
+            found.iter().map(|origin| origin.wall_time_ms).collect::<Vec<_>>()
         };
         assert_eq!(times(b"k", 0), [0, 2, 3, 4, 5, 0]);
         assert_eq!(times(b"k", 4), [0, 0, 0, 4, 5, 0]);

@@ -39,7 +39,7 @@ impl Pin {
     /// Returns the error for a pinned record that could not be read: `Compacted` if a snapshot may have replaced the
     /// store, and otherwise the fault.
     pub(super) fn explain(pin: Option<&Pin>, view: &dyn View, fault: Fault) -> Error {
-        if pin.is_some_and(|it| !it.is_void()) {
+        if pin.is_some_and(|pin| !pin.is_void()) {
             view.note_damage(&fault);
         }
         match pin.is_some_and(Pin::is_void) {

@@ -605,7 +605,7 @@ impl Past {
         };
         match self.pin.is_void() {
             true => Ok(None),
-            false => events.map(Some).inspect_err(|it| view.note_damage(it)),
+            false => events.map(Some).inspect_err(|fault| view.note_damage(fault)),
         }
     }
 
@@ -652,7 +652,7 @@ impl Past {
                 bytes += record.size();
                 // Each event is also encoded.
                 if 2 * bytes + events.len() * EVENT_BYTES > self.memory {
-                    events.retain(|it: &Arc<Event>| it.revision() < last);
+                    events.retain(|event: &Arc<Event>| event.revision() < last);
                     return Ok((events, last));
                 }
                 events.push(Arc::new(record.into_event()));

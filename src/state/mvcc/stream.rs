@@ -380,7 +380,7 @@ mod tests {
                 assert!(chunk.header.is_none() && chunk.count == 0 && !chunk.more);
             }
             assert_eq!(last.header, Some(header()));
-            let kvs: Vec<_> = chunks.iter().flat_map(|it| it.kvs.clone()).collect();
+            let kvs: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
             assert_eq!(
                 (kvs, last.count, last.more),
                 (whole.kvs, whole.count, whole.more),
@@ -404,7 +404,7 @@ mod tests {
             assert!(chunks.iter().all(|chunk| !chunk.kvs.is_empty()));
             let whole = bench.store.range(&bench.tables, &request);
             let whole = whole.expect("readable");
-            let kvs: Vec<_> = chunks.iter().flat_map(|it| it.kvs.clone()).collect();
+            let kvs: Vec<_> = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
             let more = chunks.last().expect("at least one").more;
             assert_eq!((kvs, more), (whole.kvs, whole.more), "{request:?}");
         }

@@ -274,14 +274,14 @@ impl Store {
         loaded.unwrap_or_else(|| {
             // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
             // if the revision was copied from a cluster that had compacted a part of it.
-            let first = self.events.partition_point(|it| it.revision() < at.main);
+            let first = self.events.partition_point(|event| event.revision() < at.main);
             // Compare no keys otherwise: a transaction can visit a key of a megabyte 65,000 times.
             if at.main > self.compacted() {
                 return &self.events[first + at.sub as usize].kv;
             }
             let end = self.events.len().min(first + at.sub as usize + 1);
             let mut candidates = self.events[first..end].iter().rev();
-            let event = candidates.find(|it| it.revision() == at.main && it.kv.key == key);
+            let event = candidates.find(|event| event.revision() == at.main && event.kv.key == key);
             &event.expect("it is loaded, or changed in this entry").kv
         })
     }

@@ -114,7 +114,7 @@ impl History {
         }
         let skipped = usize::try_from(since.saturating_sub(oldest)).unwrap_or(usize::MAX);
         let changes = self.changes.iter().skip(skipped);
-        let fits = move |it: &&Change| !it.event.quiet && it.concerns(node_path, recursive);
-        Ok(changes.filter(fits).map(|it| &it.event))
+        let fits = move |change: &&Change| !change.event.quiet && change.concerns(node_path, recursive);
+        Ok(changes.filter(fits).map(|change| &change.event))
     }
 }

@@ -208,15 +208,15 @@ impl Store {
     pub fn can_expire(&self, now_ms: i64, fits: impl Fn(usize) -> bool) -> bool {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now_ms);
         due.take(EXPIRE_BATCH)
-            .all(|(_, it)| self.can_remove(it, &fits))
+            .all(|(_, path)| self.can_remove(path, &fits))
     }
 
     fn can_remove(&self, node_path: &NodePath, fits: impl Fn(usize) -> bool) -> bool {
         // Count the nodes only if the whole tree does not fit.
         let mut bytes = 0;
         fits(self.deletion_bytes())
-            || self.all_below(node_path).all(|it| {
-                bytes += (it.as_bytes().len() + PATH_OVERHEAD_BYTES) * DELETED_PATH_COPIES;
+            || self.all_below(node_path).all(|path| {
+                bytes += (path.as_bytes().len() + PATH_OVERHEAD_BYTES) * DELETED_PATH_COPIES;
                 fits(bytes)
             })
     }
@@ -335,7 +335,7 @@ impl Store {
         if !compares && [NodePath::new("/"), NodePath::new(KEYS)].contains(&node_path) {
             return Err(self.refuse(Code::RootReadOnly, "/".into()));
         }
-        let is_directory = || request.dir || self.nodes.get(&node_path).is_some_and(|it| it.dir);
+        let is_directory = || request.dir || self.nodes.get(&node_path).is_some_and(|node| node.dir);
         if request.protects_children && request.ttl.is_some() && !request.in_order && is_directory()
         {
             return Err(self.refuse(Code::Unauthorized, INSUFFICIENT.into()));
@@ -539,11 +539,11 @@ impl Store {
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
         let before = self.nodes.get(&node_path);
         self.value_bytes += value_len(&node);
-        self.value_bytes -= before.map_or(0, |it| value_len(it));
+        self.value_bytes -= before.map_or(0, |before| value_len(before));
         if before.is_none() {
             self.stored_path_bytes += node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
         }
-        if let Some(before) = before.filter(|it| it.expires_ms != 0) {
+        if let Some(before) = before.filter(|before| before.expires_ms != 0) {
             let was_listed = self
                 .deadlines
                 .remove(&(before.expires_ms, node_path.clone()));
@@ -615,8 +615,8 @@ impl Store {
     /// Iterates over all paths below a directory, including hidden ones.
     fn all_below<'a>(&'a self, node_path: &'a NodePath) -> impl Iterator<Item = &'a NodePath> {
         let paths = self.nodes.from(node_path).map(|(node_path, _)| node_path);
-        let after = paths.skip_while(move |it| *it == node_path);
-        after.take_while(|it| node_path.is_ancestor_of(it))
+        let after = paths.skip_while(move |path| *path == node_path);
+        after.take_while(|path| node_path.is_ancestor_of(path))
     }
 
     fn refuse(&self, code: Code, cause: String) -> Refusal {
@@ -676,7 +676,7 @@ fn event(
     now_ms: i64,
 ) -> V2Event {
     // A refresh that creates a node, or makes a file a directory, is a change like any other.
-    let quiet = request.refresh && previous.as_ref().is_some_and(|it| it.dir == node.dir);
+    let quiet = request.refresh && previous.as_ref().is_some_and(|previous| previous.dir == node.dir);
     V2Event {
         action: request.action,
         path: node_path.to_string(),

@@ -35,13 +35,13 @@ impl World {
         let options: Vec<(&str, &str)> = words
             .map(|word| word.split_once('=').unwrap_or((word, "")))
             .collect();
-        let find = |name| options.iter().find(|(it, _)| *it == name);
+        let find = |name| options.iter().find(|(option, _)| *option == name);
         let on = |name| find(name).is_some();
         let text = |name| find(name).map_or("", |(_, value)| value);
         let number = |name| text(name).parse::<u64>();
         if action == "get" {
             let listing = self.store.get(&path, on("recursive"), self.now_ms);
-            return listing.map_or_else(|refusal| refusal.to_string(), |it| it.collect());
+            return listing.map_or_else(|refusal| refusal.to_string(), |listing| listing.collect());
         }
         let request = V2Request {
             action: match action {
@@ -173,7 +173,7 @@ fn listings_are_sorted_and_omit_hidden_nodes() {
         let page = world.run(line);
         let parts = page.split(r#""key":""#).skip(1);
         parts
-            .map(|it| it.split('"').next().unwrap_or_default().to_string())
+            .map(|part| part.split('"').next().unwrap_or_default().to_string())
             .collect()
     };
     let cases: [(&str, &[&str]); 5] = [
@@ -209,7 +209,7 @@ fn chunks_of_a_long_listing_form_valid_json() {
     let nodes = page["node"]["nodes"].as_array().expect("directories");
     let files = nodes
         .iter()
-        .map(|it| it["nodes"].as_array().map_or(0, Vec::len));
+        .map(|node| node["nodes"].as_array().map_or(0, Vec::len));
     assert_eq!((nodes.len(), files.sum::<usize>()), (7, 2000));
 }
 
@@ -483,7 +483,7 @@ fn listings_skip_hidden_nodes_but_not_their_neighbours() {
         world.run(&format!("set /d/{name}"));
     }
     let page = world.run("get /d recursive");
-    let keys = page.split('"').filter(|it| it.starts_with('/'));
+    let keys = page.split('"').filter(|part| part.starts_with('/'));
     assert!(keys.eq(["/d", "/d/^", "/d/`", "/d/a", "/d/a/c"]), "{page}");
 }
 

@@ -231,7 +231,7 @@ impl Shared {
                 buffer
                     .frozen
                     .as_ref()
-                    .is_some_and(|it| Arc::ptr_eq(it, &generation)),
+                    .is_some_and(|frozen| Arc::ptr_eq(frozen, &generation)),
                 "a generation stays readable until the engine has it"
             );
             *self.live.lock() = live;
@@ -248,7 +248,7 @@ impl Shared {
     }
 
     fn check_low_disk(&self) {
-        if self.free_space.get().is_some_and(|it| it.needs_blocks()) {
+        if self.free_space.get().is_some_and(|space| space.needs_blocks()) {
             self.engine.note_low_disk();
         }
     }

@@ -609,7 +609,7 @@ mod tests {
             damage_and_change(&packed, damaged);
             let found = read_all(&packed);
             for (key, _) in &written[1..] {
-                assert!(found.iter().any(|(it, _)| it == key), "{key:?}");
+                assert!(found.iter().any(|(found_key, _)| found_key == key), "{key:?}");
             }
         }
     }

@@ -108,7 +108,7 @@ fn write(batch: &Batch, before: u32) -> (Vec<u8>, u32) {
     let mut record = vec![0; HEAD];
     for write in &batch.writes {
         let (table, key) = (write.table(), write.key());
-        let at = Table::ALL.iter().position(|it| *it == table);
+        let at = Table::ALL.iter().position(|known| *known == table);
         record.put_u8(at.expect("all are there") as u8);
         record.put_u32_le(key.len() as u32);
         record.put_slice(key);

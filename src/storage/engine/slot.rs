@@ -104,19 +104,19 @@ impl Engine for EngineSlot {
 
 impl Upkeep for EngineSlot {
     fn refresh(&self) -> Result<()> {
-        self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |it| it.refresh()))
+        self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |upkeep| upkeep.refresh()))
     }
 
     fn is_refresh_due(&self) -> bool {
-        self.with_upkeep(|it| it.is_refresh_due()) == Some(true)
+        self.with_upkeep(|upkeep| upkeep.is_refresh_due()) == Some(true)
     }
 
     fn note_growth(&self, bytes: usize) {
-        self.with_upkeep(|it| it.note_growth(bytes));
+        self.with_upkeep(|upkeep| upkeep.note_growth(bytes));
     }
 
     fn note_low_disk(&self) {
-        self.with_upkeep(|it| it.note_low_disk());
+        self.with_upkeep(|upkeep| upkeep.note_low_disk());
     }
 
     fn read_only(&self) -> Option<Fault> {
@@ -126,8 +126,8 @@ impl Upkeep for EngineSlot {
 
     fn index_bytes(&self) -> usize {
         let current = self.current.try_read();
-        let upkeep = current.as_ref().and_then(|it| it.as_ref()?.upkeep.as_ref());
-        upkeep.map_or(0, |it| it.index_bytes())
+        let upkeep = current.as_ref().and_then(|current| current.as_ref()?.upkeep.as_ref());
+        upkeep.map_or(0, |upkeep| upkeep.index_bytes())
     }
 
     fn condition(&self) -> Condition {

@@ -127,7 +127,7 @@ pub struct Owner {
 /// Returns the owner of the log in `dir`, if any segment header is readable. Changes nothing.
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
     let paths = disk.list(dir).ok()?;
-    let segments: Vec<&PathBuf> = paths.iter().filter(|it| parse_name(it).is_some()).collect();
+    let segments: Vec<&PathBuf> = paths.iter().filter(|path| parse_name(path).is_some()).collect();
     segments.iter().find_map(|path| {
         let file = disk.open(path, false).ok()?;
         let (header, _) = Header::read(&*file, path).ok()?;

@@ -162,7 +162,7 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     report.extend(warnings.map(|warning| row("Warning", warning)));
     // The data directory has no certificates, so ask the running etcd for its peer certificate.
     let own = directory.members.current.get(&member);
-    let urls = own.and_then(|it| it.peer_urls.clone()).unwrap_or_default();
+    let urls = own.and_then(|member| member.peer_urls.clone()).unwrap_or_default();
     match peer_objection(&Dialer::default(), &urls).await {
         Some(None) => {}
         Some(Some(reason)) => {

@@ -80,7 +80,7 @@ impl Plan {
             problems.extend(
                 member
                     .problem()
-                    .map(|it| format!("{}: {it}", quote(&member.name))),
+                    .map(|problem| format!("{}: {problem}", quote(&member.name))),
             );
         }
         for (what, reason) in cluster
@@ -96,7 +96,7 @@ impl Plan {
         if cluster
             .alarms
             .iter()
-            .any(|it| it.alarm() != AlarmType::None)
+            .any(|alarm| alarm.alarm() != AlarmType::None)
         {
             problems.push(
                 "An alarm is raised, and would also block writes to kv; run `kv doctor`.".into(),
@@ -141,7 +141,7 @@ impl Member {
                 "it does not answer; start or remove it, or add its URL to --endpoints.".into(),
             );
         };
-        if !RELEASES.iter().any(|it| version.starts_with(it)) {
+        if !RELEASES.iter().any(|release| version.starts_with(release)) {
             return Some(
                 "kv reads the files of etcd 3.4 to 3.7; change to one of these versions.".into(),
             );
@@ -174,7 +174,7 @@ impl Member {
         let path = |flag| match flags::parse(self.args.as_deref()?) {
             Ok(Request::Run(values)) if values.text("config-file").is_empty() => {
                 Some(values.text(flag))
-                    .filter(|it| !it.is_empty())
+                    .filter(|text| !text.is_empty())
                     .map(quote)
             }
             _ => None,
@@ -226,7 +226,7 @@ mod tests {
             name: "a".into(),
             peer_url: "https://10.0.0.1:2380".into(),
             status: Some((version.into(), 0)),
-            args: Some(args.iter().map(|it| it.to_string()).collect()),
+            args: Some(args.iter().map(|arg| arg.to_string()).collect()),
         }
     }
 

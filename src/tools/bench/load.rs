@@ -127,7 +127,7 @@ impl Run {
         let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
         let forecast = Arc::new(Forecast::default());
         let shown = (global.voice == Voice::Own).then(|| forecast.clone());
-        let writing = Progress::of(global).map(|it| it.write(start, named.clone(), shown));
+        let writing = Progress::of(global).map(|progress| progress.write(start, named.clone(), shown));
         let run = Run {
             start,
             progress: writing.map(|writing| task::spawn("progress", writing)),
@@ -220,8 +220,8 @@ impl Progress {
                 }
                 Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
-                    let left = forecast.as_ref().and_then(|it| it.time_left());
-                    let left = left.map_or(String::new(), |it| format!("  {}", progress::left(it)));
+                    let left = forecast.as_ref().and_then(|forecast| forecast.time_left());
+                    let left = left.map_or(String::new(), |time| format!("  {}", progress::left(time)));
                     let text = text.chars().take(width.saturating_sub(left.len()));
                     let text = String::from_iter(text) + &left;
                     kv_cli::eprint(&format!("\r{text}\x1b[K"));

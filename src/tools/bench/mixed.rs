@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn mix_flag_is_parsed_into_shares() {
-        let mix = shares("get=3, put").unwrap_or_else(|it| panic!("{it:?}"));
+        let mix = shares("get=3, put").unwrap_or_else(|error| panic!("{error:?}"));
         assert_eq!(mix.0, [1.0, 3.0, 0.0, 0.0]);
         for wrong in ["", "put=x", "delete=1", "put=0", "put=-1"] {
             assert!(shares(wrong).is_err(), "{wrong}");

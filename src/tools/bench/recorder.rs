@@ -236,7 +236,7 @@ pub mod tests {
         at(900, 7);
         at(3100, 9);
         let report = recorder.report(Duration::from_millis(3200));
-        let counts: Vec<u64> = report.seconds.iter().map(|it| it.requests).collect();
+        let counts: Vec<u64> = report.seconds.iter().map(|second| second.requests).collect();
         assert_eq!(counts, [2, 0, 0, 1]);
         let first = report.seconds[0];
         assert!(first.min.abs_diff(5_000_000) < 50_000, "{first:?}");

@@ -95,7 +95,7 @@ impl Saved {
     pub fn view(&self) -> Result<(SnapshotView<'_>, Status), ReadError> {
         let small = Memory::new();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
-            records.writes.retain(|it| it.table() != Table::Revisions);
+            records.writes.retain(|write| write.table() != Table::Revisions);
             small.commit(&records).map(drop)
         })?;
         let view = SnapshotView {

@@ -279,7 +279,7 @@ impl World {
     fn start_new_members(&mut self) {
         let mut new = BTreeSet::new();
         for node in self.members.values().filter_map(Member::node) {
-            for member in node.query_local(|it| it.member_list()) {
+            for member in node.query_local(|machine| machine.member_list()) {
                 let host = member.peer_ur_ls.iter().find_map(|url| member::host(url));
                 let host = host.expect("every member has an address");
                 if !self.known.contains(&host) {
@@ -312,7 +312,7 @@ impl World {
 
     fn start(&mut self, host: Host) {
         let address = self.members[&host].address();
-        let is_there = |it: &Member| it.computer.is_up() && it.address() == address;
+        let is_there = |member: &Member| member.computer.is_up() && member.address() == address;
         if self.members.values().any(is_there) {
             self.log(|| format!("m{host} cannot start: its address is in use"));
             return self.schedule(10..4000, Recovery::Start(host));
@@ -358,8 +358,8 @@ impl World {
     fn can_object(&self, host: Host) -> bool {
         let member = self.members.get(&host);
         let mut scheduled = self.scheduled.iter();
-        member.is_some_and(|it| it.forgotten.is_empty() && !it.is_corrupted)
-            && scheduled.all(|(_, it)| matches!(it, Recovery::Start(other) if *other != host))
+        member.is_some_and(|member| member.forgotten.is_empty() && !member.is_corrupted)
+            && scheduled.all(|(_, recovery)| matches!(recovery, Recovery::Start(other) if *other != host))
     }
 
     /// Runs the duplicate process for one tick. It must never become a voter.
@@ -394,7 +394,7 @@ impl World {
 
     /// Restarts two members, one of them with the flags of the other. The first to start gets the address.
     fn start_with_wrong_flags(&mut self, host: Host, hosts: &[Host]) {
-        let others: Vec<Host> = hosts.iter().copied().filter(|it| *it != host).collect();
+        let others: Vec<Host> = hosts.iter().copied().filter(|other| *other != host).collect();
         let other = others[self.rng.usize(..others.len())];
         self.log(|| format!("m{host} is started with the flags of m{other}"));
         self.kill(host);
@@ -430,7 +430,7 @@ impl World {
             newest.is_leader()
                 && machine.cluster.voters().count() > 2
                 && members.all(|member| {
-                    let node = nodes.iter().find(|it| it.identity().member_id == member.id);
+                    let node = nodes.iter().find(|node| node.identity().member_id == member.id);
                     let begun = node.is_some_and(|node| node.status().applied > 1);
                     // Check on every node, because only the leader may know yet that the member is a voter.
                     let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
@@ -473,7 +473,7 @@ impl World {
                 machine
                     .cluster
                     .members()
-                    .any(|it| it.peer_ur_ls.contains(&url))
+                    .any(|member| member.peer_ur_ls.contains(&url))
             })
         })
     }
@@ -496,7 +496,7 @@ impl World {
         let id = member.node().map(|node| node.identity().member_id);
         let started = |id: &u64| {
             let node = member.node();
-            node.is_some_and(|node| node.query_local(|it| it.cluster.has_started(*id)))
+            node.is_some_and(|node| node.query_local(|machine| machine.cluster.has_started(*id)))
         };
         if let Some(id) = id.filter(started) {
             self.image = Some(Image {
@@ -515,7 +515,7 @@ impl World {
             let remembers = |node: &Node| {
                 node.identity().member_id == image.id || node.peers().is_active(image.id)
             };
-            nodes.iter().any(|it| it.identity().member_id == image.id)
+            nodes.iter().any(|node| node.identity().member_id == image.id)
                 && nodes.iter().all(remembers)
                 && self.now >= image.taken + MIN_IMAGE_AGE
         }) else {
@@ -542,13 +542,13 @@ impl World {
             member::UNKNOWN,
             "no other member is running",
         ];
-        let excused = excused.iter().any(|it| reason.contains(it));
+        let excused = excused.iter().any(|excuse| reason.contains(excuse));
         let expected =
             !member.disk.has_power() || member.has_disk_fault || member.is_corrupted || excused;
         member.crash();
         self.running.lock().remove(&host);
         member.disk = member.disk.after_power_cut(self.rng.u64(..));
-        let needs_operator = NEEDS_OPERATOR.iter().any(|it| reason.contains(it));
+        let needs_operator = NEEDS_OPERATOR.iter().any(|phrase| reason.contains(phrase));
         let needs_operator = needs_operator && !member.forgotten.is_empty();
         if needs_operator {
             // Act as an operator who follows the advice in the log.
@@ -565,7 +565,7 @@ impl World {
             self.members.remove(&host);
             return self
                 .recorder
-                .with(|records| records.hosts.retain(|it| *it != host));
+                .with(|records| records.hosts.retain(|other| *other != host));
         }
         if !expected && !needs_operator && !removed {
             self.recorder
@@ -606,7 +606,7 @@ impl World {
     /// Injects one random fault.
     fn inject_fault(&mut self) {
         let hosts: Vec<Host> = self.members.keys().copied().collect();
-        let leads = |host: &&Host| self.members[host].node().is_some_and(|it| it.is_leader());
+        let leads = |host: &&Host| self.members[host].node().is_some_and(|node| node.is_leader());
         // Prefer the leader, where faults have the most effect.
         let leader = hosts
             .iter()
@@ -616,7 +616,7 @@ impl World {
         let host = leader.unwrap_or_else(|| hosts[self.rng.usize(..hosts.len())]);
         let member = &self.members[&host];
         let is_up = member.computer.is_up();
-        let has_data = member.node().is_some_and(|it| it.status().applied > 1);
+        let has_data = member.node().is_some_and(|node| node.status().applied > 1);
         if is_up && self.rng.bool() {
             self.take_image(host);
         }
@@ -641,7 +641,7 @@ impl World {
             }
             5 if self.rng.u8(..4) == 0 => {
                 self.log(|| "the power is gone everywhere".into());
-                for member in self.members.values().filter(|it| it.computer.is_up()) {
+                for member in self.members.values().filter(|member| member.computer.is_up()) {
                     member.disk.cut_power();
                 }
             }
@@ -685,7 +685,7 @@ impl World {
             17 if !is_up && self.may_lose(host) => {
                 self.log(|| format!("the log of m{host} rots"));
                 let member = self.members.get_mut(&host).expect("it is one of them");
-                let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
+                let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
                 let logs: Vec<PathBuf> = member.disk.files().into_iter().filter(is_log).collect();
                 for log in logs {
                     let length = member.disk.contents(&log).map_or(0, |bytes| bytes.len());
@@ -727,7 +727,7 @@ impl World {
         };
         for (from, to) in one
             .iter()
-            .flat_map(|one| others.iter().map(move |it| (*one, *it)))
+            .flat_map(|one| others.iter().map(move |other| (*one, *other)))
         {
             if out {
                 self.network.cut(from, to);
@@ -788,14 +788,14 @@ impl World {
     fn unsettled(&self) -> Option<String> {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
         let applied =
-            |node: &Node| node.query_local(|it| it.applied().map_or(0, |applied| applied.index));
+            |node: &Node| node.query_local(|machine| machine.applied().map_or(0, |applied| applied.index));
         let Some(newest) = nodes.iter().max_by_key(|node| applied(node)) else {
             return Some("no member is up".into());
         };
         // Ignore members that were removed while they were down: they may never learn of it.
         let is_member = |node: &Node| {
             let id = node.identity().member_id;
-            newest.query_local(|it| it.cluster.member(id).is_some())
+            newest.query_local(|machine| machine.cluster.member(id).is_some())
         };
         let present: Vec<Node> = nodes
             .iter()
@@ -803,7 +803,7 @@ impl World {
             .cloned()
             .collect();
         if present.is_empty()
-            || present.len() < newest.query_local(|it| it.cluster.members().count())
+            || present.len() < newest.query_local(|machine| machine.cluster.members().count())
         {
             return Some("a member is down".into());
         }
@@ -823,7 +823,7 @@ impl World {
         if states[0].2 > 0 {
             return Some(format!("{} leases are left", states[0].2));
         }
-        let last = nodes[0].query_local(|it| it.store.revision());
+        let last = nodes[0].query_local(|machine| machine.store.revision());
         let behind = self.recorder.with(|records| {
             let watches = records.watches.iter().filter(|watch| !watch.lost);
             watches.filter(|watch| watch.next() <= last).count()

@@ -43,18 +43,18 @@ impl World {
         let expiring = self.run_until(|world| {
             let member = world.members.get(&leader)?;
             let (node, soon) = (member.node()?, member.computer.uptime() + EXPIRES_SOON);
-            node.query_local(|it| it.lessor.expired_if(soon, 1, |_| true))
+            node.query_local(|machine| machine.lessor.expired_if(soon, 1, |_| true))
                 .pop()
         });
         let Some(lease) = expiring else {
             return;
         };
         self.log(|| format!("m{leader} is isolated before lease {} expires", lease.0));
-        for other in self.members.keys().filter(|it| **it != leader) {
+        for other in self.members.keys().filter(|host| **host != leader) {
             self.network.cut(leader, *other);
             self.network.cut(*other, leader);
         }
-        if let Some(next) = self.run_until(|world| world.leaders().find(|it| *it != leader)) {
+        if let Some(next) = self.run_until(|world| world.leaders().find(|host| *host != leader)) {
             let renewals = workload::keep_lease(self.client_context(), next, lease.0);
             self.clients.spawn(renewals);
             self.run_for(REQUEST_TIME);
@@ -91,15 +91,15 @@ impl World {
         let node = self.members[&leader].node()?;
         let follows = |id: u64| node.has_vote(id) && node.peers().is_active(id);
         let hosts = self.members.keys().copied();
-        let mut followers = hosts.filter(|it| *it != leader && self.id(*it).is_some_and(follows));
+        let mut followers = hosts.filter(|host| *host != leader && self.id(*host).is_some_and(follows));
         Some((leader, [followers.next()?, followers.next()?]))
     }
 
     /// Returns the hosts whose members act as the leader.
     fn leaders(&self) -> impl Iterator<Item = Host> {
         let members = self.members.values();
-        let leaders = members.filter(|it| it.node().is_some_and(|node| node.is_leader()));
-        leaders.map(|it| it.host)
+        let leaders = members.filter(|member| member.node().is_some_and(|node| node.is_leader()));
+        leaders.map(|member| member.host)
     }
 
     /// Returns the ID of the member that runs on `host`.
@@ -116,7 +116,7 @@ impl World {
         self.members[&from].computer.spawn(async move {
             node.transfer_leader(id).await.ok();
         });
-        self.run_until(|world| world.leaders().find(|it| *it == to));
+        self.run_until(|world| world.leaders().find(|host| *host == to));
     }
 
     /// Runs until `find` returns a value, or for [`STATE_TIMEOUT`].

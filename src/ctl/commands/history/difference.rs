@@ -41,14 +41,14 @@ pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Termi
         return "    (the same value)\n".into();
     }
     let mut texts =
-        [old, new].map(|value| value.map(|it| decoded(it).unwrap_or_else(|| plain(it))));
+        [old, new].map(|value| value.map(|bytes| decoded(bytes).unwrap_or_else(|| plain(bytes))));
     if texts[0] == texts[1] {
         // The decoded values are equal, so compare the raw values to show how their encoding differs.
         texts = [old, new].map(|value| value.map(plain));
     }
     let [old, new] = texts
         .each_ref()
-        .map(|text| Vec::from_iter(text.iter().flat_map(|it| it.split('\n'))));
+        .map(|text| Vec::from_iter(text.iter().flat_map(|text| text.split('\n'))));
     let deadline = Some(Instant::now() + DIFF_TIMEOUT);
     let edits = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
     // The lines near a change, each with the number of its hunk.

@@ -161,7 +161,7 @@ async fn follow(
         let (mut start, mut until, mut left) = (after.max(newest), newest, most);
         while left > 0 && until > after {
             let (page, next) = history::log(client, filter, after, until, left).await?;
-            start = page.last().map_or(start, |it| it.revision - 1);
+            start = page.last().map_or(start, |last| last.revision - 1);
             (until, left) = (next, left - page.len());
         }
         after = start;

@@ -126,7 +126,7 @@ impl Output {
             });
             let cells = [
                 row.origin.and_then(|origin| self.time(origin)),
-                author.filter(|it| !it.is_empty()),
+                author.filter(|author| !author.is_empty()),
             ];
             let [time, author] = cells.map(|cell| cell.unwrap_or_else(|| "-".into()));
             [row.revision.to_string(), time, author, row.text.clone()]
@@ -209,6 +209,6 @@ fn counted(count: usize, noun: &str) -> String {
 fn limit(flag: u64) -> usize {
     usize::try_from(flag)
         .ok()
-        .filter(|it| *it > 0)
+        .filter(|count| *count > 0)
         .unwrap_or(usize::MAX)
 }

@@ -70,7 +70,7 @@ pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     }
     let report = |nodes: Vec<&Node>| {
         let fix = fix_of_silence(nodes[0]);
-        let problem = match &Vec::from_iter(nodes.iter().map(|it| cluster.name_of(it)))[..] {
+        let problem = match &Vec::from_iter(nodes.iter().map(|node| cluster.name_of(node)))[..] {
             [name] => format!("{name} does not answer"),
             names if names.len() == cluster.nodes.len() => "No member answers".into(),
             names => format!("{} do not answer", list(names)),
@@ -145,7 +145,7 @@ pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
 /// Checks the peer certificates. They are fetched only if a member is unreachable or has no leader.
 pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     let certificates = cluster.peer_certificates.iter();
-    let invalid = certificates.clone().filter(|(_, it)| !it.is_valid_now());
+    let invalid = certificates.clone().filter(|(_, certificate)| !certificate.is_valid_now());
     let invalid = invalid.map(|(id, certificate)| {
         finding(
             Level::Broken,
@@ -164,7 +164,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
         members.push(cluster.name(*id));
     }
     // Report different issuers, unless all certificates are self-signed, as with --peer-auto-tls.
-    if issuers.len() > 1 && !certificates.clone().all(|(_, it)| it.is_self_signed) {
+    if issuers.len() > 1 && !certificates.clone().all(|(_, certificate)| certificate.is_self_signed) {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
         findings.push(finding(

@@ -18,7 +18,7 @@ const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 /// Returns the number of voters that answer, the total number of voters, and the quorum size.
 fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
     let all = cluster.voters().count();
-    let alive = cluster.voters().filter(|it| cluster.answers(it)).count();
+    let alive = cluster.voters().filter(|voter| cluster.answers(voter)).count();
     (alive, all, all / 2 + 1)
 }
 
@@ -63,10 +63,10 @@ pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
         "Start the members that are down, or repair the network. That loses no write.".to_string();
     let voters = cluster
         .running()
-        .filter(|node| !node.status.as_ref().is_some_and(|it| it.is_learner));
+        .filter(|node| !node.status.as_ref().is_some_and(|status| status.is_learner));
     if let Some((revision, node)) = voters
-        .filter_map(|it| Some((it.revision()?, it)))
-        .max_by_key(|it| it.0)
+        .filter_map(|node| Some((node.revision()?, node)))
+        .max_by_key(|pair| pair.0)
     {
         let name = cluster.name_of(node);
         fix += &format!(

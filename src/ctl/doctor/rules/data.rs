@@ -101,7 +101,7 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
 /// Finds members that have damaged records, or whose damaged data was replaced within the last day.
 pub fn damaged(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, status, name| {
-        if let Some(error) = status.errors.iter().find(|it| it.contains("damaged data")) {
+        if let Some(error) = status.errors.iter().find(|error| error.contains("damaged data")) {
             let problem = format!("{name} has damaged data");
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
@@ -127,7 +127,7 @@ pub fn migration(cluster: &Cluster) -> Vec<Finding> {
         .alarms
         .iter()
         .filter_map(Fence::of)
-        .map(|it| it.stage);
+        .map(|fence| fence.stage);
     let (problem, fix) = match stages.max() {
         None => return Vec::new(),
         Some(Stage::Following) => (
@@ -155,23 +155,23 @@ pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
         .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
         .collect();
     // Hashes are comparable only after the same compaction, and members do not all compact at the same moment.
-    let compactions: BTreeSet<i64> = hashes.iter().map(|(_, it)| it.compact_revision).collect();
+    let compactions: BTreeSet<i64> = hashes.iter().map(|(_, response)| response.compact_revision).collect();
     let clusters = cluster.alive().filter_map(|(_, status)| status.header);
     let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
-    let agree = |hash: u32| hashes.iter().filter(|(_, it)| it.hash == hash).count();
-    let most = hashes.iter().map(|(_, it)| agree(it.hash)).max();
+    let agree = |hash: u32| hashes.iter().filter(|(_, response)| response.hash == hash).count();
+    let most = hashes.iter().map(|(_, response)| agree(response.hash)).max();
     let most = most.unwrap_or_default();
     if compactions.len() != 1 || clusters.len() != 1 || most == hashes.len() {
         return Vec::new();
     }
-    let lines = hashes.iter().map(|(id, it)| {
+    let lines = hashes.iter().map(|(id, response)| {
         let name = cluster.name(*id);
         format!(
             "{name}: hash {:08x} at revision {}",
-            it.hash, it.hash_revision
+            response.hash, response.hash_revision
         )
     });
-    let wrong = hashes.iter().filter(|(_, it)| agree(it.hash) < most);
+    let wrong = hashes.iter().filter(|(_, response)| agree(response.hash) < most);
     let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
     let (problem, fix) = match most > cluster.members.len() / 2 {
         true => (

@@ -538,7 +538,7 @@ impl Watchers {
     /// range.
     pub fn may_share(&self) -> bool {
         let mut numbers = self.numbers.values();
-        numbers.any(|id| self.all.get(id).is_some_and(|it| it.group.is_shared()))
+        numbers.any(|id| self.all.get(id).is_some_and(|watcher| watcher.group.is_shared()))
     }
 
     /// Requests progress for the client's unshared watches. The response lets synced watchers move to a shared feed.
@@ -598,7 +598,7 @@ impl Watchers {
         let shares = |watcher: &Watcher| matches!(watcher.source, Source::Shared(_));
         let all = self.all.iter();
         let ids: Vec<i64> = all
-            .filter(|(_, it)| shares(it))
+            .filter(|(_, watcher)| shares(watcher))
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
@@ -658,7 +658,7 @@ impl Watchers {
 
     /// Returns true if `revision` can be reported as progress: no newer event was sent, and no watcher starts later.
     fn is_done(&self, revision: i64) -> bool {
-        self.sent <= revision && self.all.values().all(|it| it.from <= revision + 1)
+        self.sent <= revision && self.all.values().all(|watcher| watcher.from <= revision + 1)
     }
 }
 

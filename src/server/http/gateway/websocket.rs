@@ -105,15 +105,15 @@ impl Slots {
         let mut open = self.open.lock();
         open.retain(|slot| Arc::strong_count(slot) > 1);
         let is_own = |slot: &Slot| slot.remote.client == remote.client;
-        let own = open.iter().filter(|it| is_own(it)).count();
+        let own = open.iter().filter(|slot| is_own(slot)).count();
         if open.len() + own.div_ceil(4) >= self.limit {
             let oldest = |own: bool| {
                 open.iter()
-                    .position(|it| is_own(it) == own && is_anonymous(&it.remote))
+                    .position(|slot| is_own(slot) == own && is_anonymous(&slot.remote))
             };
             let unverified = open
                 .iter()
-                .filter(|it| is_own(it) && is_anonymous(&it.remote));
+                .filter(|slot| is_own(slot) && is_anonymous(&slot.remote));
             let has_many = unverified.count() > FEW_SOCKETS;
             let taken = oldest(has_many).or_else(|| oldest(!has_many))?;
             open.remove(taken).taken.cancel();
@@ -161,7 +161,7 @@ pub fn accept(
     }
     let Some(slot) = gateway
         .sockets
-        .acquire(&remote, |it| it.memory.lacks_user())
+        .acquire(&remote, |holder| holder.memory.lacks_user())
     else {
         return error(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -412,7 +412,7 @@ mod tests {
 
     #[test]
     fn one_address_cannot_take_all_websockets() {
-        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|it| Remote::new(it.into()));
+        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|address| Remote::new(address.into()));
         let slots = Slots::new(100);
         let acquire = |remote| slots.acquire(remote, |_| false);
         let held: Vec<_> = std::iter::from_fn(|| acquire(&one)).collect();
@@ -427,10 +427,10 @@ mod tests {
         let slots = Slots::new(3);
         let open = |host: u8| {
             let remote = Remote::new(format!("10.0.0.{host}:1"));
-            slots.acquire(&remote, |it| it.ip != "10.0.0.1")
+            slots.acquire(&remote, |holder| holder.ip != "10.0.0.1")
         };
         let opened = [1, 2, 3, 4].map(|host| open(host).expect("a slot"));
-        let closed = opened.each_ref().map(|it| it.taken.is_cancelled());
+        let closed = opened.each_ref().map(|slot| slot.taken.is_cancelled());
         assert_eq!(closed, [false, true, false, false]);
     }
 }

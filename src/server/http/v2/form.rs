@@ -64,7 +64,7 @@ impl Form {
 
     /// The first value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let found = self.0.iter().find(|(it, _)| it == name);
+        let found = self.0.iter().find(|(key, _)| key == name);
         found.map(|(_, value)| value.as_str())
     }
 
@@ -117,7 +117,7 @@ pub fn decode(text: &str, plus: bool) -> Result<String, String> {
             b'%' => {
                 let digits = after
                     .get(..2)
-                    .filter(|it| it.iter().all(u8::is_ascii_hexdigit));
+                    .filter(|pair| pair.iter().all(u8::is_ascii_hexdigit));
                 let byte = digits
                     .and_then(|digits| std::str::from_utf8(digits).ok())
                     .and_then(|digits| u8::from_str_radix(digits, 16).ok());

@@ -325,7 +325,7 @@ async fn get(
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     // Thousands of directory listings can start at once. Wait first, because a listing keeps old nodes in memory.
-    if member.node.query_local(|it| it.v2.read(path).is_none()) {
+    if member.node.query_local(|machine| machine.v2.read(path).is_none()) {
         account.next_step().await;
     }
     let now_ms = member.node.clock().wall_ms();
@@ -479,7 +479,7 @@ fn watch(
     let sink = Box::new(move |event: &Arc<V2Event>| enqueue(&sender, &account, event));
     let watch = member
         .node
-        .query_local(|it| it.v2.watch(&watch_options, sink))?;
+        .query_local(|machine| machine.v2.watch(&watch_options, sink))?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
     let events = Box::pin(watch_events(watch, events, listener.memory.account()));

@@ -40,7 +40,7 @@ pub fn machines(member: &Member, method: &Method) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET,HEAD");
     }
-    let members = member.node.query_local(|it| it.member_list());
+    let members = member.node.query_local(|machine| machine.member_list());
     let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
     let mut urls: Vec<String> = urls.collect();
     urls.sort();
@@ -82,7 +82,7 @@ fn print(member: &etcdserverpb::Member) -> String {
 fn show(member: &Member, what: &str) -> Result<Response<Body>, HttpError> {
     let text = match what {
         "" => {
-            let members = member.node.query_local(|it| it.member_list());
+            let members = member.node.query_local(|machine| machine.member_list());
             let members: Vec<String> = members.iter().map(print).collect();
             format!("{{\"members\":[{}]}}\n", members.join(","))
         }
@@ -90,7 +90,7 @@ fn show(member: &Member, what: &str) -> Result<Response<Body>, HttpError> {
             let leader = member.node.status().leader;
             let leader = member
                 .node
-                .query_local(|it| it.cluster.member(leader).map(print));
+                .query_local(|machine| machine.cluster.member(leader).map(print));
             let no_leader = (StatusCode::SERVICE_UNAVAILABLE, "During election".into());
             leader.ok_or(no_leader)? + "\n"
         }
@@ -156,7 +156,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
 
 fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
-    match member.node.query_local(|it| it.cluster.is_removed(number)) {
+    match member.node.query_local(|machine| machine.cluster.is_removed(number)) {
         true => (
             StatusCode::GONE,
             format!("Member permanently removed: {id}"),

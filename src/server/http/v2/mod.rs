@@ -136,7 +136,7 @@ pub async fn route(
 
 /// Returns true if v3 authentication is off, or if the client has its root role.
 async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
-    if !member.node.query_local(|it| it.auth.is_enabled()) {
+    if !member.node.query_local(|machine| machine.auth.is_enabled()) {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {

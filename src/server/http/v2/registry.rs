@@ -53,7 +53,7 @@ const DIRECTORY_TTL_SECONDS: u64 = 7 * 24 * 3600;
 /// Returns true if the path belongs to the discovery service.
 pub fn has(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
-    let is_token = first.len() == TOKEN_DIGITS && first.bytes().all(|it| it.is_ascii_hexdigit());
+    let is_token = first.len() == TOKEN_DIGITS && first.bytes().all(|byte| byte.is_ascii_hexdigit());
     // Reject paths that could escape from the token's directory.
     let is_below = !path.contains('%') && path.split('/').all(|part| part != "..");
     path == "/new" || is_token && is_below
@@ -107,7 +107,7 @@ fn is_entry(request: &BufferedRequest) -> bool {
     let url = request
         .uri()
         .path_and_query()
-        .map_or(0, |it| it.as_str().len());
+        .map_or(0, |target| target.as_str().len());
     let body = request.body().as_ref();
     request.method() != Method::POST && body.is_some_and(|body| url + body.len() <= MAX_ENTRY_BYTES)
 }
@@ -122,7 +122,7 @@ async fn may_write_entry(member: &Arc<Member>, client: &Account, path: &str) -> 
     };
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
     let entry = format!("{directory}/{name}");
-    let exists = member.node.query_local(|it| it.v2.read(&entry).is_some());
+    let exists = member.node.query_local(|machine| machine.v2.read(&entry).is_some());
     let is_member = !name.is_empty() && !name.starts_with('_');
     is_member && (exists || !has_more(member, client, directory, MAX_MEMBERS as usize).await)
 }
@@ -131,7 +131,7 @@ async fn may_write_entry(member: &Arc<Member>, client: &Account, path: &str) -> 
 /// send thousands of requests at once.
 async fn has_more(member: &Arc<Member>, client: &Account, directory: String, count: usize) -> bool {
     let has_more = move |member: &Member| {
-        let mut names = member.node.query_local(|it| it.v2.names(&directory));
+        let mut names = member.node.query_local(|machine| machine.v2.names(&directory));
         names.nth(count).is_some()
     };
     read_many(member, client, has_more).await
@@ -141,7 +141,7 @@ async fn has_more(member: &Arc<Member>, client: &Account, directory: String, cou
 async fn token_exists(member: &Member, path: &str) -> bool {
     let token = path.split('/').nth(1).unwrap_or_default();
     let size = format!("{}{DIRECTORY}/{token}/_config/size", v2::KEYS);
-    let is_known = || member.node.query_local(|it| it.v2.read(&size).is_some());
+    let is_known = || member.node.query_local(|machine| machine.v2.read(&size).is_some());
     is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 

@@ -26,7 +26,7 @@ pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     }
     let text = match page {
         "self" => own(member),
-        "store" => member.node.query_local(|it| it.v2.stats()),
+        "store" => member.node.query_local(|machine| machine.v2.stats()),
         _ if member.node.is_leader() => followers(member),
         _ => return error_response(StatusCode::FORBIDDEN, "not current leader"),
     };

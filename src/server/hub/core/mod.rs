@@ -459,7 +459,7 @@ impl Core {
         let (mut wanted, mut pairs) = (Vec::new(), 0);
         let revisions = events.chunk_by(|a, b| a.revision() == b.revision());
         let small: Vec<_> = revisions
-            .filter(|it| it.len() <= MAX_SYNCED_PREVIOUS)
+            .filter(|revision| revision.len() <= MAX_SYNCED_PREVIOUS)
             .flatten()
             .collect();
         for &event in small {
@@ -579,7 +579,7 @@ impl Core {
         let mut rest = &hits[..];
         while let Some(&(id, _)) = rest.first() {
             self.yield_if_due().await;
-            let hit = &rest[..rest.iter().take_while(|it| it.0 == id).count()];
+            let hit = &rest[..rest.iter().take_while(|hit| hit.0 == id).count()];
             rest = &rest[hit.len()..];
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
@@ -653,7 +653,7 @@ impl Core {
     /// Resumes sending history to the streams whose response queues were full and have now drained.
     pub fn resume(&mut self, streams: &[u64]) {
         for stream in streams {
-            self.behind.iter_mut().for_each(|it| it.resume(*stream));
+            self.behind.iter_mut().for_each(|queue| queue.resume(*stream));
         }
     }
 
@@ -662,7 +662,7 @@ impl Core {
     pub fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
             self.current_queue = (self.current_queue + 1) % self.behind.len();
-            let is_alone = self.behind.iter().filter(|it| !it.is_empty()).count() <= 1;
+            let is_alone = self.behind.iter().filter(|queue| !queue.is_empty()).count() <= 1;
             let rest = &mut self.rests[self.current_queue];
             rest.take_if(|end| is_alone || *end <= Instant::now());
             if rest.is_none()
@@ -792,7 +792,7 @@ impl Core {
             .get_or_insert_default()
             .retain(|Served { id, found }| {
                 let watcher = self.watchers.get(*id);
-                let Some(watcher) = watcher.filter(|it| it.state == State::Served) else {
+                let Some(watcher) = watcher.filter(|watcher| watcher.state == State::Served) else {
                     // The values may have been loaded for this watcher, which was cancelled meanwhile.
                     has_progress = true;
                     return false;
@@ -801,10 +801,10 @@ impl Core {
                     return true;
                 }
                 let found = found.iter().filter_map(|at| events.get(*at));
-                let needed = found.filter(|it| watcher.wants(it) && !it.is_creation());
-                let mut sizes = needed.map(|it| loaded(it));
+                let needed = found.filter(|event| watcher.wants(event) && !event.is_creation());
+                let mut sizes = needed.map(|event| loaded(event));
                 let bytes: usize = sizes.clone().flatten().sum();
-                let is_held = sizes.any(|it| it.is_none());
+                let is_held = sizes.any(|size| size.is_none());
                 held.extend(is_held.then_some((bytes, *id)));
                 has_progress |= bytes > 0
                     && !is_held
@@ -812,7 +812,7 @@ impl Core {
                     && watcher.outbox.has_capacity();
                 !is_held
             });
-        let most = held.iter().max().filter(|_| !has_progress).map(|it| it.0);
+        let most = held.iter().max().filter(|_| !has_progress).map(|largest| largest.0);
         for (bytes, id) in held {
             match most.is_some_and(|most| bytes >= most / 2) {
                 true => self.end_compacted(id, revision + 1),
@@ -844,7 +844,7 @@ impl Core {
             let Some(watcher) = self
                 .watchers
                 .get_mut(id)
-                .filter(|it| it.state == State::Served)
+                .filter(|watcher| watcher.state == State::Served)
             else {
                 continue;
             };

@@ -749,7 +749,7 @@ fn ten_thousand_watches_leave_nothing_behind() {
     assert_eq!(bench.core.matching.len(), 0);
     assert_eq!(bench.core.streams.len(), 1);
     assert_eq!(
-        [Kind::Watches, Kind::Events].map(|it| client.used(it)),
+        [Kind::Watches, Kind::Events].map(|kind| client.used(kind)),
         [0, 0]
     );
 }
@@ -805,7 +805,7 @@ fn a_revision_that_is_too_large_cancels_only_the_watchers_of_its_keys() {
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.skip_revision(2, &KeyRange::new(b"w", b"y")));
     bench.catch_up(10);
-    let states: Vec<State> = bench.core.watchers.iter().map(|(_, it)| it.state).collect();
+    let states: Vec<State> = bench.core.watchers.iter().map(|(_, watcher)| watcher.state).collect();
     assert_eq!(states, [State::Dead, State::Synced]);
     assert_eq!(heard(&bench.read())[&1], [3]);
 }
@@ -869,7 +869,7 @@ fn previous_values_of_a_large_deletion_are_loaded_as_history() {
     bench.core.create(1, &request, None, 1);
     bench.create("", 0);
     bench.write(&descending_deletions(MAX_SYNCED_PREVIOUS + 1).join(" "));
-    let states: Vec<State> = bench.core.watchers.iter().map(|(_, it)| it.state).collect();
+    let states: Vec<State> = bench.core.watchers.iter().map(|(_, watcher)| watcher.state).collect();
     assert_eq!(states, [State::Unsynced, State::Synced]);
 }
 
@@ -888,13 +888,13 @@ fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
     bench
         .core
-        .hold_back(&bench.history, 2, |it| (it.kv.key == "a").then_some(9));
+        .hold_back(&bench.history, 2, |event| (event.kv.key == "a").then_some(9));
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     assert_eq!(bench.core.wanted(), Some(2), "the first one tries again");
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
     bench
         .core
-        .hold_back(&bench.history, 2, |it| (it.kv.key == "a").then_some(9));
+        .hold_back(&bench.history, 2, |event| (event.kv.key == "a").then_some(9));
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     let expected = [
         "1 -a@2 rev 2",

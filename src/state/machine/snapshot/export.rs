@@ -159,7 +159,7 @@ impl Walk {
     pub fn step(&mut self, view: &dyn View, pin: &Pin) -> Result<(Table, Vec<Pair>), Error> {
         let small = &self.sorted.small[self.read_small..];
         if let Some(&(table, _)) = small.first() {
-            let same = small.iter().take_while(|(it, _)| *it == table);
+            let same = small.iter().take_while(|(other, _)| *other == table);
             let pairs = take_step(same.map(|(_, pair)| pair.clone()));
             self.read_small += pairs.len();
             return Ok((table, pairs));

@@ -31,7 +31,7 @@ impl SmallTables {
     /// Applies those writes of `batch` that go to a small table.
     pub fn apply(&mut self, batch: &Batch) {
         for write in &batch.writes {
-            let Some(position) = SMALL_TABLES.iter().position(|it| *it == write.table()) else {
+            let Some(position) = SMALL_TABLES.iter().position(|table| *table == write.table()) else {
                 continue;
             };
             let (all, key) = (Arc::make_mut(&mut self.0), (position, write.key().clone()));

@@ -109,7 +109,7 @@ impl<const N: usize> Builder<N> {
         let mut entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
         self.entries.extend(entries.drain(count..));
         let rest = self.keys.split_off(count);
-        for (index, _) in entries.iter().enumerate().filter(|(_, it)| it.is_live()) {
+        for (index, _) in entries.iter().enumerate().filter(|(_, entry)| entry.is_live()) {
             self.long_keys.add(self.keys.get(index), 1);
         }
         let separator = match self.row.is_empty() {

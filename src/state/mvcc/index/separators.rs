@@ -174,7 +174,7 @@ impl<const N: usize> Separators<N> {
     /// Bytes on the heap.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
-        let long: usize = self.long.iter().map(|it| it.len() + 16).sum();
+        let long: usize = self.long.iter().map(|separator| separator.len() + 16).sum();
         self.heap.capacity() + long
     }
 }

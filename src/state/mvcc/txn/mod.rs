@@ -259,7 +259,7 @@ pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) 
 /// Estimates the work of a transaction from its range reads and the stored values that it needs. The transactions in
 /// one log entry may total [`ENTRY_WEIGHT`]. A comparison of the values of a key range costs that whole amount.
 pub fn weight(request: &TxnRequest) -> usize {
-    let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
+    let compare = |compare: &Compare| match (compares_stored(compare), compare.range_end.is_empty()) {
         (true, false) => ENTRY_WEIGHT,
         (true, true) => VALUE_WEIGHT,
         (false, false) => RANGE_WEIGHT,
@@ -282,9 +282,9 @@ pub fn put_weight(request: &PutRequest) -> usize {
 /// Returns the key ranges whose stored values may affect the outcome of a transaction, as `(key, range_end)`. Includes
 /// all branches, because an earlier command of the same log entry may change which branches are taken.
 pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
-    let compared = request.compare.iter().filter(|it| compares_stored(it));
+    let compared = request.compare.iter().filter(|compare| compares_stored(compare));
     let mut ranges: Vec<_> = compared
-        .map(|it| (&it.key[..], &it.range_end[..]))
+        .map(|compare| (&compare.key[..], &compare.range_end[..]))
         .collect();
     for op in branches(request) {
         match &op.request {

@@ -69,7 +69,7 @@ fn values_are_limited_also_if_they_are_cached() {
             let values = bench.store.values(&stored(&request));
             let refused = values.load(&bench.tables).take_refused();
             let refusal = refused.into_values().next();
-            refusal.is_some_and(|it| matches!(it, Error::Api(ApiError::TooManyOps)))
+            refusal.is_some_and(|error| matches!(error, Error::Api(ApiError::TooManyOps)))
         };
         let mut bench = Bench::caching(cache_bytes, 10_000);
         assert!(!is_refused(&bench));

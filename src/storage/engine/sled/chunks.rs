@@ -41,7 +41,7 @@ impl Chunks {
             Table::V2 => SMALL_CHUNKS,
             _ => LARGE_CHUNKS,
         };
-        Some(Chunks { tag, length }).filter(|it| it.count() > 1)
+        Some(Chunks { tag, length }).filter(|chunks| chunks.count() > 1)
     }
 
     /// Parses a [header](Chunks::header). Returns `None` for any other stored value.
@@ -90,7 +90,7 @@ impl Chunks {
 
     /// Returns how many of these chunks are overwritten by the `new` ones.
     pub fn overwritten_by(&self, new: Option<Chunks>) -> usize {
-        let new = new.filter(|it| (it.tag, it.chunk_bytes()) == (self.tag, self.chunk_bytes()));
-        new.map_or(0, |it| it.count())
+        let new = new.filter(|new| (new.tag, new.chunk_bytes()) == (self.tag, self.chunk_bytes()));
+        new.map_or(0, |new| new.count())
     }
 }

@@ -602,7 +602,7 @@ impl Upkeep for Sled {
     }
 
     fn read_only(&self) -> Option<Fault> {
-        self.broken.get().filter(|it| it.is_damage()).cloned()
+        self.broken.get().filter(|fault| fault.is_damage()).cloned()
     }
 
     fn index_bytes(&self) -> usize {
@@ -610,7 +610,7 @@ impl Upkeep for Sled {
     }
 
     fn condition(&self) -> Condition {
-        let has_direct = || self.direct.try_read().is_some_and(|it| it.is_some());
+        let has_direct = || self.direct.try_read().is_some_and(|direct| direct.is_some());
         if (self.handles.is_locked_exclusive() || self.broken.get().is_some()) && !has_direct() {
             Condition::Busy
         } else if self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES) {
@@ -715,7 +715,7 @@ fn remove(db: &Db, key: &[u8], removed: &mut Removed) -> std::io::Result<()> {
     if let Some(stored) = db.remove(key)?
         && key[0] != CHUNK_TAG
     {
-        let length = Chunks::parse(&stored).map_or(stored.len() - 1, |it| it.length);
+        let length = Chunks::parse(&stored).map_or(stored.len() - 1, |chunks| chunks.length);
         removed.add(&key[PREFIX..], length);
     }
     Ok(())

@@ -44,13 +44,13 @@ pub(super) fn trim(db: &Path, metadata: &Metadata) -> Result<()> {
 /// Returns the disk blocks of free slots to the file system. sled shortens a file only after a fifth of it is free, so a
 /// compaction that moves leaves to other classes could otherwise fill the disk. Call this only right after [`trim`].
 pub(super) fn punch_holes(db: &Path, metadata: &Metadata) -> Result<()> {
-    let mut used: Vec<_> = metadata.locations().map(|it| (it.class, it.slot)).collect();
+    let mut used: Vec<_> = metadata.locations().map(|location| (location.class, location.slot)).collect();
     used.sort_unstable();
     for (class, Slab { path, slot_bytes }) in list(db)?.into_iter().enumerate() {
         let file = fs::File::options().write(true).open(&path);
         let file = file.map_err(|error| Fault::io("open", &path, error))?;
         let mut start = 0;
-        for (_, slot) in used.iter().filter(|(it, _)| *it == class) {
+        for (_, slot) in used.iter().filter(|(slot_class, _)| *slot_class == class) {
             let bytes = (slot * slot_bytes).saturating_sub(start);
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             // Not every file system supports holes. The slots then keep their blocks.

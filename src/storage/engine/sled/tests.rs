@@ -246,7 +246,7 @@ fn free_slots_are_returned_to_a_low_disk() {
     let allocated = || -> u64 {
         let slabs = slabs::list(&sled.db).unwrap().into_iter();
         slabs
-            .map(|it| it.path.metadata().unwrap().blocks() * 512)
+            .map(|slab| slab.path.metadata().unwrap().blocks() * 512)
             .sum()
     };
     let before = allocated();

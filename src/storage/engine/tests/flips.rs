@@ -198,15 +198,15 @@ fn damaged_table_prefix_does_not_shorten_a_scan_of_unverified_redb() {
         let stored = super::super::full_key(Table::Revisions, &key(number));
         let at = whole
             .windows(stored.len())
-            .position(|it| it == stored)
+            .position(|window| window == stored)
             .unwrap();
         for bit in 0..16 {
             let mut bytes = whole.clone();
             bytes[at + bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&path, bytes).unwrap();
             let engine = Redb::open_unchecked(scratch.path());
-            let found = engine.and_then(|it| it.scan(Table::Revisions, b"", None, 99));
-            assert_eq!(found.map_or(9, |it| it.len()), 9, "key {number}, bit {bit}");
+            let found = engine.and_then(|engine| engine.scan(Table::Revisions, b"", None, 99));
+            assert_eq!(found.map_or(9, |pairs| pairs.len()), 9, "key {number}, bit {bit}");
         }
     }
 }

@@ -24,7 +24,7 @@ pub async fn compare(source: &Side, target: &Side, revision: i64) -> Result<()> 
     let hash = async |side: &Side| {
         let request = HashKvRequest { revision };
         let response = side.slow().maintenance().hash_kv(request).await;
-        response.ok().map(|it| (it.hash, it.compact_revision))
+        response.ok().map(|response| (response.hash, response.compact_revision))
     };
     let (ours, theirs) = tokio::join!(hash(source), hash(target));
     if ours.is_some() && ours == theirs {

@@ -129,9 +129,9 @@ impl Snapshot {
             && let Some(mut batch) = self.batch().await?
         {
             self.held = records(&batch)?;
-            has_v2 |= batch.writes.iter().any(|it| it.table() == Table::V2);
+            has_v2 |= batch.writes.iter().any(|write| write.table() == Table::V2);
             let is_needed =
-                |it: &Write| matches!(it.table(), Table::Meta | Table::Users | Table::Roles);
+                |write: &Write| matches!(write.table(), Table::Meta | Table::Users | Table::Roles);
             batch.writes.retain(is_needed);
             tables.commit(&batch).map_err(unreadable)?;
         }

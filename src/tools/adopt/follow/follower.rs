@@ -157,10 +157,10 @@ impl Follower {
         let bar = progress::time(Voice::Own, "copying".into());
         let (start, mut pending) = (self.revision(), Vec::new());
         while let Some(records) = snapshot.next().await? {
-            pending.extend(records.into_iter().filter(|it| revision_of(it) > start));
+            pending.extend(records.into_iter().filter(|record| revision_of(record) > start));
             // Hold back the records of the last revision, because the next batch may continue it.
             let last = pending.last().map_or(0, revision_of);
-            let rest = pending.split_off(pending.partition_point(|it| revision_of(it) < last));
+            let rest = pending.split_off(pending.partition_point(|record| revision_of(record) < last));
             self.append(std::mem::replace(&mut pending, rest), head.compacted)
                 .await?;
             bar.set_message(format!("copying: revision {} of {newest}", self.revision()));
@@ -267,7 +267,7 @@ impl Follower {
     async fn check_retirement(&self) -> Result<()> {
         let fences = self.source.fences().await?.into_iter();
         match fences
-            .filter(|it| it.stage == Stage::Retired)
+            .filter(|fence| fence.stage == Stage::Retired)
             .eq(self.retired)
         {
             true => Ok(()),
@@ -392,7 +392,7 @@ impl Follower {
 
     /// Writes complete revisions to a destination cluster that runs etcd, one transaction per revision.
     async fn replay(&mut self, records: &[FollowRecord]) -> Result<()> {
-        let changes: Vec<&KeyValue> = records.iter().filter_map(|it| it.kv.as_ref()).collect();
+        let changes: Vec<&KeyValue> = records.iter().filter_map(|record| record.kv.as_ref()).collect();
         for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
             if self.leases.insert(id) {
                 // If the source no longer has the lease, any TTL will do: later revisions delete its keys.
@@ -468,17 +468,17 @@ impl Follower {
         if self.is_kv {
             let grants = granted
                 .chunks(STEP_LEASES)
-                .map(|it| (it.to_vec(), Vec::new()));
+                .map(|chunk| (chunk.to_vec(), Vec::new()));
             let revocations = revoked
                 .chunks(STEP_LEASES)
-                .map(|it| (Vec::new(), it.to_vec()));
+                .map(|chunk| (Vec::new(), chunk.to_vec()));
             for (granted, revoked) in grants.chain(revocations) {
                 self.step(Step::Leases(FollowLeases { granted, revoked }))
                     .await?;
             }
         } else {
-            let missing = stream::iter(granted.iter().filter(|it| !theirs.contains(&it.id)));
-            let grants = missing.map(|it| replay::grant(target, it.id, it.ttl));
+            let missing = stream::iter(granted.iter().filter(|lease| !theirs.contains(&lease.id)));
+            let grants = missing.map(|lease| replay::grant(target, lease.id, lease.ttl));
             grants
                 .buffer_unordered(LEASE_REQUESTS)
                 .try_collect::<()>()

@@ -364,7 +364,7 @@ impl Migration {
 /// interrupted cut-over has left blocked.
 async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     let fences = source.fences().await?;
-    let of = |stage| fences.iter().copied().filter(move |it| it.stage == stage);
+    let of = |stage| fences.iter().copied().filter(move |fence| fence.stage == stage);
     if of(Stage::Following).next().is_some() {
         return Err(Stop::Fatal(format!(
             "{source} is itself a copy that follows another cluster; check the order of --from and --to"

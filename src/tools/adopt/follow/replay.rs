@@ -76,9 +76,9 @@ pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<us
     let kv = target.slow().kv();
     let responses = join_all(requests.into_iter().map(|request| kv.txn(request))).await;
     let responses = target.check(responses.into_iter().collect::<kv_client::Result<Vec<_>>>())?;
-    let applied = responses.iter().filter(|it| it.succeeded);
+    let applied = responses.iter().filter(|response| response.succeeded);
     let applied: Vec<i64> = applied
-        .map(|it| it.header.unwrap_or_default().revision)
+        .map(|response| response.header.unwrap_or_default().revision)
         .collect();
     let first = revisions[0][0].mod_revision;
     if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
@@ -245,7 +245,7 @@ impl Renewer {
     pub async fn wait(&mut self, target: &Side) {
         self.requested.send_modify(|number| *number += 1);
         let number = *self.requested.borrow();
-        let mut renewed = pin!(self.renewed.wait_for(|it| *it >= number));
+        let mut renewed = pin!(self.renewed.wait_for(|renewal| *renewal >= number));
         if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
             kv_cli::remark(format_args!(
                 "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \

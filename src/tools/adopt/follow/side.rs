@@ -120,7 +120,7 @@ impl Side {
     /// same ID, and could otherwise both take over from the same source.
     pub async fn identify_copy(&mut self) -> Result<()> {
         let probed = self.client.maintenance().follow(Default::default()).await;
-        self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |it| it.incarnation);
+        self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |response| response.incarnation);
         Ok(())
     }
 
@@ -196,7 +196,7 @@ impl Side {
     pub async fn fences(&self) -> Result<Vec<Fence>> {
         let alarms = self.client.maintenance().alarm(Default::default()).await;
         let alarms = self.check(alarms)?.alarms;
-        let corrupt = alarms.iter().filter(|it| it.alarm() == AlarmType::Corrupt);
+        let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
         let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
         fences.ok_or_else(|| {
             Stop::Fatal(format!(

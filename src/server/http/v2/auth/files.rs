@@ -18,13 +18,13 @@ pub const ENABLED_FILE: &str = "enabled";
 pub fn read(member: &Member, name: &str) -> Option<String> {
     member
         .node
-        .query_local(|it| it.v2.read(&auth_path(name)).map(str::to_string))
+        .query_local(|machine| machine.v2.read(&auth_path(name)).map(str::to_string))
 }
 
 pub fn names(member: &Member, directory: &str) -> Vec<String> {
     member
         .node
-        .query_local(|it| it.v2.names(&auth_path(directory)))
+        .query_local(|machine| machine.v2.names(&auth_path(directory)))
         .collect()
 }
 

@@ -76,7 +76,7 @@ impl Use {
 /// Returns the account of the connection that sent the request.
 pub fn account(request: &BufferedRequest) -> Arc<Account> {
     let remote = request.extensions().get::<Arc<Remote>>();
-    remote.map(|it| it.memory.clone()).unwrap_or_default()
+    remote.map(|remote| remote.memory.clone()).unwrap_or_default()
 }
 
 impl Claim {
@@ -133,7 +133,7 @@ impl Login {
                     .check(&self.client, password.clone(), secret)
                     .await;
                 // The check can wait for a long time. The user may have been changed or deleted meanwhile.
-                let user = User::find(member, user).filter(|it| it.password == hash);
+                let user = User::find(member, user).filter(|user| user.password == hash);
                 user.filter(|_| checked.unwrap_or(false))?
             }
         };
@@ -159,7 +159,7 @@ pub async fn may_use<const N: usize>(
         roles = Some(BTreeSet::from([GUEST.to_string()]));
     }
     // By default, guests may write all keys. That must not open a cluster that v3 authentication has closed.
-    let is_closed = is_guest && member.node.query_local(|it| it.auth.is_enabled());
+    let is_closed = is_guest && member.node.query_local(|machine| machine.auth.is_enabled());
     let key = String::from(if key.is_empty() { "/" } else { key });
     let roles = roles.unwrap_or_default();
     let has_few = roles.len() <= FEW_ROLES;

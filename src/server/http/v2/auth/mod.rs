@@ -177,7 +177,7 @@ impl Entry for Role {
     }
 
     async fn put(self, member: &Member) -> Result<(StatusCode, Role), HttpError> {
-        let some = |change: &Option<Permissions>| change.as_ref().is_some_and(|it| !it.is_empty());
+        let some = |change: &Option<Permissions>| change.as_ref().is_some_and(|permissions| !permissions.is_empty());
         let merges = some(&self.grant) || some(&self.revoke);
         if merges && !self.permissions.is_empty() {
             let text = "Role JSON contains both permissions and grant/revoke";
@@ -218,7 +218,7 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest, rest: &str) -
         return error_response(StatusCode::BAD_REQUEST, "Invalid path");
     };
     let method = request.method().clone();
-    if !allowed.split(',').any(|it| method == it) {
+    if !allowed.split(',').any(|name| method == name) {
         return method_not_allowed(allowed);
     }
     let open = kind == "enable" && method == Method::GET;

@@ -125,7 +125,7 @@ fn grant(to: &mut Set, patterns: &Set, kind: &str) -> Result<(), HttpError> {
 
 fn revoke(from: &mut Set, patterns: &Set) {
     let from = from.get_or_insert_default();
-    from.retain(|pattern| patterns.as_ref().is_none_or(|it| !it.contains(pattern)));
+    from.retain(|pattern| patterns.as_ref().is_none_or(|revoked| !revoked.contains(pattern)));
 }
 
 #[cfg(test)]

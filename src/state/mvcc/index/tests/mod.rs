@@ -611,7 +611,7 @@ fn hot_key_costs_its_history_and_frees_it_in_slices() {
         assert_eq!(freed.len(), slices * 1024);
     }
     let expected: Vec<_> = (1..writes - 10).map(at).collect();
-    assert!(freed.iter().map(|it| it.at).eq(expected));
+    assert!(freed.iter().map(|freed| freed.at).eq(expected));
     assert_eq!(tree.count(&KeyRange::new(b"hot", b""), writes - 10), 1);
 }
 

@@ -237,7 +237,7 @@ mod tests {
         assert!(index.delete(b"a", at(4)).is_none());
         let mut freed = Vec::new();
         assert!(index.compact(3, usize::MAX, &mut freed));
-        let ats = |freed: &[Freed]| freed.iter().map(|it| it.at).collect::<Vec<_>>();
+        let ats = |freed: &[Freed]| freed.iter().map(|freed| freed.at).collect::<Vec<_>>();
         assert_eq!(ats(&freed), [at(2)]);
         assert!(index.compact(4, usize::MAX, &mut freed));
         assert_eq!(ats(&freed), [at(2), at(3)]);
