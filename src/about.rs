@@ -68,12 +68,12 @@ const COMMANDS: &[&str] = &[
 ];
 
 /// Returns true if `word` is a top-level command or flag of `kv`, such as `help` or `--version`.
-pub fn is_command(word: &str) -> bool {
+pub(crate) fn is_command(word: &str) -> bool {
     COMMANDS.contains(&word)
 }
 
 /// Runs a top-level command. Any other word is reported as an unknown command.
-pub fn main(word: &str, words: &[OsString]) -> ExitCode {
+pub(crate) fn main(word: &str, words: &[OsString]) -> ExitCode {
     match (word, words) {
         ("--help" | "-h" | "help", _) => print(help::present(HELP).as_bytes()),
         ("man" | "completions", [flag]) if flag == "--help" || flag == "-h" => {

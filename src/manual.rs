@@ -28,7 +28,7 @@ enum Scope {
 }
 
 /// Returns the roff source of a program's page, or `None` for an unknown name.
-pub fn page(name: &str) -> Option<String> {
+pub(crate) fn page(name: &str) -> Option<String> {
     let written = match name {
         "kv" => include_str!("../man/sections/kv.roff"),
         "etcd" => include_str!("../man/sections/etcd.roff"),

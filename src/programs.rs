@@ -26,10 +26,10 @@ use kv_tools::etcdutl::Utl;
 use kv_tools::local;
 
 /// The names under which the executable can be invoked.
-pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
+pub(crate) const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
 /// Returns the definition of each program, with the argument of `kv` that selects it.
-pub fn family() -> [(&'static str, Command); 8] {
+pub(crate) fn family() -> [(&'static str, Command); 8] {
     let port = Arg::new("port").long("port");
     let port = port.help("Port for clients on localhost; other members use the next one");
     [
@@ -76,7 +76,7 @@ const ABOUT: &[(&str, &str)] = &[
 ];
 
 /// Returns the definitions for the executable `name`. `kv` accepts its programs, and client commands without `ctl`.
-pub fn definitions(name: &str) -> Command {
+pub(crate) fn definitions(name: &str) -> Command {
     match name {
         "etcd" => server().subcommands(kv_proxy::command_of_etcd().get_subcommands().cloned()),
         "etcdctl" => Ctl::command(),
@@ -93,15 +93,15 @@ pub fn definitions(name: &str) -> Command {
                     .about("Print a manual page")
                     .override_usage("man [kv|etcd|etcdctl|etcdutl|benchmark]"),
             ];
-            let client =
-                kv_ctl::program(Voice::Own).mut_subcommand("completion", |command| command.hide(true));
+            let client = kv_ctl::program(Voice::Own)
+                .mut_subcommand("completion", |command| command.hide(true));
             client.subcommands(programs).subcommands(questions)
         }
     }
 }
 
 /// Prints completion candidates. `asked` holds the arguments from the shell's script.
-pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
+pub(crate) fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     let asked: Vec<String> = asked
         .iter()
         .map(|word| word.to_string_lossy().into_owned())
@@ -132,7 +132,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
 }
 
 /// Prints completion candidates for cobra's scripts, which pass the words after the program name.
-pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
+pub(crate) fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let words = words.iter().map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words.collect();
     let root = definitions(name);

@@ -2,6 +2,7 @@
 //! only once. tests/README.md says what each module proves.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
+#![expect(unreachable_pub, reason = "nothing uses a test binary")]
 
 mod api;
 mod cli;

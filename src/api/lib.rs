@@ -1,11 +1,13 @@
-//! The messages and services generated from `proto/`, and helpers for them. It contains no server logic.
+//! etcd's API and kv's own messages: the types generated from `proto/`, their JSON, and the catalogue of errors.
+//!
+//! A message or an error from this crate has the same bytes as in etcd. It contains no logic of the server.
 
 pub mod encoded;
 pub mod error;
 pub mod fence;
 pub mod follow;
 pub mod json;
-pub mod peer;
+mod peer;
 pub mod ranges;
 pub mod snapshot;
 pub mod txn;

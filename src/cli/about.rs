@@ -16,8 +16,8 @@ use kv_base::text::go;
 pub use kv_base::release::CLUSTER_VERSION as API_VERSION;
 pub use kv_base::release::VERSION;
 
-pub const HELP: &str = "help";
-pub const COMPLETION: &str = "completion";
+pub(crate) const HELP: &str = "help";
+pub(crate) const COMPLETION: &str = "completion";
 
 /// Returns the definitions of `completion` and `help`, which [`crate::driver::read`] runs. `completion` is the
 /// description of the first, which differs between etcd's programs.
@@ -36,7 +36,7 @@ pub fn commands(completion: &'static str) -> [Command; 2] {
 
 /// Returns the help of the command in `words`. For an unknown command, prints the usage on standard error and returns
 /// an empty string.
-pub fn help(root: &Command, words: &[OsString]) -> String {
+pub(crate) fn help(root: &Command, words: &[OsString]) -> String {
     let name = OsString::from(root.get_name());
     let args: Vec<OsString> = std::iter::once(name).chain(words.iter().cloned()).collect();
     if let Ok(line) = parse::parse(root, &args) {
@@ -52,7 +52,7 @@ pub fn help(root: &Command, words: &[OsString]) -> String {
 }
 
 /// Returns the script for the shell that `line` names. Fails with etcdctl's message and the usage.
-pub fn completion(line: &Line<'_>) -> Result<String, Failure> {
+pub(crate) fn completion(line: &Line<'_>) -> Result<String, Failure> {
     let [shell] = &line.words[..] else {
         return Err(parse::not_one_argument(line));
     };

@@ -287,7 +287,7 @@ pub fn on_tls(message: &str) -> Option<&'static Tls> {
 }
 
 /// Returns the advice for a message.
-pub fn on(message: &str) -> Option<String> {
+pub(crate) fn on(message: &str) -> Option<String> {
     if let Some(Tls { problem, fix, .. }) = on_tls(message) {
         return Some(format!("{problem}.\n{fix}"));
     }
@@ -296,7 +296,7 @@ pub fn on(message: &str) -> Option<String> {
 }
 
 /// Formats the diagnostics and then the advice as two indented paragraphs.
-pub fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
+pub(crate) fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
     // Look up advice for the diagnostic text first, because it identifies the cause more precisely than the error
     // message.
     let advice = on(&diagnostics.text).or_else(|| on(message));
@@ -329,7 +329,10 @@ mod tests {
         let causes = TLS.iter().map(|row| row.words);
         for words in causes.chain(TABLE.iter().map(|Row(words, _)| *words)) {
             let text = crate::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
-            assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+            assert!(
+                text.lines().all(|line| line.chars().count() <= 80),
+                "{text}"
+            );
         }
     }
 }

@@ -22,7 +22,7 @@ impl Diagnostics {
     }
 
     /// Replaces the known placeholders in `advice`.
-    pub fn fill(&self, advice: &str) -> String {
+    pub(crate) fn fill(&self, advice: &str) -> String {
         let known = |advice: String, (name, value): &(&str, String)| advice.replace(name, value);
         self.names.iter().fold(advice.to_string(), known)
     }

@@ -5,11 +5,13 @@ const EXAMPLES: &str = include_str!("examples.txt");
 /// Returns the example lines of a command such as `kv ctl lease grant`.
 ///
 /// A group of commands without its own section has the examples of its commands.
-pub fn of(command: &str) -> Vec<&'static str> {
+pub(crate) fn of(command: &str) -> Vec<&'static str> {
     let name = command.trim_start_matches("kv ");
     let name = name.trim_start_matches("ctl ");
     let lines = |is_wanted: &dyn Fn(&str) -> bool| {
-        let sections = EXAMPLES.split("\n[").filter_map(|section| section.split_once("]\n"));
+        let sections = EXAMPLES
+            .split("\n[")
+            .filter_map(|section| section.split_once("]\n"));
         let wanted = sections.filter(|(section, _)| is_wanted(section));
         Vec::from_iter(wanted.flat_map(|(_, text)| text.lines()))
     };

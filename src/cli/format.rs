@@ -26,7 +26,7 @@ impl Format {
     };
 
     /// Returns the formats that a program has.
-    pub fn all(voice: Voice) -> impl Iterator<Item = Format> {
+    pub(crate) fn all(voice: Voice) -> impl Iterator<Item = Format> {
         let all = Format::ALL.into_iter();
         all.filter(move |format| voice == Voice::Own || format.base() == *format)
     }

@@ -342,7 +342,7 @@ fn left_column(short: Option<char>, name: &str, kind: &str) -> String {
 }
 
 /// Returns a flag's help text with its default value. Like pflag, omits a zero default.
-pub fn description(flag: &Arg) -> String {
+pub(crate) fn description(flag: &Arg) -> String {
     let text = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let defaults = flag.get_default_values();
     let values: Vec<String> = defaults

@@ -1,22 +1,7 @@
-//! Code shared by the command line programs: argument parsing, output formats and error reporting.
+//! What the command lines share: parsing, help, completion, errors and terminal output.
 //!
-//! | | |
-//! |---|---|
-//! | [`parse`] | argument parsing with cobra's rules and error messages |
-//! | [`help`] | help and usage in the layout of etcd's tools |
-//! | [`examples`] | the examples in the help of `kv` |
-//! | [`render`] | output formats |
-//! | [`diagnostics`] | details of a failure |
-//! | [`failure`] | exit codes and error messages |
-//! | [`headers`] | debug output of request headers |
-//! | [`about`] | the `version`, `help` and `completion` commands |
-//! | [`complete`] | shell completion |
-//! | [`voice`] | etcd-compatible or native output |
-//! | [`advice`] | advice on how to fix an error |
-//! | [`password`] | password prompt |
-//! | [`progress`] | progress bars |
-//! | [`table`] | the tables of `kv` |
-//! | [`terminal`] | terminal size and colours |
+//! Under etcd's names, a program prints etcd's bytes. Under the name `kv`, exit codes and piped output stay the same, and
+//! only what people read differs ([`voice`]). [`driver`] runs a command line from its arguments to its exit code.
 
 #![expect(
     clippy::disallowed_methods,

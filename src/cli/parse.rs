@@ -121,7 +121,12 @@ impl Kind {
             ArgAction::SetTrue | ArgAction::Help => Kind::Bool,
             ArgAction::Append => Kind::List,
             // A size can have a unit, which its own parser reads.
-            _ if flag.get_value_names().is_some_and(|names| names == ["size"]) => Kind::Text,
+            _ if flag
+                .get_value_names()
+                .is_some_and(|names| names == ["size"]) =>
+            {
+                Kind::Text
+            }
             _ if value == TypeId::of::<bool>() => Kind::Bool,
             _ if value == TypeId::of::<i64>() => Kind::Int,
             _ if value == TypeId::of::<u64>() => Kind::Uint,
@@ -131,7 +136,7 @@ impl Kind {
         }
     }
 
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Bool => "",
             Kind::Int => "int",
@@ -265,7 +270,7 @@ fn is_switch(flags: &[&Arg], named: impl Fn(&Arg) -> bool) -> bool {
 }
 
 /// Finds a subcommand by its name, an alias, or an unambiguous prefix.
-pub fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Option<&'a Command> {
+pub(crate) fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Option<&'a Command> {
     let word = word.to_str()?;
     let known = || {
         let all = parent.get_subcommands();
@@ -342,14 +347,14 @@ pub fn lacks_words(line: &Line<'_>) -> bool {
 }
 
 /// Returns a command's usage line without its label, and without a remark in parentheses.
-pub fn synopsis(command: &Command) -> String {
+pub(crate) fn synopsis(command: &Command) -> String {
     let usage = command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
     usage.split(" (").next().unwrap_or_default().into()
 }
 
 /// Returns the placeholders in a usage line: `key` and `range_end` for `get [options] <key> [range_end]`.
-pub fn placeholders(usage: &str) -> Vec<String> {
+pub(crate) fn placeholders(usage: &str) -> Vec<String> {
     let mut names = Vec::new();
     let mut rest = usage;
     while let Some(start) = rest.find(['<', '[']) {

@@ -58,13 +58,13 @@ impl<R> Responses<R> {
 }
 
 /// A codec that sends encoded bytes and decodes responses of at most `max_receive` bytes.
-pub struct Messages<R> {
+pub(crate) struct Messages<R> {
     max_receive: usize,
     message: PhantomData<fn() -> R>,
 }
 
 impl<R> Messages<R> {
-    pub fn new(max_receive: usize) -> Messages<R> {
+    pub(crate) fn new(max_receive: usize) -> Messages<R> {
         Messages {
             max_receive,
             message: PhantomData,
@@ -90,7 +90,7 @@ impl<R: prost::Message + Default + 'static> Codec for Messages<R> {
     }
 }
 
-pub struct AsIs;
+pub(crate) struct AsIs;
 
 impl Encoder for AsIs {
     type Item = Bytes;
@@ -102,7 +102,7 @@ impl Encoder for AsIs {
     }
 }
 
-pub struct Limited<R> {
+pub(crate) struct Limited<R> {
     max: usize,
     message: PhantomData<fn() -> R>,
 }

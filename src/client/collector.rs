@@ -9,7 +9,7 @@ const EXPORT: Method<Export, Exported> =
 
 /// The collector's response. Its fields are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Exported {}
+pub(crate) struct Exported {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Export {
@@ -93,19 +93,19 @@ impl SpanStatus {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Attribute {
     #[prost(string, tag = "1")]
-    pub key: String,
+    pub(crate) key: String,
     #[prost(message, optional, tag = "2")]
-    pub value: Option<AnyValue>,
+    pub(crate) value: Option<AnyValue>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct AnyValue {
+pub(crate) struct AnyValue {
     #[prost(oneof = "Value", tags = "1, 3")]
-    pub value: Option<Value>,
+    pub(crate) value: Option<Value>,
 }
 
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum Value {
+pub(crate) enum Value {
     #[prost(string, tag = "1")]
     Text(String),
     #[prost(int64, tag = "3")]

@@ -52,7 +52,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Does not validate the address. An invalid address fails when it is dialled.
-    pub fn new(text: &str, is_secure: bool, dialer: Dialer) -> Endpoint {
+    pub(crate) fn new(text: &str, is_secure: bool, dialer: Dialer) -> Endpoint {
         let (_, address) = Address::read(text);
         Endpoint {
             text: text.to_string(),

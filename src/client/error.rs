@@ -75,7 +75,7 @@ impl Error {
     }
 
     /// Returns true if the request never left this process, so that even a write can be retried.
-    pub fn is_unsent(&self) -> bool {
+    pub(crate) fn is_unsent(&self) -> bool {
         Unlisted::from_text(self.message()) == Some(Unlisted::NotSent)
     }
 

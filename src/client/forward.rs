@@ -163,7 +163,11 @@ impl http_body::Body for Forwarded {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Pending => self.failover.as_mut().poll(cx).map(|status| Some(Err(status))),
+            Poll::Pending => self
+                .failover
+                .as_mut()
+                .poll(cx)
+                .map(|status| Some(Err(status))),
             ready => ready.map_err(|error| Status::from_error(error.into())),
         }
     }

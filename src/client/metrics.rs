@@ -28,7 +28,8 @@ impl Metrics {
     /// Returns the metric's value for each value of `label`.
     pub fn by_label(&self, name: &str, label: &str) -> Vec<(String, f64)> {
         let values = self.0.iter().filter(|sample| sample.name == name);
-        let labelled = values.map(|sample| (sample.label(label).unwrap_or_default().into(), sample.value));
+        let labelled =
+            values.map(|sample| (sample.label(label).unwrap_or_default().into(), sample.value));
         labelled.collect()
     }
 

@@ -12,7 +12,7 @@ use kv_api::mvccpb::KeyValue;
 
 /// The key prefix of a client. It is usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Namespace(Arc<[u8]>);
+pub(crate) struct Namespace(Arc<[u8]>);
 
 impl Namespace {
     pub(super) fn inside(&self, prefix: &[u8]) -> Namespace {

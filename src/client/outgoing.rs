@@ -19,7 +19,7 @@ use kv_net::packet::Packet;
 
 /// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
 /// writes.
-pub struct Outgoing<IO> {
+pub(crate) struct Outgoing<IO> {
     io: IO,
     packet: Packet,
     /// True if the connection has been polled once since the first write was buffered. The next poll sends the buffered
@@ -31,7 +31,7 @@ pub struct Outgoing<IO> {
 
 impl<IO> Outgoing<IO> {
     /// Wraps a socket. Also returns a receiver that resolves when the server's first bytes arrive.
-    pub fn new(io: IO) -> (Outgoing<IO>, oneshot::Receiver<()>) {
+    pub(crate) fn new(io: IO) -> (Outgoing<IO>, oneshot::Receiver<()>) {
         let (greeted, greeting) = oneshot::channel();
         let outgoing = Outgoing {
             io,

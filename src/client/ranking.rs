@@ -140,7 +140,10 @@ impl Ranking {
 pub(super) fn compare(found: &[Probe]) -> Vec<Ranks> {
     let best = found.iter().map(|probe| probe.health).min();
     let healthiest = move || found.iter().filter(move |probe| Some(probe.health) == best);
-    let nearest = healthiest().map(|probe| probe.latency_micros).min().unwrap_or(0);
+    let nearest = healthiest()
+        .map(|probe| probe.latency_micros)
+        .min()
+        .unwrap_or(0);
     // A partitioned leader may not know yet that it was deposed, so the highest term wins.
     let term = healthiest().filter_map(|probe| probe.leader_term).max();
     let ranks = |probe: &Probe| {

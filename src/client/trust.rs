@@ -51,7 +51,10 @@ impl Config {
 
     /// Returns true if the client uses TLS. As in etcd, the first endpoint decides this for all endpoints.
     pub(super) fn uses_tls(&self) -> bool {
-        let scheme = self.endpoints.first().and_then(|first| Address::read(first).0);
+        let scheme = self
+            .endpoints
+            .first()
+            .and_then(|first| Address::read(first).0);
         scheme.and_then(Scheme::requires_tls).unwrap_or(self.tls)
     }
 

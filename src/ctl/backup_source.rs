@@ -29,9 +29,12 @@ struct Candidate {
 
 /// Probes all configured endpoints, and returns the one to take the snapshot from. It prefers a voting member that is
 /// not corrupt and has all acknowledged writes. Fails if no voting member responds, or if the cluster IDs differ.
-pub async fn choose(context: &mut Context) -> Result<String, Failure> {
+pub(crate) async fn choose(context: &mut Context) -> Result<String, Failure> {
     let config = context.endpoints_config().await?;
-    let probes = config.endpoints.iter().map(|endpoint| probe(endpoint, &config));
+    let probes = config
+        .endpoints
+        .iter()
+        .map(|endpoint| probe(endpoint, &config));
     let (mut candidates, mut errors) = (Vec::new(), String::new());
     for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
         match probed {
@@ -40,7 +43,9 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
         }
     }
     let failure = |message: String| Failure::new(Exit::Interrupted, message);
-    let headers = candidates.iter().filter_map(|candidate| candidate.status.header);
+    let headers = candidates
+        .iter()
+        .filter_map(|candidate| candidate.status.header);
     if BTreeSet::from_iter(headers.map(|header| header.cluster_id)).len() > 1 {
         return Err(failure(
             "the endpoints belong to different clusters; pass those of one cluster in --endpoints"
@@ -63,7 +68,7 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
 /// Waits until the only endpoint has applied all acknowledged writes, and warns if it cannot confirm that.
 ///
 /// The snapshot is saved in any case: after the loss of a quorum, it may be the only copy.
-pub async fn check(endpoint: &str, config: &Config) {
+pub(crate) async fn check(endpoint: &str, config: &Config) {
     // Do not warn about an endpoint that does not respond or is a learner: the snapshot request will fail with that
     // reason.
     if let Ok(candidate) = probe(endpoint, config).await
@@ -99,7 +104,9 @@ async fn probe(endpoint: &str, config: &Config) -> kv_client::Result<Candidate> 
 /// Returns the best member to read a snapshot from. Correct and complete data matters most, then being a follower.
 /// Learners are excluded, because they reject snapshot requests.
 fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
-    let voters = candidates.into_iter().filter(|candidate| !candidate.status.is_learner);
+    let voters = candidates
+        .into_iter()
+        .filter(|candidate| !candidate.status.is_learner);
     voters.max_by_key(
         |Candidate {
              status, is_current, ..

@@ -3,7 +3,7 @@
 use kv_base::text::go;
 
 /// Formats the exit status of a child process as Go does.
-pub fn exit_text(status: std::process::ExitStatus) -> String {
+pub(crate) fn exit_text(status: std::process::ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit status {code}"),
@@ -27,7 +27,7 @@ fn signal_name(signal: i32) -> String {
 }
 
 /// Formats an error from starting a child process as Go does.
-pub fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> String {
+pub(crate) fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> String {
     let name = program.to_string_lossy();
     if error.kind() == std::io::ErrorKind::NotFound && !name.contains('/') {
         let name = go::quote(name.as_bytes());

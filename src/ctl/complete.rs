@@ -26,12 +26,12 @@ const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
 
 /// The word to complete.
 #[derive(Clone, Copy, Debug)]
-pub struct Query<'a> {
-    pub voice: Voice,
+pub(crate) struct Query<'a> {
+    pub(crate) voice: Voice,
     /// The word's placeholder in the usage line, such as `key`, or the flag that takes the word as its value.
-    pub what: &'a str,
+    pub(crate) what: &'a str,
     /// The part of the word that the user has typed.
-    pub typed: &'a str,
+    pub(crate) typed: &'a str,
 }
 
 /// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
@@ -60,7 +60,7 @@ pub fn live(voice: Voice, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
 }
 
 /// Returns the candidates for `query`, from the cluster of `config`.
-pub fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
+pub(crate) fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
     let mut found = Vec::new();
     let asking = async {
         let client = Client::connect(config).await?;
@@ -99,7 +99,11 @@ async fn fetch(
             // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
             // by name.
             if voice == Voice::Own && !typed.is_empty() {
-                found.extend(members.iter().map(|member| Candidate::new(&member.name, "")));
+                found.extend(
+                    members
+                        .iter()
+                        .map(|member| Candidate::new(&member.name, "")),
+                );
             }
         }
         "--endpoints" => {

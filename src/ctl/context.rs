@@ -46,7 +46,7 @@ const CONNECTION_FLAGS: &[&str] = &[
 
 /// The context of one run of one command.
 pub struct Context {
-    pub voice: Voice,
+    pub(crate) voice: Voice,
     typed: GivenFlags,
     /// True for the `endpoint` commands, which also accept `ETCDCTL_CLUSTER`.
     endpoint_group: bool,
@@ -54,7 +54,7 @@ pub struct Context {
     logger: &'static str,
     env: BTreeMap<String, String>,
     /// Number of positional arguments before `--`.
-    pub dash: Option<usize>,
+    pub(crate) dash: Option<usize>,
     settings: Option<Settings>,
 }
 
@@ -90,7 +90,7 @@ impl Context {
     }
 
     /// Returns the value of an environment variable, or an empty string if it is not set.
-    pub fn variable(&self, name: &str) -> &str {
+    pub(crate) fn variable(&self, name: &str) -> &str {
         self.env.get(name).map_or("", String::as_str)
     }
 
@@ -103,7 +103,7 @@ impl Context {
     }
 
     /// Returns the settings if they have already been read.
-    pub fn known_settings(&self) -> Option<&Settings> {
+    pub(crate) fn known_settings(&self) -> Option<&Settings> {
         self.settings.as_ref()
     }
 
@@ -149,7 +149,7 @@ impl Context {
     }
 
     /// Returns the configuration for commands that contact each endpoint. In these, etcdctl ignores `--discovery-srv`.
-    pub async fn endpoints_config(&mut self) -> Result<Config, Failure> {
+    pub(crate) async fn endpoints_config(&mut self) -> Result<Config, Failure> {
         match self.voice {
             Voice::Etcd => Ok(self.settings()?.config.clone()),
             Voice::Own => self.client_config().await,
@@ -157,7 +157,7 @@ impl Context {
     }
 
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
-    pub async fn client_config(&mut self) -> Result<Config, Failure> {
+    pub(crate) async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
         let (globals, mut config) = (settings.globals, settings.config);
         if !globals.discovery_srv.is_empty() {
@@ -190,7 +190,7 @@ impl Context {
     }
 
     /// Returns a client whose calls have no timeout.
-    pub async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
+    pub(crate) async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
         let client = self.client().await?;
         if let Some(limit) = self.settings()?.config.refused_limit {
             client.wait_for_server(limit).await?;
@@ -199,7 +199,7 @@ impl Context {
     }
 
     /// Makes all clients that are created from now on connect only to the given endpoint.
-    pub fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
+    pub(crate) fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
         let mut settings = self.settings()?.clone();
         settings.config = self.config_of(endpoint)?;
         self.settings = Some(settings);
@@ -208,7 +208,7 @@ impl Context {
 
     /// If all configured endpoints are on this machine, allows sending the credentials to `urls`, so that `--cluster`
     /// works as in etcdctl.
-    pub fn trust_if_local(&mut self, urls: &[String]) {
+    pub(crate) fn trust_if_local(&mut self, urls: &[String]) {
         let config = self.settings.as_mut().map(|settings| &mut settings.config);
         if let Some(config) = config.filter(|config| config.is_local()) {
             config.trusted_urls = urls.to_vec();
@@ -217,7 +217,7 @@ impl Context {
 
     /// Returns the configuration for a single endpoint. As `kv`, an untrusted endpoint gets no credentials. As
     /// `etcdctl`, every endpoint gets them.
-    pub fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
+    pub(crate) fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
         let mut config = self.settings()?.config.clone();
         if self.voice == Voice::Etcd {
             config.endpoints = vec![endpoint.to_string()];
@@ -232,7 +232,7 @@ impl Context {
     }
 
     /// Returns a client for a single endpoint.
-    pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
+    pub(crate) async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
         connect(self.config_of(endpoint)?).await
     }
 
@@ -241,17 +241,17 @@ impl Context {
     }
 
     /// Returns true if the flag was given on the command line or through its variable.
-    pub fn is_set(&self, flag: &str) -> bool {
+    pub(crate) fn is_set(&self, flag: &str) -> bool {
         self.is_typed(flag) || !self.variable(&variable_name(flag)).is_empty()
     }
 
     /// Returns true if the flag was given on the command line.
-    pub fn is_typed(&self, flag: &str) -> bool {
+    pub(crate) fn is_typed(&self, flag: &str) -> bool {
         self.typed.contains_key(flag)
     }
 
     /// Returns the flags that select the cluster and the user, each after a space. Omits secrets.
-    pub fn connection_flags(&self) -> String {
+    pub(crate) fn connection_flags(&self) -> String {
         let mut text = String::new();
         for name in CONNECTION_FLAGS {
             // Turn an environment variable that selects the cluster into a flag. It may be set for this command only,
@@ -273,12 +273,12 @@ impl Context {
         text
     }
 
-    pub fn format(&mut self) -> Result<Format, Failure> {
+    pub(crate) fn format(&mut self) -> Result<Format, Failure> {
         Ok(self.settings()?.format)
     }
 
     /// Returns the output options other than the format.
-    pub fn render_options(&mut self) -> Result<RenderOptions, Failure> {
+    pub(crate) fn render_options(&mut self) -> Result<RenderOptions, Failure> {
         let terminal = match self.voice {
             Voice::Etcd => None,
             Voice::Own => self.terminal(),
@@ -294,13 +294,13 @@ impl Context {
     }
 
     /// Prints a reply in the `--write-out` format.
-    pub fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
+    pub(crate) fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
         let bytes = self.render(reply)?;
         self.write(&bytes)
     }
 
     /// Renders a reply in the `--write-out` format.
-    pub fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
         let (format, render_options) = (self.format()?, self.render_options()?);
         render::render(reply, format, render_options)
     }
@@ -314,18 +314,18 @@ impl Context {
     }
 
     /// Returns the terminal that shows the output, or `None` for a pipe or file.
-    pub fn terminal(&self) -> Option<Terminal> {
+    pub(crate) fn terminal(&self) -> Option<Terminal> {
         Terminal::output()
     }
 
     /// Returns buffered standard input.
-    pub fn input(&mut self) -> impl BufRead + use<> {
+    pub(crate) fn input(&mut self) -> impl BufRead + use<> {
         io::BufReader::new(io::stdin())
     }
 
     /// Returns true if the input is a terminal, so that a user can answer questions.
     #[expect(clippy::disallowed_methods, reason = "the context provides the input")]
-    pub fn is_interactive(&self) -> bool {
+    pub(crate) fn is_interactive(&self) -> bool {
         io::stdin().is_terminal()
     }
 }

@@ -10,13 +10,13 @@ use kv_api::etcdserverpb::ResponseHeader;
 use serde_json::Value;
 
 /// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
-pub struct Done {
+pub(crate) struct Done {
     sentence: String,
     header: Option<ResponseHeader>,
 }
 
 impl Done {
-    pub fn new(sentence: String, header: Option<ResponseHeader>) -> Done {
+    pub(crate) fn new(sentence: String, header: Option<ResponseHeader>) -> Done {
         Done { sentence, header }
     }
 

@@ -142,13 +142,13 @@ pub struct Globals {
 }
 
 /// The flags from the command line, by long name, with values normalised for clap.
-pub type GivenFlags = BTreeMap<String, Vec<OsString>>;
+pub(crate) type GivenFlags = BTreeMap<String, Vec<OsString>>;
 
 impl Globals {
     /// Merges the command line flags with the environment variables. Called once, before a client is created.
     ///
     /// For the `endpoint` commands, `--cluster` also has a variable.
-    pub fn read(
+    pub(crate) fn read(
         typed: &GivenFlags,
         env: &BTreeMap<String, String>,
         endpoint_group: bool,
@@ -178,7 +178,7 @@ impl Globals {
     }
 
     /// Builds the client configuration.
-    pub fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
+    pub(crate) fn config(&self, typed: &GivenFlags) -> Result<kv_client::Config, Failure> {
         let (dialer, tls) = self.tls(typed)?;
         let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
         let (user, password) = login(&self.user, &self.password);
@@ -208,7 +208,7 @@ impl Globals {
     }
 
     /// Returns true if a user name was given without a password, so that a prompt is needed.
-    pub fn needs_password(&self) -> bool {
+    pub(crate) fn needs_password(&self) -> bool {
         !self.user.is_empty()
             && self.password.is_empty()
             && self.auth_jwt_token.is_empty()
@@ -245,7 +245,7 @@ impl Globals {
 }
 
 /// Returns the user name and the password from the values of their flags. The first may also hold both.
-pub fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
+pub(crate) fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
     let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
     let both = user.split_once(':').filter(|_| password.is_empty());
     let (user, password) = both.unwrap_or((user, password));
@@ -253,7 +253,7 @@ pub fn login(user: &str, password: &str) -> (Option<String>, Option<String>) {
 }
 
 /// Returns the name of a flag's environment variable.
-pub fn variable_name(flag: &str) -> String {
+pub(crate) fn variable_name(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 

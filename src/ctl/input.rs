@@ -5,10 +5,10 @@ use std::io::BufRead;
 use kv_base::text::go;
 use kv_cli::failure::Exit;
 use kv_cli::failure::Failure;
-pub use kv_cli::password::ask as ask_password;
+pub(crate) use kv_cli::password::ask as ask_password;
 
 /// Asks on standard error, and fails unless the user answers yes.
-pub fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {
+pub(crate) fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> {
     kv_cli::eprint(&format!("{question} [y/N] "));
     let mut answer = String::new();
     let read = input.read_line(&mut answer);
@@ -22,7 +22,7 @@ pub fn confirm(question: &str, input: &mut impl BufRead) -> Result<(), Failure> 
 }
 
 /// Splits a line at ASCII whitespace. `"…"` is unquoted as in Go, and `'…'` is taken literally.
-pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
+pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.first() {
@@ -72,7 +72,7 @@ fn closing_quote(text: &[u8]) -> Option<usize> {
 }
 
 /// Reads one line. End of input before the newline is an error.
-pub fn line(input: &mut impl BufRead) -> Result<Vec<u8>, Failure> {
+pub(crate) fn line(input: &mut impl BufRead) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     input
         .read_until(b'\n', &mut bytes)

@@ -1,14 +1,14 @@
-//! `kv ctl`: the command line client, compatible with etcdctl byte for byte.
+//! `kv ctl` and `etcdctl`: the command line client, with the doctor and the web console.
 //!
-//! Each command has one file with its arguments, its logic and its output. [`kv_cli::parse`] parses the command
-//! line, and clap then fills in the arguments. A command gets a [`Context`] and uses no global state.
+//! It uses only the network API, so it works with etcd too. Each file in `commands/` has the arguments, the logic and the
+//! output of a command. A command gets a [`Context`] and uses no global state.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod arguments;
 mod backup_source;
 mod child;
-pub mod commands;
+mod commands;
 pub mod complete;
 mod console;
 pub mod context;
@@ -52,7 +52,7 @@ use kv_cli::voice::Voice;
 )]
 pub struct Ctl {
     #[command(flatten)]
-    pub globals: Globals,
+    pub(crate) globals: Globals,
 
     #[command(subcommand)]
     command: Command,
@@ -216,7 +216,10 @@ mod tests {
     fn the_help_names_every_command() {
         let root = program(Voice::Own);
         let help = kv_cli::help::help(&[&root]);
-        for command in root.get_subcommands().filter(|command| !command.is_hide_set()) {
+        for command in root
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+        {
             let line = format!("\n  {} ", command.get_name());
             assert!(help.contains(&line), "{line}");
         }

@@ -17,7 +17,10 @@ use kv_client::Client;
 /// Returns the client for a defragment, hash or compact call. If progress is shown, also returns the member's status.
 ///
 /// If the member responds, the call has no default timeout: the user sees it run, and can press Ctrl-C.
-pub async fn prepare(client: &Client, context: &Context) -> (Client, Option<StatusResponse>) {
+pub(crate) async fn prepare(
+    client: &Client,
+    context: &Context,
+) -> (Client, Option<StatusResponse>) {
     let status = match progress::is_shown(context.voice) {
         true => status(client).await,
         false => None,
@@ -29,22 +32,22 @@ pub async fn prepare(client: &Client, context: &Context) -> (Client, Option<Stat
 }
 
 /// Returns the status of a member. An error is ignored, because it only leaves the progress without sizes.
-pub async fn status(client: &Client) -> Option<StatusResponse> {
+pub(crate) async fn status(client: &Client) -> Option<StatusResponse> {
     client.maintenance().status(StatusRequest {}).await.ok()
 }
 
 /// Formats a database size from a Status response.
-pub fn size(bytes: i64) -> String {
+pub(crate) fn size(bytes: i64) -> String {
     human_size(bytes.max(0) as u64)
 }
 
 /// Formats the rate at which `bytes` were processed.
-pub fn rate(bytes: i64, took: Duration) -> String {
+pub(crate) fn rate(bytes: i64, took: Duration) -> String {
     format!("{}/s", size((bytes as f64 / took.as_secs_f64()) as i64))
 }
 
 /// Runs the same long call on several members, one at a time.
-pub struct Series {
+pub(crate) struct Series {
     doing: &'static str,
     members: usize,
     started: usize,
@@ -53,15 +56,15 @@ pub struct Series {
 }
 
 /// The result of one call of a [`Series`].
-pub struct Outcome<T> {
-    pub result: kv_client::Result<T>,
-    pub took: Duration,
+pub(crate) struct Outcome<T> {
+    pub(crate) result: kv_client::Result<T>,
+    pub(crate) took: Duration,
     /// The member's status before the call, if progress is shown.
-    pub before: Option<StatusResponse>,
+    pub(crate) before: Option<StatusResponse>,
 }
 
 impl Series {
-    pub fn new(doing: &'static str, members: usize) -> Series {
+    pub(crate) fn new(doing: &'static str, members: usize) -> Series {
         Series {
             doing,
             members,
@@ -71,7 +74,7 @@ impl Series {
     }
 
     /// Runs `call` with a client of `endpoint`, and shows its progress meanwhile.
-    pub async fn run<T>(
+    pub(crate) async fn run<T>(
         &mut self,
         endpoint: &str,
         context: &mut Context,

@@ -36,7 +36,7 @@ pub struct RenderOptions {
 #[derive(Clone, Copy)]
 pub struct JsonStyle {
     /// If true, the IDs of members and clusters are hexadecimal.
-    pub hex: bool,
+    pub(crate) hex: bool,
     show: ShowBytes,
 }
 
@@ -54,18 +54,18 @@ impl JsonStyle {
     }
 
     /// Converts a key or a value.
-    pub fn bytes(self, bytes: &[u8]) -> Value {
+    pub(crate) fn bytes(self, bytes: &[u8]) -> Value {
         (self.show)(bytes)
     }
 
     /// Converts the `etcdserverpb` message `name`.
-    pub fn message(self, name: &str, message: &impl Message) -> Value {
+    pub(crate) fn message(self, name: &str, message: &impl Message) -> Value {
         json::to_value(name, message, self.show)
     }
 }
 
 /// Returns a list, or `null` if it is empty, like a nil slice in Go.
-pub fn list_or_null(items: Vec<Value>) -> Value {
+pub(crate) fn list_or_null(items: Vec<Value>) -> Value {
     (!items.is_empty()).then_some(items).into()
 }
 
@@ -125,7 +125,9 @@ pub fn render(
         Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
         Format::Wide => {
             let width = usize::MAX;
-            let unlimited = options.terminal.map(|terminal| Terminal { width, ..terminal });
+            let unlimited = options
+                .terminal
+                .map(|terminal| Terminal { width, ..terminal });
             page.line(table::draw(&reply.table(), unlimited));
         }
         Format::Protobuf => page.text = reply.protobuf(),
@@ -148,7 +150,7 @@ pub struct Page {
 }
 
 impl Page {
-    pub fn new(options: RenderOptions) -> Page {
+    pub(crate) fn new(options: RenderOptions) -> Page {
         Page {
             text: Vec::new(),
             options,
@@ -160,7 +162,7 @@ impl Page {
     }
 
     /// Writes a key or value on its own line. With `--hex`, escapes every byte.
-    pub fn raw(&mut self, bytes: &[u8]) {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
         if self.options.hex {
             let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
             self.line(escaped.collect::<String>());
@@ -170,7 +172,7 @@ impl Page {
     }
 
     /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
-    pub fn verbatim(&mut self, bytes: &[u8]) {
+    pub(crate) fn verbatim(&mut self, bytes: &[u8]) {
         match self.options.terminal {
             Some(_) if decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
             _ => {
@@ -181,7 +183,7 @@ impl Page {
     }
 
     /// Writes a value, decoded if requested.
-    pub fn value(&mut self, bytes: &[u8]) {
+    pub(crate) fn value(&mut self, bytes: &[u8]) {
         let content = if self.options.decode {
             decode::decode(bytes)
         } else {
@@ -195,7 +197,7 @@ impl Page {
         }
     }
 
-    pub fn key_value(&mut self, kv: &KeyValue) {
+    pub(crate) fn key_value(&mut self, kv: &KeyValue) {
         match (self.options.terminal, decode::text(&kv.key)) {
             (Some(terminal), Some(key)) if !self.options.hex => {
                 self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
@@ -210,12 +212,12 @@ impl Page {
         self.line(format_args!("\"{name}\" : {value}"));
     }
 
-    pub fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
+    pub(crate) fn quoted(&mut self, name: &str, value: impl AsRef<[u8]>) {
         self.field(name, go::quote(value.as_ref()));
     }
 
     /// Writes an ID in decimal, or in hexadecimal with `--hex`.
-    pub fn id(&mut self, name: &str, id: u64) {
+    pub(crate) fn id(&mut self, name: &str, id: u64) {
         if self.options.hex {
             self.field(name, format_args!("{id:016x}"));
         } else {
@@ -224,7 +226,7 @@ impl Page {
     }
 
     /// Like [`Page::id`], but for a lease ID, which is signed.
-    pub fn lease(&mut self, name: &str, id: i64) {
+    pub(crate) fn lease(&mut self, name: &str, id: i64) {
         if self.options.hex {
             self.field(name, go::lease_id(id));
         } else {
@@ -232,7 +234,7 @@ impl Page {
         }
     }
 
-    pub fn header(&mut self, header: &Option<ResponseHeader>) {
+    pub(crate) fn header(&mut self, header: &Option<ResponseHeader>) {
         let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
@@ -243,7 +245,7 @@ impl Page {
     }
 
     /// Writes the fields of a key-value pair, with `prefix` before each name.
-    pub fn pair(&mut self, prefix: &str, kv: &KeyValue) {
+    pub(crate) fn pair(&mut self, prefix: &str, kv: &KeyValue) {
         self.quoted(&format!("{prefix}Key"), &kv.key);
         self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
         self.field(&format!("{prefix}ModRevision"), kv.mod_revision);

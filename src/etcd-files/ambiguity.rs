@@ -175,7 +175,10 @@ impl Trial<'_> {
             ..Context::default()
         };
         let mut effect = (self.machine).apply(context, std::slice::from_ref(proposal), None)?;
-        Ok(effect.outcomes.pop().and_then(|outcome| outcome.reply.err()))
+        Ok(effect
+            .outcomes
+            .pop()
+            .and_then(|outcome| outcome.reply.err()))
     }
 
     fn note_write(&mut self, command: &Command) {

@@ -162,7 +162,7 @@ impl Database {
         Ok(database)
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.bolt.path()
     }
 
@@ -184,7 +184,7 @@ impl Database {
     }
 
     /// Activates an alarm in the converted tables.
-    pub fn raise(&mut self, request: &AlarmRequest) {
+    pub(crate) fn raise(&mut self, request: &AlarmRequest) {
         // Ignore the result: `alarm` fails only for an unknown action.
         self.cluster.alarm(&mut self.small, request).ok();
     }
@@ -221,7 +221,8 @@ impl Database {
         match (bucket, key) {
             (bucket::META, key::CONSISTENT_INDEX) => self.applied = number()?,
             (bucket::META, key::SCHEDULED_COMPACTION | key::FINISHED_COMPACTION) => {
-                let revision = RevisionKey::decode(&value).filter(|revision| revision.main < REVISION_LIMIT)?;
+                let revision = RevisionKey::decode(&value)
+                    .filter(|revision| revision.main < REVISION_LIMIT)?;
                 self.compacted = self.compacted.max(Some(revision.main));
             }
             (bucket::META, key::TERM | key::CONF_STATE | key::STORAGE_VERSION)
@@ -306,7 +307,9 @@ impl Database {
                     }
                     continue;
                 };
-                history.add(&change).map_err(|reason| self.bolt.damaged(reason))?;
+                history
+                    .add(&change)
+                    .map_err(|reason| self.bolt.damaged(reason))?;
                 let (key, record) = change.record(&encoder);
                 contents.records += 1;
                 contents.bytes += (key.len() + record.len()) as u64;
@@ -346,7 +349,7 @@ impl Database {
     }
 
     /// Iterates over all stored versions of all keys.
-    pub fn key_values(&self) -> impl Iterator<Item = Result<KeyValue>> {
+    pub(crate) fn key_values(&self) -> impl Iterator<Item = Result<KeyValue>> {
         self.changes().map(|change| Ok(change?.kv))
     }
 
@@ -358,7 +361,9 @@ impl Database {
 
     fn records(&self) -> Records<'_> {
         let encoder = Encoder::new(&Origin::default());
-        let records = self.changes().map(move |change| Ok(change?.record(&encoder)));
+        let records = self
+            .changes()
+            .map(move |change| Ok(change?.record(&encoder)));
         let records: Box<dyn Iterator<Item = _> + Send> = Box::new(records);
         records.peekable()
     }

@@ -92,7 +92,10 @@ impl Directory {
         let alarms = database.cluster.alarms(AlarmType::None.into());
         let mut directory = Directory {
             has_alarms: database.cluster.has_alarms(),
-            known_alarms: alarms.iter().map(|alarm| (alarm.member_id, alarm.alarm())).collect(),
+            known_alarms: alarms
+                .iter()
+                .map(|alarm| (alarm.member_id, alarm.alarm()))
+                .collect(),
             database,
             log,
             applied: Position { term, index },
@@ -240,7 +243,10 @@ impl Directory {
 /// Up to etcd 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
 /// snapshot. Since 3.6, etcd trusts the database, and 3.7 runs without `.snap` files.
 fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, Members, bool)> {
-    for snapshot in log.snapshots().filter(|snapshot| log.has_entries_after(snapshot.index)) {
+    for snapshot in log
+        .snapshots()
+        .filter(|snapshot| log.has_entries_after(snapshot.index))
+    {
         let path = snap.join(wal::file_name(snapshot.term, snapshot.index, "snap"));
         let found = match snapshot.index {
             0 => Some((Members::default(), false)),

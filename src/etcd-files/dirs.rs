@@ -102,7 +102,10 @@ impl Dirs {
         if !matches!(engine::find(&snap), Ok(None)) {
             return false;
         }
-        let is_snap = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "snap");
+        let is_snap = |path: &PathBuf| {
+            path.extension()
+                .is_some_and(|extension| extension == "snap")
+        };
         // Recognise etcd's log files by their first frame, which is a short checksum record.
         let is_log =
             |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);

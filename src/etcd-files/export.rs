@@ -234,7 +234,9 @@ impl<F: Fn(&Record) -> bool + Send> Format for Database<F> {
             for (_, name) in &TABLES[mem::replace(&mut self.ended, position)..position] {
                 self.writer.end_bucket(name);
             }
-            pairs.into_iter().try_for_each(|pair| self.put(table, pair))?;
+            pairs
+                .into_iter()
+                .try_for_each(|pair| self.put(table, pair))?;
         }
         if !is_last {
             return Ok(self.writer.take());

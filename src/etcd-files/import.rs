@@ -156,7 +156,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     Ok(())
 }
 
-pub const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";
+pub(crate) const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";
 
 /// Describes the program that wrote the database, such as `etcd 3.6`.
 pub fn origin(database: &database::Database) -> String {
@@ -213,7 +213,9 @@ fn report(text: &str) {
 
 /// Estimates the disk space for kv's tables. Without `contents`, all pages of the database count as used.
 pub fn table_bytes(database: &database::Database, contents: Option<&Contents>) -> u64 {
-    let bytes = contents.map_or(database.size(), |contents| contents.bytes + 16 * contents.records);
+    let bytes = contents.map_or(database.size(), |contents| {
+        contents.bytes + 16 * contents.records
+    });
     BASE_BYTES + bytes + bytes / 4
 }
 

@@ -1,4 +1,6 @@
-//! The files of etcd 3.4 to 3.7: its data directory and its snapshot files.
+//! Reads and writes the files of etcd 3.4 to 3.7: its data directory and its snapshot files.
+//!
+//! An import is complete or absent, and has each write that etcd acknowledged.
 //!
 //! ```text
 //! member/snap/db                     a bbolt database: keys, leases, users, members       bolt/
@@ -9,7 +11,7 @@
 //! A snapshot file is the database followed by its SHA-256.
 
 pub mod ambiguity;
-pub mod bolt;
+mod bolt;
 pub mod database;
 pub mod directory;
 pub mod dirs;
@@ -23,73 +25,73 @@ pub mod wal;
 /// The database, relative to the data directory.
 pub const DATABASE: &str = "member/snap/db";
 /// The directory of the `.snap` files, relative to the data directory.
-pub const SNAP_DIR: &str = "member/snap";
+pub(crate) const SNAP_DIR: &str = "member/snap";
 /// The directory of the log, relative to the data directory, unless `--wal-dir` is set.
-pub const WAL_DIR: &str = "member/wal";
+pub(crate) const WAL_DIR: &str = "member/wal";
 
 /// The buckets of the database, in the order of their names.
 pub mod bucket {
     /// Each key is an encoded `AlarmMember`. The values are empty.
-    pub const ALARM: &[u8] = b"alarm";
+    pub(crate) const ALARM: &[u8] = b"alarm";
     /// The bucket with the keys [`super::key::AUTH_ENABLED`] and [`super::key::AUTH_REVISION`].
-    pub const AUTH: &[u8] = b"auth";
+    pub(crate) const AUTH: &[u8] = b"auth";
     /// Maps a role name to an `authpb::Role`.
-    pub const ROLES: &[u8] = b"authRoles";
+    pub(crate) const ROLES: &[u8] = b"authRoles";
     /// Maps a user name to an `authpb::User`.
-    pub const USERS: &[u8] = b"authUsers";
+    pub(crate) const USERS: &[u8] = b"authUsers";
     /// The bucket with the keys [`super::key::CLUSTER_VERSION`] and [`super::key::DOWNGRADE`].
-    pub const CLUSTER: &[u8] = b"cluster";
+    pub(crate) const CLUSTER: &[u8] = b"cluster";
     /// The history of all keys. Maps a [`super::RevisionKey`] to an `mvccpb::KeyValue`.
-    pub const KEY: &[u8] = b"key";
+    pub(crate) const KEY: &[u8] = b"key";
     /// Maps a big-endian lease ID to a `kvpb::LeaseRecord`, which extends etcd's message.
-    pub const LEASE: &[u8] = b"lease";
+    pub(crate) const LEASE: &[u8] = b"lease";
     /// Maps a member ID, in hexadecimal without leading zeros, to a [`super::messages::Member`] as JSON.
-    pub const MEMBERS: &[u8] = b"members";
+    pub(crate) const MEMBERS: &[u8] = b"members";
     /// Maps the ID of each removed member, in hexadecimal without leading zeros, to the text `removed`.
-    pub const MEMBERS_REMOVED: &[u8] = b"members_removed";
-    pub const META: &[u8] = b"meta";
+    pub(crate) const MEMBERS_REMOVED: &[u8] = b"members_removed";
+    pub(crate) const META: &[u8] = b"meta";
 }
 
 /// The fixed keys of the buckets `meta`, `auth` and `cluster`. Numbers are big-endian.
 pub mod key {
     /// The index of the last applied entry. In the bucket `meta`.
-    pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+    pub(crate) const CONSISTENT_INDEX: &[u8] = b"consistent_index";
     /// The term of the last applied entry. In the bucket `meta`, since etcd 3.5.
-    pub const TERM: &[u8] = b"term";
+    pub(crate) const TERM: &[u8] = b"term";
     /// The voters and learners, as JSON. In the bucket `meta`, since etcd 3.5.
-    pub const CONF_STATE: &[u8] = b"confState";
+    pub(crate) const CONF_STATE: &[u8] = b"confState";
     /// The storage version, such as `3.6.0`. In the bucket `meta`, since etcd 3.6.
-    pub const STORAGE_VERSION: &[u8] = b"storageVersion";
+    pub(crate) const STORAGE_VERSION: &[u8] = b"storageVersion";
     /// The revision of the last requested compaction, which is unfinished if this is above [`FINISHED_COMPACTION`]. In
     /// the bucket `meta`.
-    pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
-    pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+    pub(crate) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+    pub(crate) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
     /// Whether authentication is enabled: one byte, 0 or 1. In the bucket `auth`.
-    pub const AUTH_ENABLED: &[u8] = b"authEnabled";
-    pub const AUTH_REVISION: &[u8] = b"authRevision";
+    pub(crate) const AUTH_ENABLED: &[u8] = b"authEnabled";
+    pub(crate) const AUTH_REVISION: &[u8] = b"authRevision";
     /// The cluster version, such as `3.5.0`. In the bucket `cluster`.
-    pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-    /// A [`super::messages::Downgrade`] as JSON. In the bucket `cluster`.
-    pub const DOWNGRADE: &[u8] = b"downgrade";
+    pub(crate) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
+    /// The state of a downgrade, as JSON. In the bucket `cluster`.
+    pub(crate) const DOWNGRADE: &[u8] = b"downgrade";
 }
 
 /// The key of a row in etcd's `key` bucket: the main revision, `_`, the sub-revision, and `t` if the row is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RevisionKey {
-    pub main: i64,
+pub(crate) struct RevisionKey {
+    pub(crate) main: i64,
     /// The position of the change in its transaction, from 0.
-    pub sub: i64,
-    pub tombstone: bool,
+    pub(crate) sub: i64,
+    pub(crate) tombstone: bool,
 }
 
 impl RevisionKey {
-    pub fn encode(self) -> Vec<u8> {
+    pub(crate) fn encode(self) -> Vec<u8> {
         let mark: &[u8] = if self.tombstone { b"t" } else { b"" };
         let (main, sub) = (self.main.to_be_bytes(), self.sub.to_be_bytes());
         [&main[..], b"_", &sub, mark].concat()
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<RevisionKey> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<RevisionKey> {
         let (main, rest) = bytes.split_first_chunk()?;
         let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
         let key = RevisionKey {

@@ -52,7 +52,7 @@ impl Members {
     ///
     /// The Raft configuration decides which members exist and vote. In early releases of 3.5, the other lists of
     /// members could be wrong.
-    pub fn from_snap_file(bytes: &[u8]) -> Option<(Members, bool)> {
+    pub(crate) fn from_snap_file(bytes: &[u8]) -> Option<(Members, bool)> {
         let file = SnapFile::decode(bytes).ok();
         let file = file.filter(|file| crc32c::crc32c(&file.data) == file.crc)?;
         let snapshot = Snapshot::decode(&file.data[..]).ok()?;
@@ -79,16 +79,22 @@ impl Members {
         Some((members, has_v2_keys))
     }
 
-    pub fn has_known(&self, id: u64) -> bool {
+    pub(crate) fn has_known(&self, id: u64) -> bool {
         self.current.contains_key(&id) || self.removed.contains(&id)
     }
 
     /// Applies a membership change from etcd's log. `member` is the member that it adds or updates. Returns false for a
     /// change that etcd rejects; rejected changes are in the log too.
-    pub fn change(&mut self, change: &ConfChange, member: Member, max_learners: usize) -> bool {
+    pub(crate) fn change(
+        &mut self,
+        change: &ConfChange,
+        member: Member,
+        max_learners: usize,
+    ) -> bool {
         let id = change.member_id;
         let others = || self.current.values().filter(|other| other.id != id);
-        let is_taken = |url| others().any(|other| other.peer_urls.iter().flatten().any(|own| own == url));
+        let is_taken =
+            |url| others().any(|other| other.peer_urls.iter().flatten().any(|own| own == url));
         let is_free = !member.peer_urls.iter().flatten().any(is_taken);
         let is_learner = change.kind == ConfChange::ADD_LEARNER;
         let has_capacity =
@@ -118,7 +124,7 @@ impl Members {
         true
     }
 
-    pub fn set_attributes(&mut self, request: &ClusterMemberAttrSetRequest) {
+    pub(crate) fn set_attributes(&mut self, request: &ClusterMemberAttrSetRequest) {
         if let Some(member) = self.current.get_mut(&request.member_id)
             && let Some(attributes) = &request.member_attributes
         {
@@ -128,7 +134,7 @@ impl Members {
     }
 
     /// The members as a Raft membership of kv.
-    pub fn membership(&self) -> Membership {
+    pub(crate) fn membership(&self) -> Membership {
         let members = self.current.values();
         let voters = members.clone().filter(|member| !member.is_learner);
         let voters: Vec<u64> = voters.map(|member| member.id).collect();

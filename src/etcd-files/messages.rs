@@ -56,23 +56,23 @@ pub struct HardState {
 
 /// Marks in the log that a `.snap` file was written. The first file starts with index 0 and term 0.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct WalSnapshot {
+pub(crate) struct WalSnapshot {
     #[prost(uint64, required, tag = "1")]
-    pub index: u64,
+    pub(crate) index: u64,
     #[prost(uint64, required, tag = "2")]
-    pub term: u64,
+    pub(crate) term: u64,
     /// The Raft configuration at the snapshot. etcd writes it since 3.5.
     #[prost(message, optional, tag = "3")]
-    pub conf_state: Option<ConfState>,
+    pub(crate) conf_state: Option<ConfState>,
 }
 
 /// The Raft configuration. etcd never uses joint configurations.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct ConfState {
+pub(crate) struct ConfState {
     #[prost(uint64, repeated, packed = "false", tag = "1")]
-    pub voters: Vec<u64>,
+    pub(crate) voters: Vec<u64>,
     #[prost(uint64, repeated, packed = "false", tag = "2")]
-    pub learners: Vec<u64>,
+    pub(crate) learners: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -88,40 +88,40 @@ pub struct ConfChange {
 
 impl ConfChange {
     /// Adds a voter, or promotes a learner if [`Member::is_promote`] is set.
-    pub const ADD: i32 = 0;
-    pub const REMOVE: i32 = 1;
-    pub const UPDATE: i32 = 2;
+    pub(crate) const ADD: i32 = 0;
+    pub(crate) const REMOVE: i32 = 1;
+    pub(crate) const UPDATE: i32 = 2;
     pub const ADD_LEARNER: i32 = 3;
 }
 
 /// The contents of a `.snap` file.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct SnapFile {
+pub(crate) struct SnapFile {
     /// The CRC-32C of `data`.
     #[prost(uint32, required, tag = "1")]
-    pub crc: u32,
+    pub(crate) crc: u32,
     /// An encoded [`Snapshot`].
     #[prost(bytes = "vec", tag = "2")]
-    pub data: Vec<u8>,
+    pub(crate) data: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     /// The v2 tree, as JSON.
     #[prost(bytes = "vec", tag = "1")]
-    pub data: Vec<u8>,
+    pub(crate) data: Vec<u8>,
     #[prost(message, required, tag = "2")]
-    pub metadata: SnapshotMetadata,
+    pub(crate) metadata: SnapshotMetadata,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct SnapshotMetadata {
+pub(crate) struct SnapshotMetadata {
     #[prost(message, required, tag = "1")]
-    pub conf_state: ConfState,
+    pub(crate) conf_state: ConfState,
     #[prost(uint64, tag = "2")]
-    pub index: u64,
+    pub(crate) index: u64,
     #[prost(uint64, tag = "3")]
-    pub term: u64,
+    pub(crate) term: u64,
 }
 
 /// A value of the `members` bucket, and the context of a [`ConfChange`]. The v2 tree stores it in two parts.
@@ -153,12 +153,4 @@ impl From<&etcdserverpb::Member> for Member {
             is_promote: false,
         }
     }
-}
-
-/// The state of a downgrade, stored under [`super::key::DOWNGRADE`].
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-pub struct Downgrade {
-    pub target_version: String,
-    pub enabled: bool,
 }

@@ -16,7 +16,7 @@ use kv_api::kvpb::RequestHeader;
 use kv_state::machine::Command;
 
 /// The effect of one entry of etcd's log.
-pub enum Request {
+pub(crate) enum Request {
     /// The entry changes nothing that kv keeps: it is a read, a login, a change of the cluster version, or the first
     /// entry of a leader.
     Nothing,
@@ -45,7 +45,7 @@ struct WrappedV2Request {
 
 impl Request {
     /// Returns `None` if the entry is invalid or unknown.
-    pub fn decode(entry: &Entry) -> Option<Request> {
+    pub(crate) fn decode(entry: &Entry) -> Option<Request> {
         let data = &entry.data[..];
         if entry.kind == Entry::CONF_CHANGE {
             let change = ConfChange::decode(data).ok()?;

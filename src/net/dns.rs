@@ -60,7 +60,7 @@ pub fn resolve(host: &str) -> Option<String> {
 }
 
 /// Reverse lookup: the names of `address`.
-pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
+pub(crate) async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     // The consensus thread calls this, and must not wait for a disk.
     let read_files = || {
         (
@@ -128,7 +128,9 @@ fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
 
 fn servers() -> Vec<SocketAddr> {
     if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
-        let given = given.split(',').filter_map(|address| address.trim().parse().ok());
+        let given = given
+            .split(',')
+            .filter_map(|address| address.trim().parse().ok());
         return given.take(MAX_SERVERS).collect();
     }
     let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
@@ -396,7 +398,12 @@ mod tests {
         let records = records.expect("an answer");
         let shown: Vec<String> = records
             .iter()
-            .map(|record| format!("{} {} {}:{}", record.priority, record.weight, record.target, record.port))
+            .map(|record| {
+                format!(
+                    "{} {} {}:{}",
+                    record.priority, record.weight, record.target, record.port
+                )
+            })
             .collect();
         assert_eq!(
             shown,
@@ -432,7 +439,9 @@ mod tests {
         let hosts = "127.0.0.1 localhost\n10.0.0.1\tm1 m1.etcd # us\n#10.0.0.1 old\n";
         assert_eq!(in_hosts(hosts, [10, 0, 0, 1].into()), ["m1", "m1.etcd"]);
         let settings = "search a\nnameserver 10.0.0.2\nnameserver x\nnameserver ::1\n";
-        let found: Vec<String> = servers_in(settings).map(|address| address.to_string()).collect();
+        let found: Vec<String> = servers_in(settings)
+            .map(|address| address.to_string())
+            .collect();
         assert_eq!(found, ["10.0.0.2", "::1"]);
     }
 }

@@ -36,7 +36,7 @@ struct Host {
 static HOSTS: Mutex<BTreeMap<String, Host>> = Mutex::new(BTreeMap::new());
 
 /// Returns the addresses of `host:port`.
-pub async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     match host.parse() {
         Ok(address) => Ok(vec![address]),
         Err(_) => resolve_with(host, |host| Ok(host.to_socket_addrs()?.collect())).await,

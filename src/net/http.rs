@@ -145,19 +145,19 @@ pub async fn serve_stream<S: Service>(
 }
 
 /// Everything that is needed to serve one accepted connection, apart from its socket.
-pub struct Connection<S> {
-    pub service: Arc<S>,
-    pub settings: Settings,
-    pub remote: Arc<Remote>,
-    pub tls: Option<Arc<Acceptor>>,
-    pub is_plain: bool,
-    pub stop: CancellationToken,
+pub(crate) struct Connection<S> {
+    pub(crate) service: Arc<S>,
+    pub(crate) settings: Settings,
+    pub(crate) remote: Arc<Remote>,
+    pub(crate) tls: Option<Arc<Acceptor>>,
+    pub(crate) is_plain: bool,
+    pub(crate) stop: CancellationToken,
 }
 
-pub type Failure = Box<dyn Error + Send + Sync>;
+pub(crate) type Failure = Box<dyn Error + Send + Sync>;
 
 impl<S: Service> Connection<S> {
-    pub async fn run(self, mut stream: Stream) -> Result<(), Failure> {
+    pub(crate) async fn run(self, mut stream: Stream) -> Result<(), Failure> {
         let deadline = Instant::now() + tls::TIMEOUT;
         match self.greet(&mut stream).await? {
             // Box the future of a TLS connection, so that it does not enlarge the future of a connection without TLS.
@@ -274,7 +274,7 @@ impl<S: Service> Connection<S> {
 }
 
 /// The start of the HTTP/2 preface. No HTTP/1 method starts with these bytes.
-pub const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
+pub(crate) const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
 
 /// The type of the first record of a TLS connection.
 const HANDSHAKE: u8 = 22;

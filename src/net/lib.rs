@@ -1,8 +1,10 @@
-//! Networking for all programs: addresses, streams, listeners and outgoing connections.
+//! Networking for all programs: addresses, TLS, connections, gRPC framing and the memory budget.
+//!
+//! What clients send and receive is charged to the budget ([`memory`]). This crate knows the methods of the API ([`rpc`]),
+//! but not what they do.
 //!
 //! A [`Url`] is a listen or advertise URL, an [`Address`] is what is dialled, and a [`Stream`] is a connection of any
-//! kind. [`listen`] accepts connections and detects their protocol. [`Dialer`] opens connections and sends HTTP
-//! requests.
+//! kind. [`serve`] accepts connections and detects their protocol. [`Dialer`] opens connections and sends HTTP requests.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -356,7 +356,7 @@ pub(super) struct Accepted {
 
 impl Accepted {
     /// Returns true if the client has sent the preface of HTTP/2 over plain TCP.
-    pub fn is_plain_http2(&self) -> bool {
+    pub(crate) fn is_plain_http2(&self) -> bool {
         let mut first = [0; FIRST_BYTES];
         matches!(&self.socket, RawSocket::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
     }
@@ -483,7 +483,9 @@ mod tests {
         // A stale socket file, as a killed process leaves it.
         drop(UnixListener::bind(&path).expect("a socket"));
         let first = Bound::bind(&url, false).expect("the socket is unused");
-        let refused = Bound::bind(&url, false).err().map(|error| error.to_string());
+        let refused = Bound::bind(&url, false)
+            .err()
+            .map(|error| error.to_string());
         let text = "bind: address already in use";
         assert_eq!(
             refused,

@@ -44,10 +44,10 @@ thread_local! {
 
 /// A stream that buffers all writes until its [`Sender`] sends them. The two share the buffer and the socket behind one
 /// lock.
-pub struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
+pub(crate) struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 
 /// Polls the connection that writes to an [`Outgoing`], and sends what it wrote.
-pub struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
+pub(crate) struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
 
 struct Buffered<IO> {
     io: TimedWrites<IO>,
@@ -57,7 +57,7 @@ struct Buffered<IO> {
     is_delaying_pong: bool,
 }
 
-pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
+pub(crate) fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
     let gathered = Arc::new(Mutex::new(Buffered {
         io: TimedWrites::new(io),
         packet: Packet::new(),
@@ -70,7 +70,7 @@ pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
 impl<IO: AsyncWrite + Unpin> Sender<IO> {
     /// Runs a connection until it ends, or sending fails. Calls `end_poll` after each poll, with true if the socket is
     /// full.
-    pub async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         mut connection: Pin<&mut impl Future<Output = T>>,
         end_poll: fn(&mut IO, bool, &mut Context<'_>) -> io::Result<()>,

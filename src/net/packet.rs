@@ -28,7 +28,7 @@ impl Packet {
     }
 
     /// Returns true if the buffer is allocated. It stays allocated after sending.
-    pub fn has_buffer(&self) -> bool {
+    pub(crate) fn has_buffer(&self) -> bool {
         self.bytes.capacity() > 0
     }
 
@@ -42,7 +42,7 @@ impl Packet {
     }
 
     /// Returns the buffered bytes, or `None` if some of them were already written to the socket.
-    pub fn unsent(&self) -> Option<&[u8]> {
+    pub(crate) fn unsent(&self) -> Option<&[u8]> {
         (self.sent == 0).then_some(&self.bytes)
     }
 

@@ -154,7 +154,11 @@ mod tests {
         let permits = Permits::new(2);
         let accounts: Vec<Account> = (0..1000).map(|_| Account::default()).collect();
         let _held = permits.try_acquire(&accounts[0]).expect("a free permit");
-        assert!(accounts.iter().all(|account| permits.try_acquire(account).is_none()));
+        assert!(
+            accounts
+                .iter()
+                .all(|account| permits.try_acquire(account).is_none())
+        );
         assert!(permits.queues.lock().len() < 20);
     }
 

@@ -63,7 +63,9 @@ impl ClientKey {
 
 impl Remote {
     pub fn new(address: String) -> Arc<Remote> {
-        let ip = address.parse().map(|socket: SocketAddr| socket.ip().to_canonical());
+        let ip = address
+            .parse()
+            .map(|socket: SocketAddr| socket.ip().to_canonical());
         let client = ClientKey::new(ip.as_ref().ok().copied());
         let memory = Arc::new(Account::of(client, &BUDGET));
         Arc::new(Remote {

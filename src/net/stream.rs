@@ -40,7 +40,7 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(300);
 
 /// Bytes needed to detect the protocol: HTTP/2 begins with `PRI`, and no HTTP/1 method does.
-pub const FIRST_BYTES: usize = 3;
+pub(crate) const FIRST_BYTES: usize = 3;
 
 /// A TCP, Unix or TLS connection. An enum, so that reads and writes need no dynamic dispatch.
 pub enum Stream {
@@ -51,7 +51,7 @@ pub enum Stream {
 
 impl Stream {
     /// Wraps an outgoing or accepted socket, and enables `TCP_NODELAY` and keepalive.
-    pub fn tcp(stream: TcpStream) -> io::Result<Stream> {
+    pub(crate) fn tcp(stream: TcpStream) -> io::Result<Stream> {
         stream.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new()
             .with_time(KEEPALIVE_AFTER)
@@ -62,19 +62,19 @@ impl Stream {
 
     /// Makes a plain TCP connection fail if the other side acknowledges no sent bytes for `timeout`. The kernel would
     /// otherwise resend them for minutes.
-    pub fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
+    pub(crate) fn set_ack_timeout(&self, timeout: Duration) -> io::Result<()> {
         match self {
             Stream::Tcp(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(timeout)),
             _ => Ok(()),
         }
     }
 
-    pub fn unix(stream: UnixStream) -> Stream {
+    pub(crate) fn unix(stream: UnixStream) -> Stream {
         Stream::Unix(PeekableUnix::new(stream))
     }
 
     /// Connects to `address`, from the local address `from` if it is given.
-    pub async fn connect(address: &Address, from: Option<IpAddr>) -> io::Result<Stream> {
+    pub(crate) async fn connect(address: &Address, from: Option<IpAddr>) -> io::Result<Stream> {
         match address {
             Address::Tcp(host) => {
                 Stream::tcp(connect_any(hosts::resolve(host).await?, from).await?)
@@ -85,7 +85,7 @@ impl Stream {
 
     /// Waits for bytes, and copies them to `first` without consuming them. Returns their number, or 0 at the end of the
     /// stream.
-    pub async fn peek(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
+    pub(crate) async fn peek(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.peek(first).await,
             Stream::Unix(stream) => stream.peek(first).await,
@@ -99,7 +99,7 @@ impl Stream {
     }
 
     /// Returns the peer's certificate, if it has presented one.
-    pub fn certificate(&self) -> Option<Result<Summary, String>> {
+    pub(crate) fn certificate(&self) -> Option<Result<Summary, String>> {
         let Stream::Tls(stream) = self else {
             return None;
         };
@@ -107,7 +107,7 @@ impl Stream {
     }
 
     /// Returns the peer's IP address. `None` for a Unix socket.
-    pub fn remote(&self) -> Option<IpAddr> {
+    pub(crate) fn remote(&self) -> Option<IpAddr> {
         self.ends().map(|(remote, _)| remote.ip())
     }
 

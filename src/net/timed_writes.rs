@@ -15,11 +15,11 @@ use tokio::time::Sleep;
 
 /// A connection is closed if its client reads nothing for this long. With TLS, reading less than one packet may count
 /// as reading nothing.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A stream whose writes fail once the other side has read nothing for [`WRITE_TIMEOUT`].
-pub struct TimedWrites<IO> {
-    pub io: IO,
+pub(crate) struct TimedWrites<IO> {
+    pub(crate) io: IO,
     /// Runs while the socket is full.
     writing: Timer,
     /// Runs while the shutdown waits for the client to read the last bytes. A flush does not restart it.
@@ -47,7 +47,7 @@ impl Timer {
 }
 
 impl<IO> TimedWrites<IO> {
-    pub fn new(io: IO) -> TimedWrites<IO> {
+    pub(crate) fn new(io: IO) -> TimedWrites<IO> {
         TimedWrites {
             io,
             writing: Timer::default(),
@@ -56,7 +56,7 @@ impl<IO> TimedWrites<IO> {
     }
 
     /// Returns true if the socket did not accept the last write.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.writing.0.is_some()
     }
 }

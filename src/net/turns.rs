@@ -64,7 +64,7 @@ struct Turn {
 }
 
 impl Turns {
-    pub fn new(client: &Arc<Account>) -> Arc<Turns> {
+    pub(crate) fn new(client: &Arc<Account>) -> Arc<Turns> {
         let (client, own) = (client.clone(), Arc::default());
         Arc::new(Turns { client, own })
     }

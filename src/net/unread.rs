@@ -57,7 +57,7 @@ use kv_runtime::task;
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the HTTP/2 library needs for each buffered frame, in addition to its payload.
-pub const FRAME_OVERHEAD: usize = 256;
+pub(crate) const FRAME_OVERHEAD: usize = 256;
 
 const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
@@ -97,7 +97,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The unread request data of one connection.
 #[derive(Default)]
-pub struct Unread {
+pub(crate) struct Unread {
     bytes: AtomicUsize,
     /// Counts the signs that a request body may have buffered data: see [`RequestBody::is_active`] and
     /// [`Arrival::has_data`]. Zero means that the calls of this connection have read all received data.
@@ -110,7 +110,7 @@ pub struct Unread {
 
 /// Runs the calls of one connection in its turns, and counts those that have not started or have ended.
 #[derive(Clone)]
-pub struct Calls(pub Arc<Unread>, pub Arc<Turns>);
+pub(crate) struct Calls(pub Arc<Unread>, pub Arc<Turns>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
     fn execute(&self, call: F) {
@@ -350,7 +350,7 @@ impl Scanner {
 }
 
 /// The stream of an HTTP/2 connection. Reads only while the budget allows the connection's unread data.
-pub struct Reader<IO> {
+pub(crate) struct Reader<IO> {
     io: IO,
     remote: Arc<Remote>,
     unread: Arc<Unread>,
@@ -380,7 +380,7 @@ struct Pause {
 }
 
 impl<IO> Reader<IO> {
-    pub fn new(io: IO, remote: Arc<Remote>, unread: Arc<Unread>) -> Reader<IO> {
+    pub(crate) fn new(io: IO, remote: Arc<Remote>, unread: Arc<Unread>) -> Reader<IO> {
         Reader {
             io,
             charge: remote.memory.charge(Kind::Unread),
@@ -411,7 +411,7 @@ impl<IO> Reader<IO> {
 
     /// Call this after each poll of the connection. `is_full` is true if the socket has not taken all pending frames.
     /// Fails if the connection must be closed.
-    pub fn end_poll(&mut self, is_full: bool, cx: &mut Context<'_>) -> io::Result<()> {
+    pub(crate) fn end_poll(&mut self, is_full: bool, cx: &mut Context<'_>) -> io::Result<()> {
         (self.scanner.calls, self.scanner.frames) = (0, 0);
         let ended = self.unread.ended.swap(0, Relaxed);
         let before = std::mem::take(&mut self.unsent);

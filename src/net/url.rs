@@ -237,7 +237,7 @@ impl Url {
     }
 
     /// The file of a unix socket.
-    pub fn socket_file(&self) -> PathBuf {
+    pub(crate) fn socket_file(&self) -> PathBuf {
         PathBuf::from(format!("{}{}", self.host, self.path))
     }
 

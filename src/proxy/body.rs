@@ -43,17 +43,17 @@ use kv_net::rpc::message::pack;
 use kv_runtime::task;
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
-pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// A chunk of a response stream, as two consecutive buffers. The second one can be shared with the streams of other
 /// clients.
-pub type Piece = Chain<Bytes, Bytes>;
+pub(crate) type Piece = Chain<Bytes, Bytes>;
 
-pub fn piece(bytes: Bytes) -> Piece {
+pub(crate) fn piece(bytes: Bytes) -> Piece {
     bytes.chain(Bytes::new())
 }
 
-pub enum Body {
+pub(crate) enum Body {
     /// An HTTP page, or a single gRPC message.
     Bytes(Option<Bytes>),
     /// A gRPC response that was received completely from the cluster: its data frames, then its trailers.
@@ -93,7 +93,7 @@ struct Remainder {
 }
 
 /// A response that is streamed from the cluster to the client.
-pub struct Streamed {
+pub(crate) struct Streamed {
     method: Method,
     /// The part of the cluster's response that the client has not read yet. `None` once the proxy has discarded it.
     rest: Mutex<Option<Remainder>>,
@@ -159,7 +159,7 @@ impl Streamed {
 ///
 /// All clients share the connections to the members, so unread data on them delays every client. A small response is
 /// therefore buffered completely before it is sent, and charged to the client's budget for unread bytes.
-pub async fn relay(
+pub(crate) async fn relay(
     method: Method,
     answer: Relayed,
     max_bytes: usize,
@@ -232,7 +232,7 @@ fn urgent(remote: &Remote) -> Charge {
 }
 
 /// Charges a response that the proxy decodes, while it arrives and until the result is dropped.
-pub fn meter(method: Method, remote: &Remote) -> Meter {
+pub(crate) fn meter(method: Method, remote: &Remote) -> Meter {
     /// The response exists as received, as decoded, where short keys take six times as much, and as encoded again.
     const COPIES: usize = 8;
     let state = Mutex::new((urgent(remote), 0));
@@ -262,7 +262,7 @@ fn dropped(method: Method, reason: &str) -> Status {
 }
 
 /// Relays the messages of a stream as they arrive, because the stream may never end.
-pub fn follow(
+pub(crate) fn follow(
     method: Method,
     answer: Relayed,
     max_bytes: usize,
@@ -299,7 +299,7 @@ fn check_length(frame: &Frame<Bytes>, limit: usize) -> Result<usize, Status> {
 
 /// Builds a response with one message from the proxy itself. It is charged to the client's budget, because a client can
 /// send many requests before it reads a response.
-pub async fn reply(
+pub(crate) async fn reply(
     method: Method,
     response: Encoded,
     encoding: Encoding,
@@ -314,7 +314,10 @@ pub async fn reply(
 }
 
 /// Builds a streaming response from the proxy itself. An error in `pieces` ends the stream with that status.
-pub fn stream(pieces: mpsc::Receiver<Result<Piece, Status>>, open: Charge) -> Response<Body> {
+pub(crate) fn stream(
+    pieces: mpsc::Receiver<Result<Piece, Status>>,
+    open: Charge,
+) -> Response<Body> {
     let body = Body::Stream {
         pieces,
         _open: open,
@@ -322,7 +325,7 @@ pub fn stream(pieces: mpsc::Receiver<Result<Piece, Status>>, open: Charge) -> Re
     head::reply(Encoding::Identity).map(|()| body)
 }
 
-pub fn refuse(status: &Status) -> Response<Body> {
+pub(crate) fn refuse(status: &Status) -> Response<Body> {
     head::refuse(status).map(|()| Body::Done)
 }
 
@@ -362,10 +365,12 @@ impl http_body::Body for Body {
                 None => Poll::Ready(trailers.take().map(|headers| Ok(Frame::trailers(headers)))),
             },
             Body::Streamed(streamed, max_bytes) => match ready!(streamed.poll(cx)) {
-                Some(Ok(frame)) => match max_bytes.take().map(|limit| check_length(&frame, limit)) {
-                    Some(Err(status)) => self.end(status),
-                    _ => Poll::Ready(Some(Ok(frame.map_data(piece)))),
-                },
+                Some(Ok(frame)) => {
+                    match max_bytes.take().map(|limit| check_length(&frame, limit)) {
+                        Some(Err(status)) => self.end(status),
+                        _ => Poll::Ready(Some(Ok(frame.map_data(piece)))),
+                    }
+                }
                 // The response from the cluster failed midway. End the client's stream with a gRPC status instead of
                 // resetting it.
                 Some(Err(status)) => self.end(status),

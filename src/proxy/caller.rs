@@ -18,32 +18,34 @@ use kv_net::rpc::Encoding;
 use kv_net::rpc::Inbound;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Caller {
+pub(crate) struct Caller {
     token: Option<HeaderValue>,
     needs_leader: bool,
 }
 
 impl Caller {
     /// Reads the metadata of a call. As in etcd, the first value of a repeated header is used.
-    pub fn of(headers: &HeaderMap) -> Caller {
+    pub(crate) fn of(headers: &HeaderMap) -> Caller {
         let token = headers.get("token").or(headers.get("authorization"));
         Caller {
             token: token.cloned(),
-            needs_leader: headers.get("hasleader").is_some_and(|value| value == "true"),
+            needs_leader: headers
+                .get("hasleader")
+                .is_some_and(|value| value == "true"),
         }
     }
 
     /// Returns true if the caller sent an auth token. The token's permissions can change at any time.
-    pub fn has_token(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
-    pub fn needs_leader(&self) -> bool {
+    pub(crate) fn needs_leader(&self) -> bool {
         self.needs_leader
     }
 
     /// Returns a clone of `client` that sends this caller's metadata.
-    pub fn client(&self, client: &Client) -> Client {
+    pub(crate) fn client(&self, client: &Client) -> Client {
         let token = self.token.as_ref();
         let token = token.and_then(|token| MetadataValue::<Ascii>::try_from(token.as_bytes()).ok());
         let client = client.with_token(token);
@@ -55,13 +57,13 @@ impl Caller {
 }
 
 /// Maximum size in bytes of a gRPC message from a client, as in etcd's proxy.
-pub const MAX_REQUEST_BYTES: usize = 4 << 20;
+pub(crate) const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// The requests that a client sends on a stream.
-pub type Requests = Inbound<RequestBody>;
+pub(crate) type Requests = Inbound<RequestBody>;
 
 /// Splits a streaming call into its caller, its requests, and the guard that counts it as an open stream.
-pub fn messages(
+pub(crate) fn messages(
     request: Request<RequestBody>,
     remote: &Arc<Remote>,
 ) -> Result<(Caller, Requests, Charge), Status> {

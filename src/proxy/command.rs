@@ -22,7 +22,7 @@ use kv_cli::parse;
     long_about = None,
     disable_help_subcommand = true
 )]
-pub struct Kv {
+pub(crate) struct Kv {
     #[command(flatten)]
     start: Start,
 
@@ -40,7 +40,7 @@ enum Other {
 /// What `etcd` is besides a member.
 #[derive(Debug, Parser)]
 #[command(name = "etcd", long_about = None, disable_help_subcommand = true)]
-pub struct Etcd {
+pub(crate) struct Etcd {
     #[command(subcommand)]
     program: EtcdProgram,
 }
@@ -71,7 +71,7 @@ enum StartProxy {
 
 /// Where the cluster is found by DNS.
 #[derive(Clone, Debug, Default, Args)]
-pub struct Discovery {
+pub(crate) struct Discovery {
     /// DNS domain whose SRV records contain the members
     #[arg(
         long,
@@ -79,7 +79,7 @@ pub struct Discovery {
         default_value = "",
         hide_default_value = true
     )]
-    pub discovery_srv: String,
+    pub(crate) discovery_srv: String,
 
     /// Suffix of the SRV service name
     #[arg(
@@ -88,25 +88,25 @@ pub struct Discovery {
         default_value = "",
         hide_default_value = true
     )]
-    pub discovery_srv_name: String,
+    pub(crate) discovery_srv_name: String,
 
     /// Also use SRV records of members without TLS
     #[arg(long)]
-    pub insecure_discovery: bool,
+    pub(crate) insecure_discovery: bool,
 }
 
 #[derive(Clone, Debug, Args)]
-pub struct Gateway {
+pub(crate) struct Gateway {
     /// Listen address
     #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
-    pub listen_addr: String,
+    pub(crate) listen_addr: String,
 
     /// Comma separated endpoints of the cluster
     #[arg(long, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
 
     #[command(flatten)]
-    pub discovery: Discovery,
+    pub(crate) discovery: Discovery,
 
     /// No effect: clients verify the members themselves
     #[arg(
@@ -115,171 +115,171 @@ pub struct Gateway {
         default_value = "",
         hide_default_value = true
     )]
-    pub trusted_ca_file: String,
+    pub(crate) trusted_ca_file: String,
 
     /// Time before a failed endpoint is used again
     #[arg(long, value_name = "duration", default_value = "1m0s", value_parser = go::parse_duration)]
-    pub retry_delay: Duration,
+    pub(crate) retry_delay: Duration,
 }
 
 /// The flags of the proxy.
 #[derive(Clone, Debug, Args)]
-pub struct Start {
+pub(crate) struct Start {
     /// Listen address
     #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
-    pub listen_addr: String,
+    pub(crate) listen_addr: String,
 
     #[command(flatten)]
-    pub discovery: Discovery,
+    pub(crate) discovery: Discovery,
 
     /// Additional URL to listen on for /metrics and health checks
     #[arg(long, value_name = "string", default_value = "")]
-    pub metrics_addr: String,
+    pub(crate) metrics_addr: String,
 
     /// Comma separated endpoints of the cluster
     #[arg(long, value_name = "strings", default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
 
     /// Interval for updating the endpoints from the cluster's member list; 0 disables it
     #[arg(long, value_name = "duration", default_value = "0s", value_parser = go::parse_duration)]
-    pub endpoints_auto_sync_interval: Duration,
+    pub(crate) endpoints_auto_sync_interval: Duration,
 
     /// Idle time after which the proxy pings the cluster; 0 disables pings
     #[arg(long, value_name = "duration", default_value = "0s", value_parser = go::parse_duration)]
-    pub dial_keepalive_time: Duration,
+    pub(crate) dial_keepalive_time: Duration,
 
     /// Timeout for the reply to such a ping
     #[arg(long, value_name = "duration", default_value = "20s", value_parser = go::parse_duration)]
-    pub dial_keepalive_timeout: Duration,
+    pub(crate) dial_keepalive_timeout: Duration,
 
     /// Also ping while no request is in progress
     #[arg(long)]
-    pub permit_without_stream: bool,
+    pub(crate) permit_without_stream: bool,
 
     /// Client URL that the proxy returns in member lists
     #[arg(long, value_name = "string", default_value = "127.0.0.1:23790")]
-    pub advertise_client_url: String,
+    pub(crate) advertise_client_url: String,
 
     /// Key prefix under which proxies register and find each other
     #[arg(long, value_name = "string", default_value = "")]
-    pub resolver_prefix: String,
+    pub(crate) resolver_prefix: String,
 
     /// Time after which the registration of a stopped proxy expires, in seconds
     #[arg(long, value_name = "int", default_value_t = 0)]
-    pub resolver_ttl: i64,
+    pub(crate) resolver_ttl: i64,
 
     /// Prefix to add to every key
     #[arg(long, value_name = "string", default_value = "")]
-    pub namespace: String,
+    pub(crate) namespace: String,
 
     /// Without effect: there is no Go runtime; profile with 'perf record --pid'
     #[arg(long)]
-    pub enable_pprof: bool,
+    pub(crate) enable_pprof: bool,
 
     /// Directory for certificates created by --auto-tls
     #[arg(long, value_name = "string", default_value = "default.proxy")]
-    pub data_dir: String,
+    pub(crate) data_dir: String,
 
     /// Maximum request size, in bytes; if not set, the limit of the members applies
     #[arg(long, value_name = "int")]
-    pub max_send_bytes: Option<i64>,
+    pub(crate) max_send_bytes: Option<i64>,
 
     /// Maximum response size, in bytes
     #[arg(long, value_name = "int", default_value_t = 2_147_483_647)]
-    pub max_recv_bytes: i64,
+    pub(crate) max_recv_bytes: i64,
 
     /// No effect: clients may send keepalive pings as often as they like
     #[arg(long, value_name = "duration", default_value = "5s", value_parser = go::parse_duration)]
-    pub grpc_keepalive_min_time: Duration,
+    pub(crate) grpc_keepalive_min_time: Duration,
 
     /// Idle time after which the proxy pings a client; 0 disables pings
     #[arg(long, value_name = "duration", default_value = "2h0m0s", value_parser = go::parse_duration)]
-    pub grpc_keepalive_interval: Duration,
+    pub(crate) grpc_keepalive_interval: Duration,
 
     /// Timeout for the client's reply to a ping
     #[arg(long, value_name = "duration", default_value = "20s", value_parser = go::parse_duration)]
-    pub grpc_keepalive_timeout: Duration,
+    pub(crate) grpc_keepalive_timeout: Duration,
 
     /// Client certificate for the cluster
     #[arg(long, value_name = "string", default_value = "")]
-    pub cert: String,
+    pub(crate) cert: String,
 
     /// Private key of --cert
     #[arg(long, value_name = "string", default_value = "")]
-    pub key: String,
+    pub(crate) key: String,
 
     /// CA certificates to verify the cluster
     #[arg(long, value_name = "string", default_value = "")]
-    pub cacert: String,
+    pub(crate) cacert: String,
 
     /// Do not verify the certificates of the cluster
     #[arg(long)]
-    pub insecure_skip_tls_verify: bool,
+    pub(crate) insecure_skip_tls_verify: bool,
 
     /// Server certificate for clients
     #[arg(long, value_name = "string", default_value = "")]
-    pub cert_file: String,
+    pub(crate) cert_file: String,
 
     /// Private key of --cert-file
     #[arg(long, value_name = "string", default_value = "")]
-    pub key_file: String,
+    pub(crate) key_file: String,
 
     /// CA certificates to verify clients
     #[arg(long, value_name = "string", default_value = "")]
-    pub trusted_ca_file: String,
+    pub(crate) trusted_ca_file: String,
 
     /// Create a self-signed server certificate for clients
     #[arg(long)]
-    pub auto_tls: bool,
+    pub(crate) auto_tls: bool,
 
     /// Validity of certificates created by --auto-tls, in years
     #[arg(long, value_name = "uint", default_value_t = 1)]
-    pub self_signed_cert_validity: u64,
+    pub(crate) self_signed_cert_validity: u64,
 
     /// File with revoked client certificates
     #[arg(long, value_name = "string", default_value = "")]
-    pub client_crl_file: String,
+    pub(crate) client_crl_file: String,
 
     /// Comma-separated TLS cipher suites for clients; if empty, all secure ones
     #[arg(long, value_name = "strings", action = clap::ArgAction::Append)]
-    pub listen_cipher_suites: Vec<String>,
+    pub(crate) listen_cipher_suites: Vec<String>,
 
     /// Minimum TLS version for clients
     #[arg(long, value_name = "string", default_value = "TLS1.2")]
-    pub tls_min_version: String,
+    pub(crate) tls_min_version: String,
 
     /// Maximum TLS version for clients; if empty, the newest one
     #[arg(long, value_name = "string", default_value = "")]
-    pub tls_max_version: String,
+    pub(crate) tls_max_version: String,
 
     /// Never return older data than before: the leader confirms every read
     #[arg(long)]
-    pub experimental_serializable_ordering: bool,
+    pub(crate) experimental_serializable_ordering: bool,
 
     /// No effect: the proxy does not lease keys
     #[arg(long, value_name = "string", default_value = "")]
-    pub experimental_leasing_prefix: String,
+    pub(crate) experimental_leasing_prefix: String,
 
     /// Log every request
     #[arg(long)]
-    pub experimental_enable_grpc_logging: bool,
+    pub(crate) experimental_enable_grpc_logging: bool,
 
     /// Log debug messages
     #[arg(long)]
-    pub debug: bool,
+    pub(crate) debug: bool,
 
     /// Maximum number of open streams on one client connection
     #[arg(long, value_name = "uint", default_value_t = u64::from(u32::MAX))]
-    pub max_concurrent_streams: u64,
+    pub(crate) max_concurrent_streams: u64,
 
     /// Memory limit, such as 512MiB; 0 means three quarters of the container's or the machine's memory
     #[arg(long, value_name = "size", default_value = "0", value_parser = kv_base::text::parse_size)]
-    pub memory_limit: u64,
+    pub(crate) memory_limit: u64,
 }
 
 /// The program that the command line selects.
 #[derive(Debug)]
-pub enum Program {
+pub(crate) enum Program {
     Proxy(Box<Start>),
     Gateway(Gateway),
     /// Help was printed, and there is nothing to run.
@@ -287,7 +287,7 @@ pub enum Program {
 }
 
 /// Parses `kv proxy …`.
-pub fn read_kv(args: &[OsString]) -> Result<Program, Failure> {
+pub(crate) fn read_kv(args: &[OsString]) -> Result<Program, Failure> {
     let choose = |Kv { start, program }| match program {
         Some(Other::Gateway(gateway)) => Program::Gateway(gateway),
         None => Program::Proxy(Box::new(start)),
@@ -296,7 +296,7 @@ pub fn read_kv(args: &[OsString]) -> Result<Program, Failure> {
 }
 
 /// Parses `etcd gateway …` and `etcd grpc-proxy …`.
-pub fn read_etcd(args: &[OsString]) -> Result<Program, Failure> {
+pub(crate) fn read_etcd(args: &[OsString]) -> Result<Program, Failure> {
     let choose = |Etcd { program }| match program {
         EtcdProgram::Gateway(StartGateway::Start(gateway)) => Program::Gateway(gateway),
         EtcdProgram::GrpcProxy(StartProxy::Start(start)) => Program::Proxy(start),

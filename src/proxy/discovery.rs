@@ -11,10 +11,10 @@ use kv_net::dns::SrvRecord;
 const SERVICES: [(&str, &str); 2] = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
 
 /// An endpoint URL and its SRV record.
-pub type Found = (String, SrvRecord);
+pub(crate) type Found = (String, SrvRecord);
 
 /// Looks up the endpoints of a domain, ordered by TLS, priority and weight.
-pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
+pub(crate) async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
     let Discovery {
         discovery_srv: domain,
         discovery_srv_name: suffix,
@@ -50,7 +50,7 @@ fn in_order(mut records: Vec<SrvRecord>, scheme: &str) -> Vec<Found> {
 }
 
 /// `host:port` of a record.
-pub fn address(record: &SrvRecord) -> String {
+pub(crate) fn address(record: &SrvRecord) -> String {
     format!("{}:{}", record.target.trim_end_matches('.'), record.port)
 }
 

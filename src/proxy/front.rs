@@ -43,28 +43,28 @@ use kv_net::rpc::head;
 use kv_net::rpc::message;
 
 /// The service that handles all client connections of the proxy.
-pub struct Front {
+pub(crate) struct Front {
     /// The proxy's client for the cluster. It does not add the `--namespace` prefix to keys.
-    pub client: Client,
+    pub(crate) client: Client,
     /// A client with separate connections for responses that may be large. A large unread response then does not block
     /// small calls.
-    pub bulk_client: Client,
-    pub namespaced_client: Option<Client>,
-    pub hub: Arc<Hub>,
-    pub renewals: Arc<Renewals>,
-    pub registry: Arc<Registry>,
-    pub pages: Pages,
+    pub(crate) bulk_client: Client,
+    pub(crate) namespaced_client: Option<Client>,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) renewals: Arc<Renewals>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) pages: Pages,
     /// Permits to forward a login. A member sees one client, so its own queue would be unfair to the others.
-    pub logins: Permits,
+    pub(crate) logins: Permits,
     /// True if the proxy turns serializable reads into linearizable reads, so that a client never sees older data than
     /// before.
-    pub is_ordered: bool,
+    pub(crate) is_ordered: bool,
     /// True if the proxy logs every call.
-    pub logs: bool,
+    pub(crate) logs: bool,
     /// Maximum size of a forwarded request, in bytes.
-    pub max_send: usize,
-    pub max_receive: usize,
-    pub stop: CancellationToken,
+    pub(crate) max_send: usize,
+    pub(crate) max_receive: usize,
+    pub(crate) stop: CancellationToken,
 }
 
 impl Service for Front {
@@ -84,7 +84,7 @@ impl Service for Front {
 
 /// Serves only health and metrics on `--metrics-addr`. It forwards no calls, because this address may accept clients
 /// that have no certificate.
-pub struct MetricsService(pub Arc<Front>);
+pub(crate) struct MetricsService(pub Arc<Front>);
 
 impl Service for MetricsService {
     type Body = Body;

@@ -51,7 +51,7 @@ struct Endpoints {
 }
 
 /// Runs until the process ends. Returns only if the gateway cannot start.
-pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String> {
+pub(crate) async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String> {
     let endpoints = check(&gateway)?;
     let listen = &gateway.listen_addr;
     let listener = TcpListener::bind(listen).await;

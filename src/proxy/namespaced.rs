@@ -17,12 +17,16 @@ use kv_net::rpc::message::decode;
 use kv_net::rpc::message::write;
 
 /// Returns true if the prefix applies to keys in this method's request or response.
-pub fn concerns(method: Method) -> bool {
+pub(crate) fn concerns(method: Method) -> bool {
     matches!(method, keyed_methods!() | Method::RangeStream)
 }
 
 /// Sends the call through a namespaced client, and returns the encoded response.
-pub async fn answer(client: &Client, method: Method, message: &Bytes) -> Result<Encoded, Status> {
+pub(crate) async fn answer(
+    client: &Client,
+    method: Method,
+    message: &Bytes,
+) -> Result<Encoded, Status> {
     let kv = client.kv();
     match method {
         Method::Range => write(&kv.range(decode(message)?).await?),

@@ -38,18 +38,18 @@ const MEMBER_PAGES: [&str; 3] = ["/version", "/livez", "/readyz"];
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const EXPOSITION: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4");
 
-pub struct Pages {
-    pub client: Client,
+pub(crate) struct Pages {
+    pub(crate) client: Client,
     /// Limits how many HTTP requests are forwarded to members at the same time.
-    pub permits: Arc<Semaphore>,
+    pub(crate) permits: Arc<Semaphore>,
     /// Whether JSON gateway calls are forwarded. False with `--namespace`, because they would bypass the prefix.
-    pub has_gateway: bool,
+    pub(crate) has_gateway: bool,
     /// Configuration for connecting to this proxy like a client, used by `/proxy/health`.
-    pub itself: Option<Config>,
+    pub(crate) itself: Option<Config>,
 }
 
 impl Pages {
-    pub async fn answer(&self, request: Request<RequestBody>) -> Response<Body> {
+    pub(crate) async fn answer(&self, request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path();
         let is_call = self.has_gateway && path.starts_with("/v3/");
         let mut pages = MEMBER_PAGES.into_iter();
@@ -60,7 +60,7 @@ impl Pages {
     }
 
     /// Serves only the health and metrics pages, and never forwards the request itself.
-    pub async fn show(&self, head: &Parts) -> Response<Body> {
+    pub(crate) async fn show(&self, head: &Parts) -> Response<Body> {
         if head.method != http::Method::GET {
             return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
         }
@@ -74,7 +74,7 @@ impl Pages {
     }
 
     /// Forwards the request to a member. Each request uses its own connection.
-    pub async fn forward(&self, request: Request<impl ForwardedBody>) -> Response<Body> {
+    pub(crate) async fn forward(&self, request: Request<impl ForwardedBody>) -> Response<Body> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return page(
@@ -119,7 +119,7 @@ impl Pages {
     }
 }
 
-pub fn unreadable() -> Response<Body> {
+pub(crate) fn unreadable() -> Response<Body> {
     page(
         StatusCode::BAD_REQUEST,
         TEXT,

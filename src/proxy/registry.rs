@@ -24,7 +24,7 @@ const REGISTER_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Timeout for the registry's calls to the cluster.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Registry {
+pub(crate) struct Registry {
     client: Client,
     /// The key prefix for registrations. If empty, the proxy does not register and lists only itself.
     prefix: String,
@@ -34,7 +34,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    pub fn new(client: &Client, prefix: &str, ttl: i64, address: &str) -> Registry {
+    pub(crate) fn new(client: &Client, prefix: &str, ttl: i64, address: &str) -> Registry {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Registry {
             client: client.with_timeout(Some(CALL_TIMEOUT)),
@@ -46,12 +46,12 @@ impl Registry {
     }
 
     /// Returns true if MemberList returns proxies instead of members.
-    pub fn answers(&self) -> bool {
+    pub(crate) fn answers(&self) -> bool {
         !self.address.is_empty()
     }
 
     /// Keeps this proxy registered if a prefix is configured. Never returns.
-    pub async fn run(&self) {
+    pub(crate) async fn run(&self) {
         if self.prefix.is_empty() {
             return std::future::pending().await;
         }
@@ -91,7 +91,7 @@ impl Registry {
     }
 
     /// Deletes the registration during shutdown.
-    pub async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         if self.prefix.is_empty() {
             return;
         }
@@ -104,7 +104,7 @@ impl Registry {
     }
 
     /// Returns the registered proxies as a member list, or only this proxy if none are found.
-    pub async fn members(&self) -> MemberListResponse {
+    pub(crate) async fn members(&self) -> MemberListResponse {
         let mut members = match self.prefix.is_empty() {
             true => Vec::new(),
             false => self.registered().await.unwrap_or_default(),

@@ -76,7 +76,7 @@ async fn wait(answer: oneshot::Receiver<Answer>) -> Answer {
     answer.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
 }
 
-pub struct Renewals {
+pub(crate) struct Renewals {
     hub: Arc<Hub>,
     /// For each caller identity, the stream that carries its lease renewals to the cluster. All clients with the same
     /// token share it.
@@ -84,7 +84,7 @@ pub struct Renewals {
 }
 
 impl Renewals {
-    pub fn new(hub: Arc<Hub>) -> Arc<Renewals> {
+    pub(crate) fn new(hub: Arc<Hub>) -> Arc<Renewals> {
         Arc::new(Renewals {
             hub,
             upstreams: Mutex::default(),
@@ -92,7 +92,7 @@ impl Renewals {
     }
 
     /// Answers a LeaseKeepAlive call.
-    pub fn call(
+    pub(crate) fn call(
         self: &Arc<Renewals>,
         caller: Caller,
         requests: Requests,

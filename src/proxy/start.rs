@@ -54,7 +54,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LOGINS: usize = 256;
 const LOGINS_PER_ADDRESS: usize = 8;
 
-pub fn gateway(gateway: Gateway) -> ExitCode {
+pub(crate) fn gateway(gateway: Gateway) -> ExitCode {
     kv_net::raise_file_limit();
     let run = async {
         let mut gateway = gateway;
@@ -71,7 +71,7 @@ pub fn gateway(gateway: Gateway) -> ExitCode {
     }
 }
 
-pub fn proxy(start: Start) -> ExitCode {
+pub(crate) fn proxy(start: Start) -> ExitCode {
     kv_net::raise_file_limit();
     if let Err(reason) = check(&start) {
         return refuse(&reason);
@@ -96,7 +96,7 @@ pub fn proxy(start: Start) -> ExitCode {
 }
 
 /// At a terminal, prints where the proxy listens and where it forwards to.
-pub fn greet(address: &str, endpoints: &[String]) {
+pub(crate) fn greet(address: &str, endpoints: &[String]) {
     if telemetry::is_plain() {
         kv_cli::remark(format_args!(
             "The proxy is listening on {address}, and forwards to {}.\nPress Ctrl-C to stop.",

@@ -29,7 +29,7 @@ impl Default for Timing {
 
 impl Timing {
     /// Returns the election timeout and the heartbeat interval in milliseconds.
-    pub fn millis(&self) -> (u64, u64) {
+    pub(crate) fn millis(&self) -> (u64, u64) {
         let millis = |duration: Duration| duration.as_millis() as u64;
         (millis(self.election), millis(self.heartbeat))
     }
@@ -41,7 +41,7 @@ impl Timing {
 }
 
 /// Returns openraft's settings. `keep` is the number of entries that the log retains although a snapshot covers them.
-pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
+pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
@@ -127,7 +127,10 @@ mod tests {
                 pre_vote: false,
             };
             let config = config(&timing, 10);
-            let got = config.as_ref().ok().map(|config| config.election_timeout_min);
+            let got = config
+                .as_ref()
+                .ok()
+                .map(|config| config.election_timeout_min);
             assert_eq!(got, min, "{heartbeat} {election}");
             if let Ok(config) = config {
                 assert_eq!(config.enable_pre_vote, Some(false));

@@ -19,7 +19,7 @@ struct Inner {
 
 impl Fatal {
     /// Logs the reason and exits with status 1.
-    pub fn exit() -> Fatal {
+    pub(crate) fn exit() -> Fatal {
         Fatal::new(|fault| {
             error!(error = %fault, "stopping: this member cannot continue");
             std::process::exit(1);
@@ -35,7 +35,7 @@ impl Fatal {
     }
 
     /// Reports `fault` unless another one has been reported before.
-    pub fn stop(&self, fault: &Fault) {
+    pub(crate) fn stop(&self, fault: &Fault) {
         if !self.0.called.swap(true, Ordering::SeqCst) {
             (self.0.stop)(fault);
         }

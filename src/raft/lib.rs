@@ -1,4 +1,7 @@
-//! Consensus: the only module that knows openraft.
+//! Consensus: the only crate that knows openraft.
+//!
+//! A [`Node`] acknowledges a write only after a majority has synced it. A linearizable read sees all acknowledged writes,
+//! and a [`Tail`] yields each change once, in order.
 //!
 //! | module | responsibility |
 //! |---|---|

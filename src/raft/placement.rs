@@ -31,7 +31,7 @@ tokio::task_local! {
     static CURRENT: Arc<Placement>;
 }
 
-pub struct Placement {
+pub(crate) struct Placement {
     threads: Threads,
     is_isolated: AtomicBool,
     isolated: Notify,
@@ -40,7 +40,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    pub fn new(threads: Threads) -> Arc<Placement> {
+    pub(crate) fn new(threads: Threads) -> Arc<Placement> {
         Arc::new(Placement {
             threads,
             is_isolated: AtomicBool::new(false),
@@ -50,19 +50,19 @@ impl Placement {
     }
 
     /// Moves the tasks to the consensus thread, each before it is polled again.
-    pub fn isolate(&self) {
+    pub(crate) fn isolate(&self) {
         if !self.is_isolated.swap(true, Ordering::SeqCst) {
             self.isolated.notify_waiters();
         }
     }
 
     /// Returns true once openraft's tasks must move to the consensus thread. Until then, all run on the main thread.
-    pub fn is_isolated(&self) -> bool {
+    pub(crate) fn is_isolated(&self) -> bool {
         self.is_isolated.load(Ordering::SeqCst)
     }
 
     /// Calls `start`, in which openraft spawns its tasks. Must be called on the main thread.
-    pub fn start(self: &Arc<Self>, start: impl FnOnce()) {
+    pub(crate) fn start(self: &Arc<Self>, start: impl FnOnce()) {
         CURRENT.sync_scope(self.clone(), start);
     }
 
@@ -92,7 +92,9 @@ impl Placement {
 }
 
 /// Spawns a task of openraft.
-pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub(crate) fn spawn<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     let task = boxed(task);
     match CURRENT.try_with(Arc::clone) {
         Ok(placement) if placement.has_applier.swap(true, Ordering::Relaxed) => {

@@ -23,7 +23,7 @@ pub struct Leadership {
 
 /// The destination of proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Route {
+pub(crate) enum Route {
     #[default]
     Nowhere,
     /// This member leads in `term`, so proposals go to the local openraft.
@@ -33,7 +33,7 @@ pub enum Route {
 }
 
 /// The current term and leader. The most used fields are readable without a lock.
-pub struct Role {
+pub(crate) struct Role {
     member_id: u64,
     term: AtomicU64,
     /// The ID of the most recently elected leader that this member knows; 0 if there is none.
@@ -58,16 +58,16 @@ struct Times {
 
 /// The input from which the role is derived, mostly from openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    pub term: u64,
-    pub leader: u64,
+pub(crate) struct Report {
+    pub(crate) term: u64,
+    pub(crate) leader: u64,
     /// True if this member is the leader according to openraft.
-    pub leads: bool,
+    pub(crate) leads: bool,
     /// Term of the last applied entry.
-    pub applied_term: u64,
+    pub(crate) applied_term: u64,
     /// True if this leader has had no quorum for an election timeout, or has not yet applied the entries that it
     /// appended during that time.
-    pub no_quorum: bool,
+    pub(crate) no_quorum: bool,
 }
 
 impl Report {
@@ -85,7 +85,7 @@ impl Report {
 
 /// How a report changes this member's leadership. The lessor is promoted or demoted accordingly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transition {
+pub(crate) enum Transition {
     None,
     /// This member became the leader, possibly again in a later term. Other members may have led in between.
     Promoted,
@@ -94,7 +94,7 @@ pub enum Transition {
 }
 
 impl Role {
-    pub fn new(member_id: u64, term: u64) -> Role {
+    pub(crate) fn new(member_id: u64, term: u64) -> Role {
         let leadership = Leadership {
             leader: false,
             term,
@@ -111,35 +111,35 @@ impl Role {
         }
     }
 
-    pub fn term(&self) -> u64 {
+    pub(crate) fn term(&self) -> u64 {
         self.term.load(Ordering::Acquire)
     }
 
-    pub fn leader(&self) -> u64 {
+    pub(crate) fn leader(&self) -> u64 {
         self.leader.load(Ordering::Acquire)
     }
 
     /// Returns true while this member leads according to openraft, even if [`Role::is_established`] is false.
-    pub fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.leads.load(Ordering::Acquire)
     }
 
     /// Returns true while this member leads, has applied an entry of its term, and has a quorum.
-    pub fn is_established(&self) -> bool {
+    pub(crate) fn is_established(&self) -> bool {
         self.established.load(Ordering::Acquire)
     }
 
-    pub fn elected(&self) -> Option<Uptime> {
+    pub(crate) fn elected(&self) -> Option<Uptime> {
         self.times.lock().elected
     }
 
     /// Records a message from another member that acts as the leader.
-    pub fn record_leader_contact(&self, leader: u64, now: Uptime) {
+    pub(crate) fn record_leader_contact(&self, leader: u64, now: Uptime) {
         self.times.lock().last_contact = Some((leader, now));
     }
 
     /// Returns when the current leader last contacted this member. `None` if this member leads.
-    pub fn last_contact(&self) -> Option<Uptime> {
+    pub(crate) fn last_contact(&self) -> Option<Uptime> {
         let last_contact = self.times.lock().last_contact;
         last_contact
             .filter(|(id, _)| *id == self.leader())
@@ -147,32 +147,32 @@ impl Role {
     }
 
     /// Returns when any leader, current or former, last contacted this member.
-    pub fn last_contact_of_any_leader(&self) -> Option<Uptime> {
+    pub(crate) fn last_contact_of_any_leader(&self) -> Option<Uptime> {
         self.times.lock().last_contact.map(|(_, at)| at)
     }
 
     /// Returns the last member that has acted as the leader, unless it was silent for `limit`.
-    pub fn last_sender(&self, now: Uptime, limit: Duration) -> Option<u64> {
+    pub(crate) fn last_sender(&self, now: Uptime, limit: Duration) -> Option<u64> {
         let (id, at) = self.times.lock().last_contact?;
         (now.saturating_sub(at) < limit).then_some(id)
     }
 
     /// Returns since when there is no leader. `None` if there is one, or there never was one.
-    pub fn vacant(&self) -> Option<Uptime> {
+    pub(crate) fn vacant(&self) -> Option<Uptime> {
         let vacant = self.times.lock().vacant;
         vacant.filter(|_| self.leader() == 0)
     }
 
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.subscribe()
     }
 
-    pub fn route(&self) -> watch::Receiver<Route> {
+    pub(crate) fn route(&self) -> watch::Receiver<Route> {
         self.route.subscribe()
     }
 
     /// Updates the role from a [`Report`], without notifying subscribers yet.
-    pub fn record(&self, report: Report, now: Uptime) -> Transition {
+    pub(crate) fn record(&self, report: Report, now: Uptime) -> Transition {
         let known = self.leader.swap(report.leader, Ordering::AcqRel);
         let term = self.term.swap(report.term, Ordering::AcqRel);
         if report.leader != known || (report.leader != 0 && term != report.term) {
@@ -193,7 +193,7 @@ impl Role {
     }
 
     /// Notifies subscribers of a transition. The caller must have promoted or demoted the lessor before.
-    pub fn announce(&self, report: Report, transition: Transition) {
+    pub(crate) fn announce(&self, report: Report, transition: Transition) {
         debug_assert!(transition != Transition::Promoted || report.leads);
         match transition {
             Transition::Promoted => self.established.store(true, Ordering::Release),

@@ -13,10 +13,10 @@ use rand_core::TryRng;
 use super::placement;
 
 #[derive(Debug)]
-pub struct Runtime(TokioRuntime);
+pub(crate) struct Runtime(TokioRuntime);
 
 /// The thread-local generator of `fastrand`.
-pub struct FastRand;
+pub(crate) struct FastRand;
 
 impl TryRng for FastRand {
     type Error = Infallible;

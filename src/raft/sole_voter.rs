@@ -33,7 +33,7 @@ use super::log::entry::Membership;
 use kv_base::metrics;
 
 /// Tracks whether this member is the only voter, and which entries took the fast path.
-pub struct SoleVoter {
+pub(crate) struct SoleVoter {
     member_id: u64,
     votes_alone: AtomicBool,
     is_alone: AtomicBool,
@@ -56,7 +56,7 @@ struct VoterStatus {
 }
 
 impl SoleVoter {
-    pub fn new(member_id: u64) -> SoleVoter {
+    pub(crate) fn new(member_id: u64) -> SoleVoter {
         SoleVoter {
             member_id,
             votes_alone: AtomicBool::new(false),
@@ -69,17 +69,17 @@ impl SoleVoter {
     }
 
     /// Returns true while this member is the only voter, so that no other member can overwrite its entries.
-    pub fn votes_alone(&self) -> bool {
+    pub(crate) fn votes_alone(&self) -> bool {
         self.votes_alone.load(Ordering::Acquire)
     }
 
     /// Returns true while the newest membership in the log has no other member, not even a learner.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.is_alone.load(Ordering::Acquire)
     }
 
     /// Sets the membership that is in effect until the next one is appended.
-    pub fn begin(&self, effective: &Membership) {
+    pub(crate) fn begin(&self, effective: &Membership) {
         let mut memberships = self.memberships.lock();
         memberships.clear();
         memberships.push((0, self.standing(effective)));
@@ -87,7 +87,7 @@ impl SoleVoter {
     }
 
     /// Records an appended membership, which takes effect at once.
-    pub fn appended(&self, index: u64, membership: &Membership) {
+    pub(crate) fn appended(&self, index: u64, membership: &Membership) {
         let mut memberships = self.memberships.lock();
         // Memberships must be recorded in log order. The oldest one is exempt: it survives a log truncation, so a new
         // membership may have a lower index.
@@ -100,7 +100,7 @@ impl SoleVoter {
     }
 
     /// Records that the entries from `first` on were truncated.
-    pub fn truncated(&self, first: u64) {
+    pub(crate) fn truncated(&self, first: u64) {
         let mut memberships = self.memberships.lock();
         // Always keep the oldest membership: it was in effect before the truncated entries.
         while memberships.len() > 1 && memberships.last().is_some_and(|(at, _)| *at >= first) {
@@ -110,7 +110,7 @@ impl SoleVoter {
     }
 
     /// Records that the entries up to `last` were purged. The newest membership among them is kept.
-    pub fn purged(&self, last: u64) {
+    pub(crate) fn purged(&self, last: u64) {
         let mut memberships = self.memberships.lock();
         while memberships.len() > 1 && memberships[1].0 <= last {
             memberships.remove(0);
@@ -134,44 +134,44 @@ impl SoleVoter {
     }
 
     /// Counts a proposal as in flight until the guard is dropped.
-    pub fn in_flight(&self) -> InFlight<'_> {
+    pub(crate) fn in_flight(&self) -> InFlight<'_> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         metrics::PROPOSALS_PENDING.inc();
         InFlight(self)
     }
 
     /// Returns true if the cluster has had no other member since this process started.
-    pub fn has_fast_path(&self) -> bool {
+    pub(crate) fn has_fast_path(&self) -> bool {
         self.has_fast_path.load(Ordering::Acquire)
     }
 
     /// Turns the fast path off until the next start.
-    pub fn end_fast_path(&self) {
+    pub(crate) fn end_fast_path(&self) {
         self.has_fast_path.store(false, Ordering::Release);
     }
 
     /// Returns true if openraft's core task may itself write, sync and apply an entry that has a single proposal.
-    pub fn commits_by_writing(&self) -> bool {
+    pub(crate) fn commits_by_writing(&self) -> bool {
         self.has_fast_path() && self.in_flight.load(Ordering::Relaxed) <= 1 && self.votes_alone()
     }
 
     /// Records that the entry at `index` was applied on the fast path.
-    pub fn mark_applied(&self, index: u64) {
+    pub(crate) fn mark_applied(&self, index: u64) {
         let before = self.applied_below.swap(index + 1, Ordering::Release);
         assert!(before <= index, "entry {index} applied twice");
     }
 
-    pub fn has_applied(&self, index: u64) -> bool {
+    pub(crate) fn has_applied(&self, index: u64) -> bool {
         index < self.applied_below.load(Ordering::Acquire)
     }
 }
 
 /// Guard for a proposal that waits for its response.
-pub struct InFlight<'a>(&'a SoleVoter);
+pub(crate) struct InFlight<'a>(&'a SoleVoter);
 
 impl InFlight<'_> {
     /// The number of all proposals in flight.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.in_flight.load(Ordering::Relaxed)
     }
 }
@@ -185,7 +185,7 @@ impl Drop for InFlight<'_> {
 }
 
 /// Returns true if the entry has one proposal and nothing else.
-pub fn is_lone(entry: &Entry) -> bool {
+pub(crate) fn is_lone(entry: &Entry) -> bool {
     let batch = entry.payload.plain();
     batch.is_some_and(|batch| batch.proposals().len() == 1)
 }
@@ -196,7 +196,7 @@ pub fn is_lone(entry: &Entry) -> bool {
 /// sync callback, `IOFlushed::io_completed`, has already woken that task, so the first yield ends right after the tasks
 /// that were ready. The second yield lasts until no other task on this thread is ready, and by then the response is
 /// sent.
-pub async fn yield_for_response() {
+pub(crate) async fn yield_for_response() {
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
 }

@@ -39,7 +39,7 @@ pub enum Slice {
 
 impl Tail {
     /// Returns a reader that starts after the newest revision, and that revision.
-    pub fn new(state: &Arc<State>) -> (Tail, i64) {
+    pub(crate) fn new(state: &Arc<State>) -> (Tail, i64) {
         let (revision, cursor) = newest(state);
         let state = state.clone();
         (Tail { state, cursor }, revision)
@@ -121,7 +121,10 @@ impl Tail {
             size += change.bytes();
             // Skip the events before revision `from`. One change can span several revisions: if several leases expire
             // together, each gets its own.
-            let later = change.events.iter().filter(|event| event.revision() >= from);
+            let later = change
+                .events
+                .iter()
+                .filter(|event| event.revision() >= from);
             events.extend(later.cloned());
             next = change.revision + 1;
         }

@@ -18,19 +18,19 @@ pub enum SimScheduler {}
 
 #[cfg(not(any(test, feature = "testing")))]
 impl SimScheduler {
-    pub fn current() -> Option<SimScheduler> {
+    pub(crate) fn current() -> Option<SimScheduler> {
         None
     }
 
-    pub fn take(&self, _: std::time::Duration, _: impl FnOnce() + Send + 'static) {
+    pub(crate) fn take(&self, _: std::time::Duration, _: impl FnOnce() + Send + 'static) {
         match *self {}
     }
 
-    pub fn is_fast(&self) -> bool {
+    pub(crate) fn is_fast(&self) -> bool {
         match *self {}
     }
 
-    pub fn give(&self) -> bool {
+    pub(crate) fn give(&self) -> bool {
         match *self {}
     }
 }

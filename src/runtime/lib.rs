@@ -1,5 +1,6 @@
-//! The execution environment of the process: threads, tasks, the clock, signals and systemd. Simulations replace the
-//! threads and the clock.
+//! The environment of the process: threads, tasks, the clock, signals, memory and the server's log.
+//!
+//! Each task has a name and an owner that stops it. A simulation replaces the threads and the clock.
 
 #![expect(
     clippy::disallowed_methods,

@@ -109,7 +109,9 @@ pub fn socket_bytes(root: &Path) -> Option<usize> {
     let read = |file| read_to_string(root.join("sys/fs/cgroup").join(group).join(file)).ok();
     read("memory.max")?.trim().parse::<u64>().ok()?;
     let statistics = read("memory.stat")?;
-    let bytes = statistics.lines().find_map(|line| line.strip_prefix("sock "))?;
+    let bytes = statistics
+        .lines()
+        .find_map(|line| line.strip_prefix("sock "))?;
     bytes.parse().ok()
 }
 

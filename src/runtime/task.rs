@@ -114,11 +114,6 @@ impl<T: Send + 'static> Set<T> {
         self.0.spawn(named(name, task));
     }
 
-    /// The number of tasks whose results have not been collected.
-    pub fn count(&self) -> usize {
-        self.0.len()
-    }
-
     /// Waits until any task ends. Returns `None` if the set is empty.
     pub async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
         self.0.join_next().await
@@ -127,11 +122,6 @@ impl<T: Send + 'static> Set<T> {
     /// Returns the results of all tasks, in the order in which they end.
     pub async fn join_all(self) -> Vec<T> {
         self.0.join_all().await
-    }
-
-    /// Cancels all tasks, and waits until they have ended.
-    pub async fn shutdown(&mut self) {
-        self.0.shutdown().await;
     }
 }
 

@@ -39,25 +39,25 @@ use kv_state::machine::Reply;
 const ANONYMOUS_TXN_BYTES: usize = 256;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
-pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
+pub(crate) const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// After this many election timeouts without a leader, a member checks permissions against its own data.
 const LEADERLESS_ELECTIONS: u32 = 3;
 
 /// Created once for each call, and passed to its service.
 pub struct Call {
-    pub member: Arc<Member>,
-    pub remote: Arc<Remote>,
-    pub credentials: Credentials,
+    pub(crate) member: Arc<Member>,
+    pub(crate) remote: Arc<Remote>,
+    pub(crate) credentials: Credentials,
     /// The client's user. It is anonymous until [`Call::authorize`] has run.
-    pub who: Who,
-    pub deadline: Option<Instant>,
+    pub(crate) who: Who,
+    pub(crate) deadline: Option<Instant>,
     /// Memory that is reserved for the response.
-    pub memory: Charge,
+    pub(crate) memory: Charge,
 }
 
 impl Call {
-    pub fn new(
+    pub(crate) fn new(
         member: &Arc<Member>,
         remote: &Arc<Remote>,
         headers: &HeaderMap,
@@ -74,7 +74,7 @@ impl Call {
     }
 
     /// Returns a call with the same user, which the member makes on the client's behalf.
-    pub fn fork(&self) -> Call {
+    pub(crate) fn fork(&self) -> Call {
         Call {
             member: self.member.clone(),
             remote: self.remote.clone(),
@@ -86,13 +86,13 @@ impl Call {
     }
 
     /// Identifies the user, and checks the permission that the method requires.
-    pub async fn authorize(&mut self, method: Method) -> Result<(), Error> {
+    pub(crate) async fn authorize(&mut self, method: Method) -> Result<(), Error> {
         self.who = self.member.authorize(method, &self.credentials).await?;
         Ok(())
     }
 
     /// Returns the client's identity for a log entry.
-    pub fn caller(&self) -> Caller {
+    pub(crate) fn caller(&self) -> Caller {
         Caller {
             who: self.who.clone(),
             on_behalf_of: None,
@@ -102,7 +102,7 @@ impl Call {
     }
 
     /// Proposes a command with the member's rights. The change is still attributed to the client.
-    pub async fn clean_up(&self, command: Command) -> Result<Reply, Error> {
+    pub(crate) async fn clean_up(&self, command: Command) -> Result<Reply, Error> {
         let caller = Caller {
             who: Who::Member,
             on_behalf_of: Some(self.who.name().to_string()),
@@ -112,7 +112,7 @@ impl Call {
     }
 
     /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.
-    pub async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
+    pub(crate) async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
         let node = &self.member.node;
         if node.misses_entries() {
             // This member cannot catch up with the log, because its disk is full. The error `NotSent` makes the client
@@ -137,7 +137,11 @@ impl Call {
     }
 
     /// Fails and raises a NOSPACE alarm if `cost` more bytes would exceed the quota.
-    pub async fn check_space(&self, cost: u64, command: impl Fn() -> Command) -> Result<(), Error> {
+    pub(crate) async fn check_space(
+        &self,
+        cost: u64,
+        command: impl Fn() -> Command,
+    ) -> Result<(), Error> {
         let member = &self.member;
         let fits = |quota| member.node.size().saturating_add(cost) < quota;
         if cost == 0 || member.config.quota.limit().is_none_or(fits) {
@@ -154,7 +158,7 @@ impl Call {
 
 /// The token and the certificate of a request. The token is not verified yet.
 #[derive(Clone)]
-pub struct Credentials {
+pub(crate) struct Credentials {
     token: Option<HeaderValue>,
     remote: Option<Arc<Remote>>,
     /// True if the connection's TLS certificate has a user name, and the request was not forwarded by a gateway.
@@ -162,7 +166,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub fn new(headers: &HeaderMap, remote: Option<&Arc<Remote>>) -> Credentials {
+    pub(crate) fn new(headers: &HeaderMap, remote: Option<&Arc<Remote>>) -> Credentials {
         let token = headers
             .get(head::TOKEN)
             .or_else(|| headers.get(http::header::AUTHORIZATION));
@@ -175,18 +179,18 @@ impl Credentials {
     }
 
     /// The user name in the client's certificate.
-    pub fn certificate(&self) -> Option<&str> {
+    pub(crate) fn certificate(&self) -> Option<&str> {
         let remote = self.remote.as_ref().filter(|_| self.is_certified)?;
         remote.common_name.as_deref()
     }
 
     /// The header with the token, and the account of the connection.
-    pub fn header(&self) -> Option<(&HeaderValue, Arc<Account>)> {
+    pub(crate) fn header(&self) -> Option<(&HeaderValue, Arc<Account>)> {
         Some((self.token.as_ref()?, self.remote.as_ref()?.memory.clone()))
     }
 
     /// The size of the token in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.token.as_ref().map_or(0, HeaderValue::len)
     }
 
@@ -200,7 +204,11 @@ impl Credentials {
 
 impl Member {
     /// Identifies the user of a call, and checks the permission that its method requires.
-    pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
+    pub(crate) async fn authorize(
+        &self,
+        method: Method,
+        credentials: &Credentials,
+    ) -> Result<Who, Error> {
         use Method::*;
         let who = self.authorize_v3(method, credentials).await?;
         // Snapshots and new members get the v2 keys. A client that enables v3 authentication can get them as its root.
@@ -225,7 +233,12 @@ impl Member {
         if method.access() != Access::RootUpToDate {
             self.node.read_index().await?;
         }
-        let is_v3_root = |machine: &Machine| machine.auth.check_root(who).map(|()| machine.auth.is_enabled());
+        let is_v3_root = |machine: &Machine| {
+            machine
+                .auth
+                .check_root(who)
+                .map(|()| machine.auth.is_enabled())
+        };
         match self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
             true => Ok(()),
             false => Err(Unlisted::NeedsV2Root.into()),
@@ -291,7 +304,7 @@ impl Member {
     }
 
     /// Verifies credentials, and returns their user.
-    pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
+    pub(crate) async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
         let who = self.verify(credentials).await?;
         if who != Who::Anonymous
             && let Some(remote) = &credentials.remote
@@ -346,7 +359,7 @@ impl Member {
     }
 
     /// Runs `check` on this member's data. If it fails, catches up with the leader and runs it again.
-    pub async fn allow(
+    pub(crate) async fn allow(
         &self,
         check: impl Fn(&Machine) -> Result<(), ApiError>,
     ) -> Result<(), Error> {
@@ -364,7 +377,7 @@ impl Member {
     }
 
     /// Requires the root role on the newest data, for operations that are not checked again when applied.
-    pub async fn allow_root(&self, who: &Who) -> Result<(), Error> {
+    pub(crate) async fn allow_root(&self, who: &Who) -> Result<(), Error> {
         Ok(self
             .node
             .query(|machine| machine.auth.check_root(who))

@@ -1,36 +1,38 @@
-//! The server: parses the command line, starts its components in order, and stops them in reverse order.
+//! A member: the services and background tasks around a Raft node.
+//!
+//! It gives etcd's answers, and lets no client exceed its permissions. It starts its components in order, and stops them
+//! in reverse order.
 //!
 //! | step | where |
 //! |---|---|
-//! | command line and configuration | `flags`, `file`, `configure`, [`config`] |
-//! | startup: sockets, cluster membership, the Raft node | `start`, with [`discovery`], `import`, `join`, `startup_listener`, `dial`, `repair`, `late_disk` and `startup_log` |
-//! | background tasks and shutdown | `running`, the watch [`hub`], `leases`, `compactor`, `corruption`, `version` |
-//! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
-//! | services for clients and peers | `router`, [`grpc`], [`http`] |
+//! | command line and configuration | [`flags`], [`config`] |
+//! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
+//! | services for clients and peers | `router`, `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
-//! | shared by all of these | [`member`], [`body`], `data`, `process` |
-//! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
+//! | leases, compaction and checks in the background | `tasks` |
+//! | shared by all of these | `member`, `body`, `traces` |
+//! | `--proxy on`, which starts no member | `v2_proxy` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod body;
+mod body;
 mod call;
 pub mod config;
 pub mod discovery;
 pub mod flags;
-pub mod grpc;
-pub mod http;
-pub mod hub;
+mod grpc;
+mod http;
+mod hub;
 mod logins;
-pub mod member;
+mod member;
 mod router;
-pub mod startup;
-pub mod tasks;
+mod startup;
+mod tasks;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod tls;
 mod traces;
-pub mod v2_proxy;
+mod v2_proxy;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;

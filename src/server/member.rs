@@ -42,53 +42,53 @@ use kv_state::mvcc::Store;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.
-pub const MAX_CONCURRENT_HASHES: usize = 2;
+pub(crate) const MAX_CONCURRENT_HASHES: usize = 2;
 
-pub struct Member {
-    pub config: Config,
-    pub node: Node,
-    pub hub: Hub,
-    pub tls: Tls,
+pub(crate) struct Member {
+    pub(crate) config: Config,
+    pub(crate) node: Node,
+    pub(crate) hub: Hub,
+    pub(crate) tls: Tls,
     /// The sampler of call spans. `None` if distributed tracing is off.
-    pub traces: Option<Traces>,
-    pub logins: Logins,
-    pub services: Services,
+    pub(crate) traces: Option<Traces>,
+    pub(crate) logins: Logins,
+    pub(crate) services: Services,
     /// True once the member has started to serve clients.
-    pub is_open: AtomicBool,
+    pub(crate) is_open: AtomicBool,
     /// Cancelled at shutdown to close client connections.
-    pub stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     /// Tasks that serve a client stream or clean up after one. At shutdown, they end before the background tasks.
-    pub streams: Tracker,
+    pub(crate) streams: Tracker,
     /// Tasks that serve connections from other members. They end when the Raft node stops.
-    pub peer_connections: Tracker,
+    pub(crate) peer_connections: Tracker,
     /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
     /// database, and operators expect the same here.
-    pub allocated: AtomicU64,
+    pub(crate) allocated: AtomicU64,
     /// Identifies the data set whose peak size is in `allocated`. Installing a snapshot changes this ID: see
     /// [`Tables::id`](kv_storage::buffer::Tables::id).
-    pub allocated_by: AtomicU64,
+    pub(crate) allocated_by: AtomicU64,
     /// The highest revision whose compaction `--keep-history` has postponed.
-    pub postponed: AtomicI64,
+    pub(crate) postponed: AtomicI64,
     /// Revision of the last compaction whose records are all deleted.
-    pub reclaimed: watch::Receiver<i64>,
+    pub(crate) reclaimed: watch::Receiver<i64>,
     /// Permits to compute a hash for a request on the peer port.
-    pub peer_hashes: Arc<Semaphore>,
+    pub(crate) peer_hashes: Arc<Semaphore>,
     /// One permit to measure the database. Any user can request the size, and must not occupy all blocking threads.
-    pub size_checks: Permits,
+    pub(crate) size_checks: Permits,
 }
 
 impl Member {
-    pub fn identity(&self) -> Identity {
+    pub(crate) fn identity(&self) -> Identity {
         self.node.identity()
     }
 
     /// Returns a response header with the store's current revision.
-    pub fn header(&self) -> ResponseHeader {
+    pub(crate) fn header(&self) -> ResponseHeader {
         let revision = self.node.query_local(|machine| machine.store.revision());
         self.header_at(revision)
     }
 
-    pub fn header_at(&self, revision: i64) -> ResponseHeader {
+    pub(crate) fn header_at(&self, revision: i64) -> ResponseHeader {
         let identity = self.node.identity();
         ResponseHeader {
             cluster_id: identity.cluster_id,
@@ -100,7 +100,7 @@ impl Member {
     }
 
     /// Returns the leader ID for response headers, or 0 if they omit it, as in etcd before 3.8.
-    pub fn header_leader_id(&self) -> u64 {
+    pub(crate) fn header_leader_id(&self) -> u64 {
         match self.config.leader_in_headers {
             true => self.node.status().leader,
             false => 0,
@@ -108,22 +108,26 @@ impl Member {
     }
 
     /// Returns a header only if etcd 3.8 headers are enabled. Use it for responses that had no header before 3.8.
-    pub fn optional_header(&self) -> Option<ResponseHeader> {
+    pub(crate) fn optional_header(&self) -> Option<ResponseHeader> {
         self.config.leader_in_headers.then(|| self.header())
     }
 
     /// Fills in all fields of a response header except the revision.
-    pub fn fill_header(&self, header: &mut ResponseHeader) {
+    pub(crate) fn fill_header(&self, header: &mut ResponseHeader) {
         *header = self.header_at(header.revision);
     }
 
     /// Proposes a command with the member itself as the caller.
-    pub async fn propose(&self, command: Command) -> Result<Reply, Error> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<Reply, Error> {
         self.node.propose(command, Caller::member()).await
     }
 
     /// Computes the result of HashKV at `revision`.
-    pub async fn hash_kv(&self, revision: i64, permit: &Permit) -> Result<(HashKv, i64), Error> {
+    pub(crate) async fn hash_kv(
+        &self,
+        revision: i64,
+        permit: &Permit,
+    ) -> Result<(HashKv, i64), Error> {
         self.hash_from(permit, |store| {
             HashScan::start(store, revision).map_err(Error::from)
         })
@@ -132,7 +136,7 @@ impl Member {
 
     /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision
     /// 0.
-    pub async fn hash_newest(&self) -> Result<(HashKv, i64), Fault> {
+    pub(crate) async fn hash_newest(&self) -> Result<(HashKv, i64), Fault> {
         self.hash_from(&None, |store| Ok(HashScan::newest(store)))
             .await
     }
@@ -168,7 +172,7 @@ impl Member {
     }
 
     /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
-    pub async fn sizes(&self, client: &Account) -> Result<(u64, u64), Error> {
+    pub(crate) async fn sizes(&self, client: &Account) -> Result<(u64, u64), Error> {
         let tables = self.node.tables().clone();
         let permit = self.size_checks.acquire_shared(client).await;
         let (sizes, _) = blocking(move || (tables.size(), permit)).await;
@@ -177,7 +181,7 @@ impl Member {
     }
 
     /// Records the current database `size` and returns the size to report: the peak since the last defragmentation.
-    pub fn allocated(&self, size: u64) -> u64 {
+    pub(crate) fn allocated(&self, size: u64) -> u64 {
         let tables = self.node.tables().id();
         if self.allocated_by.swap(tables, Ordering::Relaxed) != tables {
             // A snapshot has replaced the data, so the peak database size from before no longer applies.
@@ -188,7 +192,7 @@ impl Member {
 
     /// Returns true if this member can serve a call that requires a leader. A renewal is only forwarded, so it needs
     /// neither this member's log nor its store.
-    pub fn has_leader_for(&self, method: Method) -> bool {
+    pub(crate) fn has_leader_for(&self, method: Method) -> bool {
         if method == Method::LeaseKeepAlive {
             self.node.has_leader()
         } else {
@@ -198,7 +202,7 @@ impl Member {
 
     /// Returns the error for a call that requires a leader, if [`Member::has_leader_for`] is false. After "no leader",
     /// etcd's client would give up, although a full disk affects only this member.
-    pub fn leader_refusal(&self) -> Status {
+    pub(crate) fn leader_refusal(&self) -> Status {
         match self.node.has_leader() && self.node.misses_entries() {
             true => Unlisted::DiskFull.into(),
             false => ApiError::NoLeader.into(),
@@ -206,7 +210,7 @@ impl Member {
     }
 
     /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
-    pub fn leader_lost(
+    pub(crate) fn leader_lost(
         self: &Arc<Member>,
         method: Method,
     ) -> impl Future<Output = Status> + Send + use<> {
@@ -226,7 +230,7 @@ impl Member {
     }
 
     /// Returns the cluster version as `major.minor.0`, or `None` if it is not set yet.
-    pub fn cluster_version(&self) -> Option<String> {
+    pub(crate) fn cluster_version(&self) -> Option<String> {
         self.node.query_local(|machine| {
             let version = machine.cluster.version();
             let mut parts = version.split('.');

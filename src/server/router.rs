@@ -23,10 +23,10 @@ use kv_net::memory::HEADERS_BYTES;
 use kv_runtime::telemetry;
 
 /// The services of one client address.
-pub struct Router {
-    pub member: Arc<Member>,
-    pub grpc: Option<Arc<Grpc>>,
-    pub http: Option<Arc<Http>>,
+pub(crate) struct Router {
+    pub(crate) member: Arc<Member>,
+    pub(crate) grpc: Option<Arc<Grpc>>,
+    pub(crate) http: Option<Arc<Http>>,
 }
 
 impl kv_net::Service for Router {
@@ -68,7 +68,7 @@ fn is_grpc(request: &Request<RequestBody>) -> bool {
 }
 
 /// Returns the connection settings for a listener, without TLS.
-pub fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
+pub(crate) fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
     Settings {
         is_essential: false,
         max_concurrent_streams: config.max_concurrent_streams,
@@ -81,7 +81,7 @@ pub fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
 }
 
 /// At a terminal, prints the listen addresses and a first command to try.
-pub fn greet(config: &Config) {
+pub(crate) fn greet(config: &Config) {
     let listens = match &config.listen_client_http[..] {
         [] => &config.listen_client,
         http => http,

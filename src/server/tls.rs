@@ -29,17 +29,17 @@ const WARNINGS: [i64; 4] = [0, 1, 7, 30];
 
 /// The TLS configuration for incoming and outgoing connections. A listener without an acceptor does not accept TLS.
 #[derive(Clone, Default)]
-pub struct Tls {
-    pub client: Option<Arc<Acceptor>>,
-    pub metrics: Option<Arc<Acceptor>>,
-    pub peer: Option<Arc<Acceptor>>,
+pub(crate) struct Tls {
+    pub(crate) client: Option<Arc<Acceptor>>,
+    pub(crate) metrics: Option<Arc<Acceptor>>,
+    pub(crate) peer: Option<Arc<Acceptor>>,
     /// Connects to other members.
-    pub dialer: Dialer,
+    pub(crate) dialer: Dialer,
 }
 
 impl Tls {
     /// Reads all files once, so that a bad file fails at startup instead of at the first connection.
-    pub fn new(config: &Config) -> Result<Tls, String> {
+    pub(crate) fn new(config: &Config) -> Result<Tls, String> {
         let peer = Side::of_peers(config)?;
         let client = Side::of_clients(config)?;
         let metrics = config.listen_metrics.iter().any(Url::is_secure);
@@ -77,7 +77,7 @@ impl Tls {
     }
 
     /// Updates the gauges for the days until each certificate expires.
-    pub fn measure(&self) {
+    pub(crate) fn measure(&self) {
         for (path, until) in self.expiry_times() {
             let days = seconds_until(until) as f64 / DAY as f64;
             metrics::CERTIFICATE_DAYS
@@ -87,7 +87,7 @@ impl Tls {
     }
 
     /// Warns about certificates that expire soon, until `stop`.
-    pub async fn watch(self, stop: CancellationToken) {
+    pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut warned = HashMap::new();
         while !stop.is_cancelled() {
             let tls = self.clone();

@@ -40,25 +40,25 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The values of the `--distributed-tracing-…` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    pub address: String,
-    pub service: String,
+pub(crate) struct Settings {
+    pub(crate) address: String,
+    pub(crate) service: String,
     /// The service instance ID that spans are exported with. May be empty.
-    pub instance: String,
+    pub(crate) instance: String,
     /// Sampling rate per million, for calls without a `traceparent` header.
-    pub rate: u32,
+    pub(crate) rate: u32,
 }
 
 /// Samples calls and queues their spans.
 #[derive(Clone, Debug)]
-pub struct Traces {
+pub(crate) struct Traces {
     spans: mpsc::Sender<Span>,
     rate: u32,
 }
 
 /// A span that has started but not ended.
 #[derive(Debug)]
-pub struct OpenSpan {
+pub(crate) struct OpenSpan {
     span: Span,
     spans: mpsc::Sender<Span>,
 }
@@ -107,7 +107,7 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 
 impl Traces {
     /// Creates the sampler, and the task that exports the queued spans until `stop`.
-    pub fn new(
+    pub(crate) fn new(
         settings: Settings,
         stop: CancellationToken,
     ) -> (Traces, impl Future<Output = ()> + Send) {
@@ -120,7 +120,7 @@ impl Traces {
     }
 
     /// Starts the span of a call, or returns `None` if the call is not sampled.
-    pub fn begin(&self, method: Method, headers: &HeaderMap) -> Option<Box<OpenSpan>> {
+    pub(crate) fn begin(&self, method: Method, headers: &HeaderMap) -> Option<Box<OpenSpan>> {
         let parent = Parent::read(headers);
         let chosen = match &parent {
             Some(parent) => parent.sampled,
@@ -152,7 +152,7 @@ impl Traces {
 }
 
 impl OpenSpan {
-    pub fn end(mut self, code: Code) {
+    pub(crate) fn end(mut self, code: Code) {
         self.span.end = now();
         let code = code as i32;
         let attribute = Attribute::int("rpc.grpc.status_code", code.into());

@@ -92,7 +92,7 @@ struct Proxy {
 }
 
 /// Returns true if this process should run as a proxy: the flags say so, or the data directory belongs to a proxy.
-pub fn is_wanted(config: &Config) -> Result<bool, Fault> {
+pub(crate) fn is_wanted(config: &Config) -> Result<bool, Fault> {
     let [proxy, member] = ["proxy", "member"].map(|name| config.data_dir.join(name).is_dir());
     let dir = config.data_dir.display();
     let asked = config.proxy.mode != Mode::Off;
@@ -108,7 +108,7 @@ pub fn is_wanted(config: &Config) -> Result<bool, Fault> {
 }
 
 /// Runs the proxy until it receives a signal. `members` is `None` unless discovery has already found them.
-pub async fn run(
+pub(crate) async fn run(
     config: &Config,
     members: Option<InitialCluster>,
     signals: &mut Signals,
@@ -249,7 +249,10 @@ impl kv_net::Service for Proxy {
             "/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::text()),
             "/v2/config/local/proxy" => {
                 let endpoints = self.endpoints.lock();
-                let urls: Vec<String> = endpoints.iter().map(|endpoint| endpoint.url.to_string()).collect();
+                let urls: Vec<String> = endpoints
+                    .iter()
+                    .map(|endpoint| endpoint.url.to_string())
+                    .collect();
                 answer(
                     StatusCode::OK,
                     JSON,

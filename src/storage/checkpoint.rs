@@ -22,7 +22,7 @@ use kv_base::disk_space;
 use kv_base::tables::Result;
 
 const FILE: &str = "index";
-pub const UNFINISHED: &str = "index.tmp";
+pub(crate) const UNFINISHED: &str = "index.tmp";
 
 const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;

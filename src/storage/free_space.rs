@@ -210,14 +210,14 @@ impl FreeSpace {
 
     /// Returns true if the disk of the data may lack the space that ends an alarm, but has the little that an engine needs
     /// to free some. Blocks.
-    pub fn needs_blocks(&self) -> bool {
+    pub(crate) fn needs_blocks(&self) -> bool {
         let free = self.free_in(&self.data);
         free.is_some_and(|(free, size)| (full(size) / 4..2 * low(size)).contains(&free))
     }
 
     /// Returns true if the storage engine can write this many bytes. This is checked in advance, because an engine
     /// cannot continue after a failed write. Frees the reserve if an urgent write needs it. Blocks.
-    pub fn can_write(&self, bytes: u64, is_urgent: bool) -> bool {
+    pub(crate) fn can_write(&self, bytes: u64, is_urgent: bool) -> bool {
         let free = self.free_in(&self.data);
         free.is_none_or(|(free, size)| {
             let needed = full(size) + bytes.min(MAX_BUFFERED_BYTES);

@@ -1,9 +1,8 @@
-//! Persistent storage: the write-ahead log and the tables.
+//! Persistent storage: the write-ahead log and the tables. It handles bytes, not revisions.
 //!
-//! This module handles bytes and tables, not revisions. The write-ahead log ([`wal`]) is the source of truth. An
-//! [`Engine`] stores the result of applying the log, with one guarantee: after a crash it reopens exactly at some
-//! earlier flushed batch. [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable
-//! immediately, adds checksums, and commits and flushes on a background thread.
+//! The write-ahead log ([`wal`]) is the source of truth. An [`engine`] stores the result of applying the log. After a
+//! crash, it reopens exactly at some earlier flushed batch. [`buffer::Tables`] is a write buffer in front of the engine.
+//! It makes writes readable immediately, adds checksums, and commits and flushes on a background thread.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

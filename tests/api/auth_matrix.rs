@@ -441,7 +441,11 @@ fn rows(method: Method) -> Vec<Row> {
                 let changes = vec![Change { key, revision }];
                 row(OriginsRequest { changes }, [Read(*span)])
             };
-            SPANS.iter().filter(|span| span.1.is_empty()).map(ask).collect()
+            SPANS
+                .iter()
+                .filter(|span| span.1.is_empty())
+                .map(ask)
+                .collect()
         }
         Method::RevisionAt => vec![row(RevisionAtRequest::default(), [Authenticated])],
         Method::AuthEnable => vec![row(AuthEnableRequest {}, root())],

@@ -173,7 +173,10 @@ async fn watchers_get_each_event_once_across_member_restarts() {
         for from in [0, written[0], written[written.len() / 2]] {
             let first = match from {
                 0 => written.len(),
-                _ => written.iter().position(|revision| *revision == from).expect("written"),
+                _ => written
+                    .iter()
+                    .position(|revision| *revision == from)
+                    .expect("written"),
             };
             watchers.push((first, watch(&proxy.client().await, from).await));
         }

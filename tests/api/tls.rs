@@ -81,8 +81,12 @@ async fn certificates_with_wrong_dates_usage_or_name_are_rejected() {
     assert_eq!(ask(&usage).await, Ok("alice".into()));
     type Change<'a> = &'a dyn Fn(&mut CertificateParams);
     let wrong: [(&str, Change<'_>); 4] = [
-        ("it has expired", &|params| params.not_after = day(2020, 1, 1)),
-        ("it is not valid yet", &|params| params.not_before = day(3000, 1, 1)),
+        ("it has expired", &|params| {
+            params.not_after = day(2020, 1, 1)
+        }),
+        ("it is not valid yet", &|params| {
+            params.not_before = day(3000, 1, 1)
+        }),
         ("it is for servers", &|params| {
             params.extended_key_usages = vec![ServerAuth]
         }),
@@ -416,7 +420,10 @@ async fn unsupported_certificates_are_found_in_files_and_at_peer_urls() {
         let found = eventually("the certificate", fetch).await;
         assert_eq!(found.is_some(), reason.is_some(), "{extension}: {found:?}");
         let Some(reason) = reason else { continue };
-        assert!(found.is_some_and(|objection| objection.contains(reason)), "{extension}");
+        assert!(
+            found.is_some_and(|objection| objection.contains(reason)),
+            "{extension}"
+        );
         // A member logs this text about another one.
         let trusting = Options {
             trusted_ca: path("ca.crt"),

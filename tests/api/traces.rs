@@ -96,7 +96,11 @@ async fn a_traced_call_reaches_the_collector() {
     let export = tokio::time::timeout(TIMEOUT, exports.recv()).await;
     let export = export.expect("in time").expect("spans");
     let resource = &export.resources[0];
-    let spans: Vec<&Span> = resource.scopes.iter().flat_map(|scope| &scope.spans).collect();
+    let spans: Vec<&Span> = resource
+        .scopes
+        .iter()
+        .flat_map(|scope| &scope.spans)
+        .collect();
     assert_eq!(spans.len(), 1, "{spans:?}");
     assert_eq!(spans[0].name, "etcdserverpb.KV/Put");
     assert_eq!(spans[0].trace_id[..2], [0x0a, 0xf7]);

@@ -232,7 +232,9 @@ fn v2_values_leave_memory_for_v3_writes() {
             &form,
         )
     };
-    let refused = (0..130).map(put).find(|response| !response.starts_with("HTTP/1.1 201"));
+    let refused = (0..130)
+        .map(put)
+        .find(|response| !response.starts_with("HTTP/1.1 201"));
     let refused = refused.expect("a rejected write");
     assert!(refused.contains("values of all v2 keys"), "{refused}");
     assert!(put(0).starts_with("HTTP/1.1 200"), "it is not longer");
@@ -278,7 +280,9 @@ fn open_calls_and_watches_are_charged() {
         wait_within(Duration::from_secs(30), kind, || {
             let page = ask(&server, "GET /metrics", "");
             let mut lines = page.lines();
-            match lines.find(|line| line.starts_with("kv_budget_used_bytes") && line.contains(&name)) {
+            match lines
+                .find(|line| line.starts_with("kv_budget_used_bytes") && line.contains(&name))
+            {
                 Some(line) if !line.ends_with(" 0") => Ok(()),
                 line => Err(format!("{line:?}")),
             }

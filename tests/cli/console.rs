@@ -635,8 +635,9 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
         || member.call("move-leader", json!({ "id": id })),
         |reply| reply["error"].is_null(),
     );
-    let is_measured =
-        |member: &Value| member["role"] == "leader" && member["memory"].is_number() && member["lag"].is_number();
+    let is_measured = |member: &Value| {
+        member["role"] == "leader" && member["memory"].is_number() && member["lag"].is_number()
+    };
     ask_until(
         || members(&local.1),
         |cluster| is_measured(&cluster["members"][target]),
@@ -660,5 +661,8 @@ fn the_leader_can_be_moved_and_a_dead_member_is_reported() {
         "{error}"
     );
     servers[2].restart();
-    ask_until(|| local.1.call("tree", json!({})), |tree| tree["total"] == 0);
+    ask_until(
+        || local.1.call("tree", json!({})),
+        |tree| tree["total"] == 0,
+    );
 }

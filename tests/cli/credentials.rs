@@ -54,7 +54,8 @@ fn only_etcdctl_sends_a_password_without_the_tls_of_the_first_endpoint() {
     let authority = Authority::new("ca");
     fs::write(file("ca"), &authority.pem).unwrap();
     authority.issue("member", &file("crt"), &file("key"));
-    let [secure, plain] = ["https", "http"].map(|scheme| format!("{scheme}://127.0.0.1:{}", free_port()));
+    let [secure, plain] =
+        ["https", "http"].map(|scheme| format!("{scheme}://127.0.0.1:{}", free_port()));
     let mut server = Server::prepare(dir.path(), &["--bcrypt-cost=4"]);
     let listen = format!(
         "--listen-client-urls={},{secure},{plain}",

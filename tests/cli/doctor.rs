@@ -59,7 +59,8 @@ impl Target {
         let output = run(&format!("{}kv doctor -w json", self.0), false);
         let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
         let findings = report["findings"].as_array().expect("findings").iter();
-        let names = findings.map(|finding| finding["condition"].as_str().expect("a name").to_string());
+        let names =
+            findings.map(|finding| finding["condition"].as_str().expect("a name").to_string());
         let names: BTreeSet<String> = names.collect();
         let is_broken = report.to_string().contains("\"broken\"");
         assert_eq!(output.status.success(), !is_broken, "{report}");
@@ -125,7 +126,10 @@ fn pasted_commands_free_a_full_store_despite_a_slow_compaction() {
     target.0 += "export ETCDCTL_COMMAND_TIMEOUT=300s; ";
     let put = "head -c 95000 /dev/urandom | kv put key";
     target.sh(&format!("while {put}; do :; done"));
-    let report = ask_until(|| target.sh("kv doctor"), |output| output.contains("alarm NOSPACE"));
+    let report = ask_until(
+        || target.sh("kv doctor"),
+        |output| output.contains("alarm NOSPACE"),
+    );
     let lines = report.lines().map(str::trim);
     let commands = lines
         .skip_while(|line| !line.contains("kv compaction"))
@@ -208,7 +212,8 @@ fn names_the_reason_why_a_running_member_does_not_answer() {
     let dir = TempDir::new("doctor-waits");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=1h"]);
     let target = Target::of(&servers);
-    let reports = |words: &str| ask_until(|| target.sh("kv doctor"), |output| output.contains(words));
+    let reports =
+        |words: &str| ask_until(|| target.sh("kv doctor"), |output| output.contains(words));
     reports("3 of 3 members answer");
     servers[2].signal("-STOP");
     reports("it accepts connections, but does not serve clients");

@@ -127,7 +127,10 @@ fn describe(data_dir: &Path) -> String {
     tables.check().expect("sound tables");
     let machine = Machine::restore(&tables, &Options::default()).expect("sound tables");
     let mut sum = digest::Context::new(&digest::SHA256);
-    for table in Table::ALL.into_iter().filter(|table| *table != Table::Storage) {
+    for table in Table::ALL
+        .into_iter()
+        .filter(|table| *table != Table::Storage)
+    {
         for (key, value) in tables::whole_table(&tables, table).expect("readable") {
             sum.update(&[table as u8]);
             sum.update(&key);
@@ -203,7 +206,9 @@ fn commands_print_the_golden_texts() {
                 "ls" => {
                     let entries = fs::read_dir(dir).expect("readable");
                     let name = |entry: fs::DirEntry| entry.file_name().into_string().expect("text");
-                    let mut names: Vec<_> = entries.map(|entry| name(entry.expect("readable"))).collect();
+                    let mut names: Vec<_> = entries
+                        .map(|entry| name(entry.expect("readable")))
+                        .collect();
                     names.sort();
                     names.join(" ")
                 }

@@ -116,7 +116,9 @@ fn all_examples_work() {
 
 /// Returns the entries below the headings of `help` that `is_wanted` selects, without continuation lines.
 fn entries(help: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
-    let sections = help.split("\n\n").filter_map(|section| section.split_once('\n'));
+    let sections = help
+        .split("\n\n")
+        .filter_map(|section| section.split_once('\n'));
     let sections = sections.filter(|(heading, _)| is_wanted(heading));
     let lines = sections.flat_map(|(_, text)| text.lines());
     let lines = lines.filter_map(|line| line.strip_prefix("  "));
@@ -148,7 +150,10 @@ fn every_help_has_a_tested_example_and_fits_80_columns() {
             "add an example of `{command}` to src/cli/examples.txt"
         );
         for line in examples {
-            assert!(example_lines().any(|tested| tested == line), "not tested: {line}");
+            assert!(
+                example_lines().any(|tested| tested == line),
+                "not tested: {line}"
+            );
         }
         let names = below.iter().filter_map(|line| line.split(' ').next());
         pending.extend(names.map(|name| format!("{command} {name}")));

@@ -40,7 +40,9 @@ fn answer(question: &[u8], services: &[(String, Vec<SrvRecord>)]) -> Vec<u8> {
         name.push(String::from_utf8_lossy(&question[at + 1..end]).into_owned());
         at = end;
     }
-    let known = services.iter().find(|(service, _)| *service == name.join("."));
+    let known = services
+        .iter()
+        .find(|(service, _)| *service == name.join("."));
     let records = known.map_or(&[][..], |(_, records)| records);
     // Response code NOERROR, or NXDOMAIN for an unknown name.
     let code = if known.is_some() { 0x80 } else { 0x83 };

@@ -344,7 +344,10 @@ fn unusable_directory_is_refused_and_not_changed() {
         // The import finds this damage only after it has written most of its files.
         ("does not follow from the earlier version", |data| {
             edit(&data.join(DB), |bytes| {
-                while let Some(at) = bytes.windows(10).position(|window| window == b"\n\x08many/099") {
+                while let Some(at) = bytes
+                    .windows(10)
+                    .position(|window| window == b"\n\x08many/099")
+                {
                     bytes[at + 2] = b'A' + (at / 4096 % 26) as u8;
                 }
             });
@@ -530,9 +533,10 @@ fn damaged_directory_is_rejected_or_read_completely() {
         let fixture = Fixture::new(version);
         let data = fixture.path("late");
         let whole = read(&data).expect("the directory is valid");
-        let mut snaps = contents(&data)
-            .into_keys()
-            .filter(|path| path.extension().is_some_and(|extension| extension == "snap"));
+        let mut snaps = contents(&data).into_keys().filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "snap")
+        });
         let (db, snap) = (data.join(DB), snaps.next_back().expect("a .snap file"));
         let files = [&db, &db, &data.join(WAL), &data.join(WAL), &snap];
         for _ in 0..number("DAMAGED").unwrap_or(200) / 4 {

@@ -422,7 +422,9 @@ async fn there_and_back(etcd: Option<&Path>) {
             .maintenance()
             .hash_kv(HashKvRequest { revision: last })
             .await;
-        hashed.map(|response| (response.hash, response.compact_revision)).unwrap()
+        hashed
+            .map(|response| (response.hash, response.compact_revision))
+            .unwrap()
     };
     assert_eq!(hash(&new).await, hash(&old).await);
     let ttls = new.leases().await.into_iter().map(|(id, ttl, _)| (id, ttl));

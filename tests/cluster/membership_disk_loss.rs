@@ -236,7 +236,11 @@ async fn initial_member_can_start_late_and_keeps_its_id() {
     let after = eventually("the members", async || members(&servers[2]).await).await;
     assert_eq!(after, before, "it is the one that was planned");
     // The member becomes a voter as soon as it has caught up.
-    let votes = || servers.iter().any(|server| server.log().contains("is now a voter"));
+    let votes = || {
+        servers
+            .iter()
+            .any(|server| server.log().contains("is now a voter"))
+    };
     eventually("its vote", async || votes()).await;
     servers[0].kill();
     put(&servers[2], "with its vote").await;

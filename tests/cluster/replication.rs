@@ -371,7 +371,10 @@ async fn member_without_quorum_logs_the_unreachable_members() {
     let known = async || {
         let members = cluster.member_list(MemberListRequest::default()).await;
         let members = members.ok()?.into_inner().members;
-        members.iter().all(|member| !member.name.is_empty()).then_some(())
+        members
+            .iter()
+            .all(|member| !member.name.is_empty())
+            .then_some(())
     };
     eventually("all names", known).await;
     // Skip earlier log lines: a warning from the start would not contain the names yet.

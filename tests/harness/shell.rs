@@ -47,7 +47,8 @@ pub fn text(output: &Output) -> String {
 pub fn without_colours(text: &str) -> String {
     let mut parts = text.split("\x1b[");
     let first = parts.next().unwrap_or_default().to_string();
-    first + &String::from_iter(parts.map(|part| part.split_once('m').map_or(part, |(_, rest)| rest)))
+    first
+        + &String::from_iter(parts.map(|part| part.split_once('m').map_or(part, |(_, rest)| rest)))
 }
 
 /// A shell on a pseudo-terminal, and its output so far.

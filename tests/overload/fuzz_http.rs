@@ -217,7 +217,9 @@ fn mutated_requests_do_not_affect_other_clients() {
             honest += 1;
         }
         println!("{honest} puts beside them");
-        let answered = clients.into_iter().map(|client| client.join().expect("a client"));
+        let answered = clients
+            .into_iter()
+            .map(|client| client.join().expect("a client"));
         answered.sum::<usize>()
     });
     assert!(answered > 20, "{answered} answers");

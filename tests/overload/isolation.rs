@@ -59,11 +59,14 @@ async fn term(server: &Server) -> u64 {
 /// The CPU time, in clock ticks, of the threads whose names begin with `prefix`.
 fn cpu_times(server: &Server, prefix: &str) -> Vec<u64> {
     let threads = fs::read_dir(format!("/proc/{}/task", server.pid())).expect("its threads");
-    let stats = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+    let stats =
+        threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
     let named = stats.filter(|stat| stat.contains(&format!("({prefix}")));
     let ticks = |stat: String| {
         let fields = stat.split(' ').skip(13).take(2);
-        fields.map(|field| field.parse::<u64>().expect("ticks")).sum()
+        fields
+            .map(|field| field.parse::<u64>().expect("ticks"))
+            .sum()
     };
     named.map(ticks).collect()
 }

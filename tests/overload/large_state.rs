@@ -109,7 +109,9 @@ fn cpu_ticks(server: &Server) -> u64 {
     let stat = fs::read_to_string(format!("/proc/{}/stat", server.pid())).expect("it runs");
     let (_, fields) = stat.rsplit_once(')').expect("a name");
     let times = fields.split_whitespace().skip(11).take(2);
-    times.map(|field| field.parse::<u64>().expect("ticks")).sum()
+    times
+        .map(|field| field.parse::<u64>().expect("ticks"))
+        .sum()
 }
 
 #[tokio::test]
@@ -205,7 +207,10 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
     file.truncate(file.len() - DIGEST_BYTES as usize);
     let mut saved = Vec::new();
     let read = snapshot::read(&mut &file[..], &mut |batch| {
-        let leases = batch.writes.iter().filter(|write| write.table() == Table::Leases);
+        let leases = batch
+            .writes
+            .iter()
+            .filter(|write| write.table() == Table::Leases);
         saved.extend(leases.map(|lease| lease.key().to_vec()));
         Ok(())
     });

@@ -463,7 +463,10 @@ async fn request_data_that_no_call_reads_stays_below_the_limit() {
     };
     let flood = std::thread::scope(|scope| {
         let senders: Vec<_> = (0..member.connections).map(|_| scope.spawn(send)).collect();
-        senders.into_iter().flat_map(|sender| sender.join()).collect()
+        senders
+            .into_iter()
+            .flat_map(|sender| sender.join())
+            .collect()
     });
     member.check(flood).await;
 }

@@ -44,7 +44,9 @@ pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bo
             revision: header.map_or(0, |header| header.revision),
             body,
         })),
-        Err(status) => refusal(&status).map_or(Outcome::Unknown, |error| Outcome::Answered(Err(error))),
+        Err(status) => {
+            refusal(&status).map_or(Outcome::Unknown, |error| Outcome::Answered(Err(error)))
+        }
     }
 }
 

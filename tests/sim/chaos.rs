@@ -196,7 +196,9 @@ impl World {
                 let url = self.server(host).peer_url();
                 let former = self.eventually("a list of members", async |world, client| {
                     let list = world.members(client).await?;
-                    list.iter().find(|member| member.1 == url).map(|member| member.0)
+                    list.iter()
+                        .find(|member| member.1 == url)
+                        .map(|member| member.0)
                 });
                 let server = self.server(host);
                 server.kill();
@@ -286,7 +288,8 @@ impl World {
             let (id, _) = list.iter().find(|member| member.1 == url)?;
             let promoted = format!("is now a voter\",\"added-peer-id\":\"{id:x}\"");
             let mut servers = world.servers.values();
-            let votes = former == Some(*id) || servers.any(|server| server.log().contains(&promoted));
+            let votes =
+                former == Some(*id) || servers.any(|server| server.log().contains(&promoted));
             votes.then_some(())
         });
     }

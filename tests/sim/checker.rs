@@ -51,7 +51,10 @@ pub fn check_run(records: &mut Records, fastest: u32) -> Vec<String> {
     if let Err(stuck) = linearizability::check_against(&applied, &history) {
         if let Some(path) = std::env::var_os("KV_SIM_HISTORY") {
             history.sort_by_key(|operation| operation.call);
-            let lines: Vec<String> = history.iter().map(|operation| operation.to_string()).collect();
+            let lines: Vec<String> = history
+                .iter()
+                .map(|operation| operation.to_string())
+                .collect();
             std::fs::write(path, lines.join("\n")).expect("written");
         }
         let next = records.revision_log.since(stuck.revision + 1).next();

@@ -293,7 +293,10 @@ fn known_histories_are_classified_as_linearizable_or_not() {
             Ok(order) => assert!(good, "{name}: found {order:?}"),
             Err(stuck) => assert!(!good, "{name}: {}", stuck.text),
         }
-        let printed: Vec<String> = history.iter().map(|operation| format!("{operation}")).collect();
+        let printed: Vec<String> = history
+            .iter()
+            .map(|operation| format!("{operation}"))
+            .collect();
         assert_eq!(
             history_text::history(&printed.join("\n")),
             history,
@@ -411,10 +414,12 @@ fn random_correct_history_is_linearizable_until_a_response_is_changed() {
         let mut history = correct_history(&mut rng, 300);
         linearizability::check(&history)
             .unwrap_or_else(|stuck| panic!("seed {seed}: {}", stuck.text));
-        let answers = history.iter_mut().filter_map(|operation| match &mut operation.outcome {
-            Outcome::Answered(Ok(response)) => Some(response),
-            _ => None,
-        });
+        let answers = history
+            .iter_mut()
+            .filter_map(|operation| match &mut operation.outcome {
+                Outcome::Answered(Ok(response)) => Some(response),
+                _ => None,
+            });
         let mut answers: Vec<_> = answers.collect();
         let at = rng.usize(..answers.len());
         match &mut answers[at].body {
@@ -465,7 +470,8 @@ fn watch_messages(text: &str) -> Vec<WatchMessage> {
                 let revisions = changes(message);
                 let last = revisions.last().expect("a revision").0;
                 let events = revisions.iter();
-                let events = events.flat_map(|(at, events)| events.iter().map(|event| (*at, *event)));
+                let events =
+                    events.flat_map(|(at, events)| events.iter().map(|event| (*at, *event)));
                 WatchMessage::Events(last, events.collect())
             }
         }

@@ -418,7 +418,9 @@ struct Limits {
 impl Limits {
     fn new(history: &[Operation]) -> Limits {
         let limits = history.iter().enumerate();
-        let mut sorted: Vec<_> = limits.map(|(at, operation)| (operation.latest(), at)).collect();
+        let mut sorted: Vec<_> = limits
+            .map(|(at, operation)| (operation.latest(), at))
+            .collect();
         sorted.sort_unstable();
         let mut position = vec![0; history.len()];
         for (at, (_, operation)) in sorted.iter().enumerate() {

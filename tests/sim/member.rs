@@ -201,7 +201,8 @@ impl Member {
         }
         let log = data_dir(self.host).join("member/wal");
         let mut files = self.disk.list(&log).unwrap_or_default();
-        let is_segment = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
+        let is_segment =
+            |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
         files.retain(|path| loss == Loss::LogDisk || is_segment(path));
         for path in files {
             self.disk.remove(&path).expect("it has power");

@@ -228,7 +228,9 @@ impl Network {
     fn complete_handshakes(&self, links: &mut Links, now: Duration) {
         let cuts = &links.cuts;
         let arrives = |handshake: &mut Handshake| {
-            handshake.at <= now && !cuts.contains(&(handshake.from, handshake.to)) && !cuts.contains(&(handshake.to, handshake.from))
+            handshake.at <= now
+                && !cuts.contains(&(handshake.from, handshake.to))
+                && !cuts.contains(&(handshake.to, handshake.from))
         };
         for handshake in links.handshakes.extract_if(.., arrives) {
             let Handshake {

@@ -142,7 +142,9 @@ fn values(request: &Request) -> Option<Vec<Value>> {
     for branch in [&txn.success, &txn.failure] {
         match branch.iter().find_map(put) {
             Some(value) => values.push(value),
-            None if branch.iter().all(|request| matches!(request, Request::Get(..))) => {}
+            None if branch
+                .iter()
+                .all(|request| matches!(request, Request::Get(..))) => {}
             None => return None,
         }
     }

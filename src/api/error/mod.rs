@@ -3,7 +3,7 @@
 //! A refusal of a log entry is deterministic: every member returns the same error and continues with the next entry. A
 //! fault is local to this member, which stops so that its state does not diverge from the others.
 //!
-//! `catalogue.rs` lists all refusals, and `fault.rs` lists the kinds of fault.
+//! `catalogue.rs` lists all refusals, and [`Fault`] lists the kinds of fault.
 
 mod catalogue;
 

@@ -15,7 +15,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Finds a message by its full name.
-pub fn find_message(name: &str) -> Option<MessageDescriptor> {
+pub(crate) fn find_message(name: &str) -> Option<MessageDescriptor> {
     POOL.get_message_by_name(name)
 }
 

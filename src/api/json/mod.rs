@@ -27,7 +27,6 @@ pub use self::extent::Extent;
 pub use self::read::read;
 pub use self::text::Escape;
 pub use self::text::to_string;
-pub use self::write::PIECE_BYTES;
 pub use self::write::write;
 
 /// Converts a `bytes` field, for which JSON has no type.
@@ -73,6 +72,7 @@ fn of_field(kind: Kind, raw: Raw<'_>, show: ShowBytes) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use super::write::PIECE_BYTES;
     use super::*;
     use crate::etcdserverpb::RangeResponse;
     use crate::etcdserverpb::ResponseHeader;
@@ -122,7 +122,8 @@ mod tests {
     fn round_trip(name: &str, text: &str) -> String {
         let of = find_message(name).expect("a message");
         let message = read(&of, text.as_bytes(), 0).expect("well formed");
-        let pieces = write(&of, &message[..], Escape::Needed).map(|piece| piece.expect("a message"));
+        let pieces =
+            write(&of, &message[..], Escape::Needed).map(|piece| piece.expect("a message"));
         let pieces = pieces.inspect(|piece| assert!(piece.len() < 3 * PIECE_BYTES));
         pieces.collect()
     }

@@ -31,7 +31,7 @@ pub fn take<'a>(message: &mut &'a [u8]) -> Option<(u32, Raw<'a>)> {
 /// A message that is written sequentially. The length of a nested message is known only after its content, so `finish`
 /// inserts all lengths in one pass. The cost therefore does not grow with the nesting depth.
 #[derive(Default)]
-pub struct Draft {
+pub(crate) struct Draft {
     bytes: Vec<u8>,
     inner: Vec<Inner>,
     /// The total size of the length prefixes of the closed nested messages, in bytes.
@@ -45,31 +45,31 @@ struct Inner {
 
 impl Draft {
     /// Starts a message after `headroom` zero bytes.
-    pub fn with_headroom(headroom: usize) -> Draft {
+    pub(crate) fn with_headroom(headroom: usize) -> Draft {
         Draft {
             bytes: vec![0; headroom],
             ..Draft::default()
         }
     }
 
-    pub fn number(&mut self, field: u32, value: u64) {
+    pub(crate) fn number(&mut self, field: u32, value: u64) {
         encoding::encode_key(field, WireType::Varint, &mut self.bytes);
         encoding::encode_varint(value, &mut self.bytes);
     }
 
-    pub fn text(&mut self, field: u32, value: &[u8]) {
+    pub(crate) fn text(&mut self, field: u32, value: &[u8]) {
         self.head(field, value.len()).extend_from_slice(value);
     }
 
     /// Writes the key and length of a field. The caller appends `length` bytes to the returned buffer.
-    pub fn head(&mut self, field: u32, length: usize) -> &mut Vec<u8> {
+    pub(crate) fn head(&mut self, field: u32, length: usize) -> &mut Vec<u8> {
         encoding::encode_key(field, WireType::LengthDelimited, &mut self.bytes);
         encoding::encode_varint(length as u64, &mut self.bytes);
         &mut self.bytes
     }
 
     /// Starts a nested message, and returns its handle for `close`.
-    pub fn open(&mut self, field: u32) -> usize {
+    pub(crate) fn open(&mut self, field: u32) -> usize {
         encoding::encode_key(field, WireType::LengthDelimited, &mut self.bytes);
         self.inner.push(Inner {
             at: self.bytes.len(),
@@ -79,13 +79,13 @@ impl Draft {
     }
 
     /// Ends the nested message that [`open`](Draft::open) started.
-    pub fn close(&mut self, opened: usize) {
+    pub(crate) fn close(&mut self, opened: usize) {
         let inner = &mut self.inner[opened];
         inner.length = self.bytes.len() - inner.at + self.lengths - inner.length;
         self.lengths += encoding::encoded_len_varint(inner.length as u64);
     }
 
-    pub fn finish(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         if self.inner.is_empty() {
             return self.bytes;
         }

@@ -16,7 +16,7 @@ use super::text::Escape;
 use super::text::to_string;
 
 /// Long values are converted in pieces of this many bytes. It is a multiple of 3, so that base64 needs no padding.
-pub const PIECE_BYTES: usize = 6 << 10;
+pub(crate) const PIECE_BYTES: usize = 6 << 10;
 
 /// Returns the JSON of an encoded message in pieces of a few kilobytes. The fields must be ordered by number. The last
 /// piece is `None` if the message is malformed.

@@ -45,7 +45,7 @@ pub async fn keys(
 }
 
 /// Truncates a key after the first slash that follows its first `typed` bytes. A leading slash does not count.
-pub fn segment(key: &[u8], typed: usize) -> &[u8] {
+pub(crate) fn segment(key: &[u8], typed: usize) -> &[u8] {
     up_to(key, typed, |byte| byte == b'/')
 }
 

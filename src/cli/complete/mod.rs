@@ -154,7 +154,7 @@ impl<'a> Cursor<'a> {
         self.typed = rest;
     }
 
-    pub fn command(&self) -> &'a Command {
+    pub(crate) fn command(&self) -> &'a Command {
         self.path[self.path.len() - 1]
     }
 
@@ -218,7 +218,8 @@ impl<'a> Cursor<'a> {
     fn commands(&self) -> Vec<Candidate> {
         let voice = Voice::of_program(self.path[0]);
         let commands = self.command().get_subcommands();
-        let commands = commands.filter(|command| !command.is_hide_set() && voice.has_command(command));
+        let commands =
+            commands.filter(|command| !command.is_hide_set() && voice.has_command(command));
         commands
             .map(|command| Candidate::new(command.get_name(), first_line(command.get_about())))
             .collect()

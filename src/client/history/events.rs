@@ -146,7 +146,9 @@ impl Events {
 
 /// Returns true if this version of etcd never sends a progress notification before the events that it covers.
 fn has_ordered_progress(version: &str) -> bool {
-    let numbers = version.split(['.', '-']).map(|part| part.parse().unwrap_or(0));
+    let numbers = version
+        .split(['.', '-'])
+        .map(|part| part.parse().unwrap_or(0));
     match numbers.collect::<Vec<u32>>()[..] {
         [3, 4, patch, ..] => patch >= 31,
         [3, 5, patch, ..] => patch >= 13,

@@ -162,13 +162,16 @@ impl Filter {
     /// Adds the author and time to each revision, and removes the revisions whose origin does not match.
     async fn attribute(&self, client: &Client, revisions: &mut Vec<Revision>) -> Result<()> {
         let firsts = revisions.iter();
-        let firsts = Vec::from_iter(firsts.map(|entry| (&entry.changes[0].key[..], entry.revision)));
+        let firsts =
+            Vec::from_iter(firsts.map(|entry| (&entry.changes[0].key[..], entry.revision)));
         let found = origins(client, &firsts).await?;
         for (revision, origin) in revisions.iter_mut().zip(found) {
             revision.origin = origin;
         }
         if let Some(name) = &self.author {
-            let is_author = |origin: &Origin| [&origin.user, &origin.certificate, &origin.address].contains(&name);
+            let is_author = |origin: &Origin| {
+                [&origin.user, &origin.certificate, &origin.address].contains(&name)
+            };
             revisions.retain(|revision| revision.origin.as_ref().is_some_and(is_author));
         }
         if self.action == Some(Action::Delete) {

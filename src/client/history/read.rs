@@ -68,7 +68,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    pub fn check(self, revision: i64) -> Result<()> {
+    pub(crate) fn check(self, revision: i64) -> Result<()> {
         let Bounds { oldest, newest } = self;
         match revision {
             _ if revision < oldest => Err(Error::Compacted { oldest }),
@@ -137,7 +137,7 @@ impl Pages {
         self
     }
 
-    pub async fn next(&mut self) -> Result<Option<KeyValue>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<KeyValue>> {
         while self.unread.is_empty() && self.has_more {
             let page = self.page().await?;
             self.has_more = page.more && !page.kvs.is_empty();

@@ -445,7 +445,9 @@ impl Plan {
                 .is_ok()
         };
         while let Some(events) = events.next().await? {
-            let deletions = events.iter().filter(|event| event.r#type() == EventType::Delete);
+            let deletions = events
+                .iter()
+                .filter(|event| event.r#type() == EventType::Delete);
             let mut deleted = deletions.flat_map(|event| &event.kv);
             if deleted.any(|kv| self.guards_range || has_step(&kv.key)) {
                 return Err(Error::Changed);
@@ -474,8 +476,13 @@ impl Plan {
             target_union: Some(TargetUnion::ModRevision(revision)),
         };
         let steps = &self.steps[start..end];
-        let unchanged =
-            |step: &Step| guard(Keys::one(&step.key), CompareResult::Equal, step.mod_revision);
+        let unchanged = |step: &Step| {
+            guard(
+                Keys::one(&step.key),
+                CompareResult::Equal,
+                step.mod_revision,
+            )
+        };
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
         // Each transaction checks that the keys from its first step up to the next transaction's first step are
         // unchanged. Earlier transactions wrote no key in this part of the range.

@@ -53,7 +53,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_LATE_PROGRESS_RESPONSES: usize = 256;
 
 /// A command from a `Watch` or `Watcher` to the task.
-pub enum Control {
+pub(crate) enum Control {
     Create {
         name: i64,
         request: WatchCreateRequest,
@@ -90,7 +90,7 @@ struct WatcherState {
 type Answers = Pin<Box<dyn Stream<Item = Result<WatchResponse>> + Send>>;
 
 /// One watch stream. It runs as long as its `Watch` or one of its watchers exists.
-pub struct Session {
+pub(crate) struct Session {
     client: Client,
     watchers: BTreeMap<i64, WatcherState>,
     /// Maps the server's watch IDs on the current stream to the keys of `watchers`.
@@ -112,7 +112,7 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn new(client: Client) -> Session {
+    pub(crate) fn new(client: Client) -> Session {
         Session {
             client,
             watchers: BTreeMap::new(),
@@ -127,7 +127,7 @@ impl Session {
         }
     }
 
-    pub async fn run(mut self, mut control: mpsc::UnboundedReceiver<Control>) {
+    pub(crate) async fn run(mut self, mut control: mpsc::UnboundedReceiver<Control>) {
         let mut answers: Option<Answers> = None;
         let mut periodic = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut again = interval_at(

@@ -21,7 +21,7 @@ use serde_json::Value;
 
 /// Alarm related commands
 #[derive(Debug, Args)]
-pub struct Alarm {
+pub(crate) struct Alarm {
     #[command(subcommand)]
     command: Command,
 }
@@ -37,7 +37,7 @@ enum Command {
 }
 
 impl Alarm {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (name, words, action) = match self.command {
             Command::Disarm(words) => ("disarm", words, AlarmAction::Deactivate),
             Command::List(words) => ("list", words, AlarmAction::Get),

@@ -23,7 +23,7 @@ use serde_json::Value;
 
 /// Enable or disable authentication
 #[derive(Debug, Args)]
-pub struct Auth {
+pub(crate) struct Auth {
     #[command(subcommand)]
     command: Command,
 }
@@ -42,7 +42,7 @@ enum Command {
 }
 
 impl Auth {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (name, Arguments { words }) = match &self.command {
             Command::Enable(arguments) => ("enable", arguments),
             Command::Disable(arguments) => ("disable", arguments),

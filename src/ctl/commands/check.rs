@@ -42,7 +42,7 @@ const MAX_STDDEV_SECONDS: f64 = 0.1;
 
 /// commands for checking properties of the etcd cluster
 #[derive(Debug, Args)]
-pub struct Check {
+pub(crate) struct Check {
     #[command(subcommand)]
     command: Command,
 }
@@ -115,7 +115,7 @@ fn load(name: &str) -> Result<usize, Failure> {
 }
 
 impl Check {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Perf(command) => command.run(context).await,
             Command::Datascale(command) => command.run(context).await,

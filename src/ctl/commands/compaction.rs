@@ -25,7 +25,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Compacts the event history in etcd
 #[derive(Debug, Args)]
 #[command(override_usage = "compaction [options] <revision>")]
-pub struct Compaction {
+pub(crate) struct Compaction {
     #[arg(value_name = "revision")]
     words: Vec<OsString>,
 
@@ -35,7 +35,7 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let [revision] = exactly(&self.words, "compaction command needs 1 argument")?;
         let revision = go::parse_int(&revision, 10).map_err(Failure::error)?;
         let request = CompactionRequest {

@@ -23,7 +23,7 @@ use kv_net::Url;
 /// token that gives access with your credentials.
 #[derive(Debug, Args)]
 #[command(override_usage = "console [options]")]
-pub struct Console {
+pub(crate) struct Console {
     /// Allow changes: edit, delete, undo, compact, move the leader, clear alarms
     #[arg(long)]
     write: bool,
@@ -34,7 +34,7 @@ pub struct Console {
 }
 
 impl Console {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut config = context.client_config().await?;
         config.refused_limit = Some(Duration::ZERO);
         // Rank the endpoints, so that reads avoid a member that is connected but does not answer.

@@ -15,14 +15,14 @@ use kv_client::Client;
 /// Defragments the storage of the etcd members with given endpoints
 #[derive(Debug, Args)]
 #[command(override_usage = "defrag")]
-pub struct Defrag {
+pub(crate) struct Defrag {
     /// use all endpoints from the cluster member list
     #[arg(long)]
     cluster: bool,
 }
 
 impl Defrag {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut failed = false;
         let endpoints = endpoints(self.cluster, context).await?;
         let mut series = Series::new("defragmenting", endpoints.len());

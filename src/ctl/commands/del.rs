@@ -35,7 +35,7 @@ const SAMPLE_KEYS: i64 = 10;
 /// Removes the specified key or range of keys [key, range_end)
 #[derive(Debug, Args)]
 #[command(override_usage = "del [options] <key> [range_end]")]
-pub struct Del {
+pub(crate) struct Del {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
 
@@ -65,7 +65,7 @@ pub struct Del {
 }
 
 impl Del {
-    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (dry_run, yes) = (self.dry_run, self.yes);
         let asks = progress::is_shown(context.voice) && context.is_interactive() && !yes;
         // Skip the warning and its delay for a dry run, or if the user confirms the deletion.
@@ -91,7 +91,7 @@ impl Del {
     }
 
     /// Builds the request. For a range without `--range`, first prints a warning and waits.
-    pub async fn into_request(self) -> Result<DeleteRangeRequest, Failure> {
+    pub(crate) async fn into_request(self) -> Result<DeleteRangeRequest, Failure> {
         if self.words.is_empty() || self.words.len() > 2 {
             return Err(Failure::args(
                 "del command needs one argument as key and an optional argument as range_end",

@@ -27,10 +27,10 @@ use serde_json::json;
 /// and notes.
 #[derive(Debug, Args)]
 #[command(override_usage = "doctor")]
-pub struct Doctor {}
+pub(crate) struct Doctor {}
 
 impl Doctor {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let config = context.endpoints_config().await?;
         if config.endpoints.is_empty() {
             let reason = "etcdclient: no available endpoints".into();

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 /// Downgrade related commands
 #[derive(Debug, Args)]
-pub struct Downgrade {
+pub(crate) struct Downgrade {
     #[command(subcommand)]
     command: Command,
 }
@@ -39,7 +39,7 @@ enum Command {
 }
 
 impl Downgrade {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (name, action, version) = match self.command {
             Command::Validate(Arguments { words }) => {
                 ("validate", DowngradeAction::Validate, target(&words)?)

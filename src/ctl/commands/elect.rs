@@ -18,7 +18,7 @@ const TTL: Duration = Duration::from_secs(60);
 /// Observes and participates in leader election
 #[derive(Debug, Args)]
 #[command(override_usage = "elect <election-name> [proposal]")]
-pub struct Elect {
+pub(crate) struct Elect {
     #[arg(value_name = "election-name")]
     words: Vec<OsString>,
 
@@ -28,7 +28,7 @@ pub struct Elect {
 }
 
 impl Elect {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match &self.words[..] {
             [name] if self.listen => observe(name.as_bytes(), context).await,
             [_] => Err(Failure::args("no proposal argument but -l not set")),

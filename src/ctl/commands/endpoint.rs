@@ -41,7 +41,7 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Endpoint related commands
 #[derive(Debug, Args)]
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     /// use all endpoints from the cluster member list
     #[arg(long, global = true)]
     cluster: bool,
@@ -75,7 +75,7 @@ struct HashKv {
 }
 
 impl Endpoint {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let cluster = match context.is_typed("cluster") {
             true => self.cluster,
             false => go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true),
@@ -90,7 +90,10 @@ impl Endpoint {
 }
 
 /// Returns the configured endpoints, or the client URLs of all members if `cluster` is true.
-pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<String>, Failure> {
+pub(crate) async fn endpoints(
+    cluster: bool,
+    context: &mut Context,
+) -> Result<Vec<String>, Failure> {
     if !cluster {
         return Ok(context.endpoints_config().await?.endpoints);
     }
@@ -186,7 +189,9 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
                 .metrics(METRICS_TIMEOUT)
                 .await
                 .and_then(|metrics| metrics.kv_version());
-            status.kv_versions.extend(version.map(|version| (endpoint, version)));
+            status
+                .kv_versions
+                .extend(version.map(|version| (endpoint, version)));
         }
         if wants_names && status.members.is_empty() {
             // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no

@@ -26,7 +26,7 @@ use serde_json::Value;
 /// Gets the key or a range of keys
 #[derive(Debug, Args)]
 #[command(override_usage = "get [options] <key> [range_end]")]
-pub struct Get {
+pub(crate) struct Get {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
 
@@ -96,7 +96,7 @@ pub struct Get {
 }
 
 impl Get {
-    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (stream, count, values) = (self.stream, self.count_only, self.print_value_only);
         let at = point("at", self.at.take().as_deref())?;
         if at.is_some() && self.rev != 0 {
@@ -133,7 +133,7 @@ impl Get {
         }
     }
 
-    pub fn into_request(self) -> Result<RangeRequest, Failure> {
+    pub(crate) fn into_request(self) -> Result<RangeRequest, Failure> {
         if self.words.is_empty() {
             return Err(Failure::args(
                 "get command needs one argument as key and an optional argument as range_end",
@@ -178,7 +178,7 @@ impl Get {
 }
 
 /// Parses the value of `--consistency`.
-pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
+pub(crate) fn is_serializable(consistency: &str) -> Result<bool, Failure> {
     if !matches!(consistency, "l" | "s") {
         let shown = go::quote(consistency.as_bytes());
         return Err(Failure::feature(format!(
@@ -189,7 +189,7 @@ pub fn is_serializable(consistency: &str) -> Result<bool, Failure> {
 }
 
 /// Fails if both `--prefix` and `--from-key` are set.
-pub fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
+pub(crate) fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
     if prefix && from_key {
         return Err(Failure::args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
@@ -199,7 +199,7 @@ pub fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
 }
 
 /// Returns the key and range end for one or two arguments and the range flags.
-pub fn key_range(
+pub(crate) fn key_range(
     words: Vec<Vec<u8>>,
     prefix: bool,
     from_key: bool,

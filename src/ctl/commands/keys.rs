@@ -24,13 +24,13 @@ const PAGE: i64 = 10_000;
 /// A * at the end of the prefix is ignored. There are no other wildcards: filter the list with grep.
 #[derive(Debug, Args)]
 #[command(override_usage = "keys [prefix]")]
-pub struct Keys {
+pub(crate) struct Keys {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,
 }
 
 impl Keys {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut prefix = parse::bytes(self.words).pop().unwrap_or_default();
         prefix.pop_if(|last| *last == b'*');
         let mut request = RangeRequest {
@@ -52,7 +52,7 @@ impl Keys {
 
 /// Changes `request` to read the page after `page`, at the revision of the first page. Returns false after the last
 /// page.
-pub fn next_page(request: &mut RangeRequest, page: &RangeResponse) -> bool {
+pub(crate) fn next_page(request: &mut RangeRequest, page: &RangeResponse) -> bool {
     if request.revision == 0 {
         request.revision = page.header.unwrap_or_default().revision;
     }

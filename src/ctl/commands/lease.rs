@@ -38,7 +38,7 @@ const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 
 /// Lease related commands
 #[derive(Debug, Args)]
-pub struct Lease {
+pub(crate) struct Lease {
     #[command(subcommand)]
     command: Command,
 }
@@ -83,7 +83,7 @@ struct KeepAlive {
 }
 
 impl Lease {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Grant(Arguments { words }) => grant(words, context).await,
             Command::Revoke(Arguments { words }) => revoke(words, context).await,
@@ -182,7 +182,7 @@ async fn one_lease(
 }
 
 /// Parses a hexadecimal lease ID. `what` is its name in the error.
-pub fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
+pub(crate) fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
     let hint = "Pass the ID of a lease, or a key that has a lease. To list the IDs:  kv lease list";
     let bad = |why| Failure::args(format!("bad {what} ({why}), expecting ID in Hex"));
     go::parse_int(text, 16).map_err(|why| bad(why).with_hint(hint))
@@ -192,7 +192,10 @@ pub fn parse_id(text: &str, what: &str) -> Result<i64, Failure> {
 ///
 /// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
 /// its ID, and 0 always means no lease.
-pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<i64>, Failure> {
+pub(crate) async fn lease_of_key(
+    word: &OsStr,
+    context: &mut Context,
+) -> Result<Option<i64>, Failure> {
     /// All commands print lease IDs with this many hexadecimal digits. An argument of that form is always read as a
     /// lease ID, never as a key.
     const ID_DIGITS: usize = 16;

@@ -31,7 +31,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Acquires a named lock
 #[derive(Debug, Args)]
 #[command(override_usage = "lock <lockname> [exec-command arg1 arg2 ...]")]
-pub struct Lock {
+pub(crate) struct Lock {
     #[arg(value_name = "lockname")]
     words: Vec<OsString>,
 
@@ -41,7 +41,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let [name, command @ ..] = &self.words[..] else {
             return Err(Failure::args(
                 "lock takes a lock name argument and an optional command to execute",
@@ -144,19 +144,22 @@ fn add_descendants(family: &mut Vec<Pid>) {
         Some((id, parse(parent)?))
     }));
     others.retain(|(id, _)| !family.contains(id));
-    while let Some(at) = others.iter().position(|process| family.contains(&process.1)) {
+    while let Some(at) = others
+        .iter()
+        .position(|process| family.contains(&process.1))
+    {
         family.push(others.swap_remove(at).0);
     }
 }
 
 /// Listens for SIGINT and SIGTERM, which end a long-running command.
-pub struct StopSignals {
+pub(crate) struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl StopSignals {
-    pub fn new() -> Result<StopSignals, Failure> {
+    pub(crate) fn new() -> Result<StopSignals, Failure> {
         Ok(StopSignals {
             interrupt: signal(SignalKind::interrupt()).map_err(Failure::error)?,
             terminate: signal(SignalKind::terminate()).map_err(Failure::error)?,
@@ -164,7 +167,7 @@ impl StopSignals {
     }
 
     /// Waits for a signal.
-    pub async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -172,7 +175,7 @@ impl StopSignals {
     }
 
     /// Runs `work`, and cancels it if a signal arrives.
-    pub async fn unless<T>(
+    pub(crate) async fn unless<T>(
         &mut self,
         work: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
@@ -184,7 +187,7 @@ impl StopSignals {
 
     /// Joins the wait queue of the lock or election `name`, and waits until this client is first. Also returns the
     /// client's key at that moment. If the wait fails or a signal arrives, deletes the key and closes the session.
-    pub async fn acquire(
+    pub(crate) async fn acquire(
         &mut self,
         session: Session,
         name: &[u8],

@@ -42,7 +42,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(30);
 /// Makes a mirror at the destination etcd cluster
 #[derive(Debug, Args)]
 #[command(override_usage = "make-mirror [options] <destination>")]
-pub struct MakeMirror {
+pub(crate) struct MakeMirror {
     #[arg(value_name = "destination")]
     words: Vec<OsString>,
 
@@ -92,7 +92,7 @@ pub struct MakeMirror {
 }
 
 impl MakeMirror {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let [destination] = exactly(&self.words, "make-mirror takes one destination argument")?;
         if !self.dest_prefix.is_empty() && self.no_dest_prefix {
             return Err(Failure::args(

@@ -32,7 +32,7 @@ use serde_json::Value;
 
 /// Membership related commands
 #[derive(Debug, Args)]
-pub struct Member {
+pub(crate) struct Member {
     #[command(subcommand)]
     command: Command,
 }
@@ -91,7 +91,7 @@ struct List {
 }
 
 impl Member {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
             Command::Remove(Arguments { words }) => {
@@ -183,7 +183,7 @@ async fn one_member(context: &mut Context, words: &[OsString]) -> Result<u64, Fa
 
 /// Resolves a member ID or name to an ID. Invoked as `etcdctl`, only an ID is accepted, and `bad_id` turns the parse
 /// error into etcdctl's message.
-pub async fn member_id(
+pub(crate) async fn member_id(
     context: &mut Context,
     word: &OsStr,
     bad_id: impl FnOnce(String) -> String,

@@ -25,13 +25,13 @@ use serde_json::Value;
     override_usage = "move-leader <transferee-member-id>",
     verbatim_doc_comment
 )]
-pub struct MoveLeader {
+pub(crate) struct MoveLeader {
     #[arg(value_name = "transferee-member-id")]
     words: Vec<OsString>,
 }
 
 impl MoveLeader {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let [target] = &self.words[..] else {
             return Err(Failure::args("move-leader command needs 1 argument"));
         };

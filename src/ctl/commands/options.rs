@@ -9,10 +9,10 @@ use kv_cli::help;
 /// Show the global command-line flags
 #[derive(Debug, Args)]
 #[command(override_usage = "options")]
-pub struct Options;
+pub(crate) struct Options;
 
 impl Options {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         context.write(help::options(&crate::program(context.voice)).as_bytes())
     }
 }

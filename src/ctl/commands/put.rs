@@ -41,7 +41,7 @@ use serde_json::Value;
     override_usage = "put [options] <key> <value> (<value> can also be given from stdin)",
     verbatim_doc_comment
 )]
-pub struct Put {
+pub(crate) struct Put {
     #[arg(value_name = "key and value")]
     words: Vec<OsString>,
 
@@ -67,7 +67,7 @@ pub struct Put {
 }
 
 impl Put {
-    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let ttl = self.ttl.as_deref().map(ttl_seconds).transpose()?;
         let has_lease = context.is_typed("lease");
         if ttl.is_some() && (has_lease || self.ignore_lease) {
@@ -100,7 +100,7 @@ impl Put {
         context.print(&response)
     }
 
-    pub fn into_request(self, input: &mut impl Read) -> Result<PutRequest, Failure> {
+    pub(crate) fn into_request(self, input: &mut impl Read) -> Result<PutRequest, Failure> {
         let mut words = parse::bytes(self.words).into_iter();
         let (key, value) = match (words.next(), words.next()) {
             (Some(_), Some(_)) if self.ignore_value => {

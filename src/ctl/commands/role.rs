@@ -31,7 +31,7 @@ use serde_json::Value;
 
 /// Role related commands
 #[derive(Debug, Args)]
-pub struct Role {
+pub(crate) struct Role {
     #[command(subcommand)]
     command: Command,
 }
@@ -75,7 +75,7 @@ struct Range {
 }
 
 impl Role {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(Arguments { words }) => {
                 let name = one(&words, "add")?;
@@ -209,9 +209,9 @@ fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
 }
 
 /// A role and its permissions.
-pub struct Granted {
-    pub role: String,
-    pub response: AuthRoleGetResponse,
+pub(crate) struct Granted {
+    pub(crate) role: String,
+    pub(crate) response: AuthRoleGetResponse,
 }
 
 impl Granted {

@@ -38,7 +38,7 @@ use kv_runtime::telemetry::tool;
 
 /// Manages etcd node snapshots
 #[derive(Debug, Args)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     #[command(subcommand)]
     command: Command,
 }
@@ -65,7 +65,7 @@ struct Save {
 }
 
 impl Snapshot {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let Command::Save(Save { words, format }) = self.command;
         let [path] = &words[..] else {
             return Err(Failure::args(

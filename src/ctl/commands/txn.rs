@@ -64,7 +64,7 @@ use serde_json::json;
 /// A condition is ver, create, mod, value or lease of a key, then =, !=, < or >, then a quoted value.
 #[derive(Debug, Args)]
 #[command(override_usage = "txn [options]", verbatim_doc_comment)]
-pub struct Txn {
+pub(crate) struct Txn {
     #[arg(hide = true)]
     words: Vec<OsString>,
 
@@ -74,7 +74,7 @@ pub struct Txn {
 }
 
 impl Txn {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         if !self.words.is_empty() {
             return Err(Failure::args("txn command does not accept argument"));
         }

@@ -24,7 +24,7 @@ use serde_json::Value;
 
 /// User related commands
 #[derive(Debug, Args)]
-pub struct User {
+pub(crate) struct User {
     #[command(subcommand)]
     command: Command,
 }
@@ -93,7 +93,7 @@ struct Passwd {
 }
 
 impl User {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self.command {
             Command::Add(command) => command.run(context).await,
             Command::Delete(Arguments { words }) => {

@@ -11,10 +11,10 @@ use kv_cli::voice::Voice;
 /// Prints the version of etcdctl
 #[derive(Debug, Args)]
 #[command(override_usage = "version")]
-pub struct Version;
+pub(crate) struct Version;
 
 impl Version {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let name = match context.voice {
             Voice::Etcd => "etcdctl",
             Voice::Own => "kv ctl",

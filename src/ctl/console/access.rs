@@ -39,7 +39,7 @@ const MAX_PERMISSIONS: usize = 5000;
 /// Fails if the cluster rejects the credentials, or if no server answers.
 ///
 /// This needs no quorum. It also makes a client with a password replace its expired token.
-pub async fn check_login(call: &Call) -> Result<()> {
+pub(crate) async fn check_login(call: &Call) -> Result<()> {
     let request = RangeRequest {
         key: vec![0],
         serializable: true,
@@ -59,7 +59,7 @@ pub async fn check_login(call: &Call) -> Result<()> {
 }
 
 /// Describes the console, the server and the user. Fields whose value cannot be determined are null.
-pub async fn session(call: &Call) -> Result<Value> {
+pub(crate) async fn session(call: &Call) -> Result<Value> {
     check_login(call).await?;
     let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
     let (auth, maintenance) = (client.auth(), client.maintenance());
@@ -159,7 +159,7 @@ fn describe(permission: &Permission) -> Value {
     })
 }
 
-pub async fn users_and_roles(call: &Call) -> Result<Value> {
+pub(crate) async fn users_and_roles(call: &Call) -> Result<Value> {
     let (auth, deadline) = (call.client.auth(), Instant::now() + LIST_TIME);
     let user_names = auth.user_list(AuthUserListRequest {}).await?.users;
     let role_names = auth.role_list(AuthRoleListRequest {}).await?.roles;

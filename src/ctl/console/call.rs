@@ -31,60 +31,60 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The parameters of all calls. A call ignores those that it does not use.
 #[derive(Deserialize)]
-pub struct Params {
-    pub key: Option<Key>,
-    pub prefix: Option<Key>,
-    pub separator: Option<Key>,
-    pub query: Option<Key>,
-    pub cursor: Option<Key>,
-    pub limit: Option<usize>,
-    pub values: Option<bool>,
-    pub text: Option<String>,
-    pub base64: Option<String>,
-    pub revision: Option<i64>,
-    pub mod_revision: Option<i64>,
-    pub after: Option<i64>,
-    pub deletes: Option<bool>,
+pub(crate) struct Params {
+    pub(crate) key: Option<Key>,
+    pub(crate) prefix: Option<Key>,
+    pub(crate) separator: Option<Key>,
+    pub(crate) query: Option<Key>,
+    pub(crate) cursor: Option<Key>,
+    pub(crate) limit: Option<usize>,
+    pub(crate) values: Option<bool>,
+    pub(crate) text: Option<String>,
+    pub(crate) base64: Option<String>,
+    pub(crate) revision: Option<i64>,
+    pub(crate) mod_revision: Option<i64>,
+    pub(crate) after: Option<i64>,
+    pub(crate) deletes: Option<bool>,
     /// Selects the revisions that changed at least this many keys.
-    pub min_keys: Option<usize>,
+    pub(crate) min_keys: Option<usize>,
     /// The revision or time to which an undo returns the keys.
-    pub to: Option<Point>,
+    pub(crate) to: Option<Point>,
     /// For an undo: the single revision to undo.
-    pub revert: Option<i64>,
-    pub without_lease: Option<bool>,
+    pub(crate) revert: Option<i64>,
+    pub(crate) without_lease: Option<bool>,
     /// Identifies the undo plan that the user saw in the preview.
-    pub fingerprint: Option<String>,
-    pub user: Option<String>,
+    pub(crate) fingerprint: Option<String>,
+    pub(crate) user: Option<String>,
     /// The ID of a member, a lease or an undo. It is a hexadecimal string, because JavaScript's numbers have only 53
     /// bits.
-    pub id: Option<String>,
-    pub compare: Option<bool>,
+    pub(crate) id: Option<String>,
+    pub(crate) compare: Option<bool>,
 }
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a revision or a time")]
-pub enum Point {
+pub(crate) enum Point {
     Revision(i64),
     Text(String),
 }
 
 impl Params {
-    pub fn parse(body: &[u8]) -> Result<Params> {
+    pub(crate) fn parse(body: &[u8]) -> Result<Params> {
         let invalid = |error| Error::new(Code::Invalid, format!("invalid request: {error}"));
         serde_json::from_slice(body).map_err(invalid)
     }
 
-    pub fn key(&self) -> Result<&[u8]> {
+    pub(crate) fn key(&self) -> Result<&[u8]> {
         required(self.key.as_deref(), "key")
     }
 
-    pub fn prefix(&self) -> &[u8] {
+    pub(crate) fn prefix(&self) -> &[u8] {
         self.prefix.as_deref().unwrap_or_default()
     }
 
     /// Returns the key or prefix that the call changes. One of them is required, because an empty default would select
     /// all keys.
-    pub fn keys(&self) -> Result<Keys> {
+    pub(crate) fn keys(&self) -> Result<Keys> {
         match (&self.key, &self.prefix) {
             (Some(key), None) => Ok(Keys::one(key)),
             (None, Some(prefix)) => Ok(Keys::prefix(prefix)),
@@ -95,7 +95,7 @@ impl Params {
         }
     }
 
-    pub fn id(&self) -> Result<u64> {
+    pub(crate) fn id(&self) -> Result<u64> {
         let id = self
             .id
             .as_ref()
@@ -104,13 +104,13 @@ impl Params {
     }
 
     /// Parses the paging cursor of a call whose cursor is a revision or a lease ID.
-    pub fn cursor_number(&self) -> Result<Option<i64>> {
+    pub(crate) fn cursor_number(&self) -> Result<Option<i64>> {
         let parse = |cursor| required(String::from_utf8_lossy(cursor).parse().ok(), "cursor");
         self.cursor.as_deref().map(parse).transpose()
     }
 }
 
-pub fn required<T>(value: Option<T>, name: &str) -> Result<T> {
+pub(crate) fn required<T>(value: Option<T>, name: &str) -> Result<T> {
     value.ok_or_else(|| {
         Error::new(
             Code::Invalid,
@@ -119,18 +119,18 @@ pub fn required<T>(value: Option<T>, name: &str) -> Result<T> {
     })
 }
 
-pub struct Call {
-    pub params: Params,
+pub(crate) struct Call {
+    pub(crate) params: Params,
     /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
-    pub client: Client,
-    pub config: Config,
-    pub is_writable: bool,
-    pub charts: Arc<Charts>,
-    pub undo_progress: Arc<UndoProgress>,
+    pub(crate) client: Client,
+    pub(crate) config: Config,
+    pub(crate) is_writable: bool,
+    pub(crate) charts: Arc<Charts>,
+    pub(crate) undo_progress: Arc<UndoProgress>,
 }
 
 /// Returns true for the calls that a read-only console rejects.
-pub fn is_write(name: &str) -> bool {
+pub(crate) fn is_write(name: &str) -> bool {
     matches!(
         name,
         "put" | "delete" | "undo/apply" | "move-leader" | "compact" | "disarm"
@@ -138,7 +138,7 @@ pub fn is_write(name: &str) -> bool {
 }
 
 impl Call {
-    pub async fn run(&self, name: &str) -> Result<Value> {
+    pub(crate) async fn run(&self, name: &str) -> Result<Value> {
         let timeout = if name == "undo/apply" {
             UNDO_TIMEOUT
         } else {

@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use kv_client::Endpoint;
 use kv_client::Metrics;
 
-pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 const KEPT_MS: i64 = 3_600_000;
 
 /// The series of each member, by its name.
 #[derive(Default)]
-pub struct Charts(Mutex<BTreeMap<String, Series>>);
+pub(crate) struct Charts(Mutex<BTreeMap<String, Series>>);
 
 #[derive(Default)]
 struct Series {
@@ -45,7 +45,7 @@ struct Point {
 
 impl Charts {
     /// Adds one point to the charts of each given member. Call it every [`SAMPLE_INTERVAL`].
-    pub async fn sample(&self, members: Vec<(String, Endpoint)>) {
+    pub(crate) async fn sample(&self, members: Vec<(String, Endpoint)>) {
         let mut scraped = BTreeMap::from_iter(join_all(members.into_iter().map(scrape)).await);
         let (all, time) = (&mut *self.0.lock(), Timestamp::now().as_millisecond());
         for name in scraped.keys() {

@@ -14,7 +14,7 @@ use kv_client::history;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Code {
+pub(crate) enum Code {
     /// The call lacks the token that `kv console` has printed.
     Token,
     /// The cluster rejects the credentials that `kv console` was started with.
@@ -50,13 +50,13 @@ impl Code {
 }
 
 #[derive(Clone, Debug)]
-pub struct Error {
+pub(crate) struct Error {
     pub(super) code: Code,
     pub(super) message: String,
 }
 
 impl Error {
-    pub fn new(code: Code, message: impl Display) -> Error {
+    pub(crate) fn new(code: Code, message: impl Display) -> Error {
         let message = message.to_string();
         Error { code, message }
     }

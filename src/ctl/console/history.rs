@@ -60,7 +60,7 @@ const KEPT_UNDOS: usize = 32;
 
 /// The progress of the latest undos: each one's ID and the number of keys written so far. The browser chooses the ID.
 #[derive(Default)]
-pub struct UndoProgress(Mutex<VecDeque<(u64, usize)>>);
+pub(crate) struct UndoProgress(Mutex<VecDeque<(u64, usize)>>);
 
 impl UndoProgress {
     fn record(&self, id: u64, written: usize) {
@@ -73,11 +73,14 @@ impl UndoProgress {
     /// Returns the number of keys that an undo has written so far, or 0 for an unknown ID.
     fn written(&self, id: u64) -> usize {
         let undos = self.0.lock();
-        undos.iter().find(|undo| undo.0 == id).map_or(0, |undo| undo.1)
+        undos
+            .iter()
+            .find(|undo| undo.0 == id)
+            .map_or(0, |undo| undo.1)
     }
 }
 
-pub async fn versions(call: &Call) -> Result<Value> {
+pub(crate) async fn versions(call: &Call) -> Result<Value> {
     let until = call.params.cursor_number()?.unwrap_or(0);
     let page = history::versions(&call.client, call.params.key()?, until, PAGE_ITEMS).await?;
     let versions = page.versions.iter().map(|version| {
@@ -127,7 +130,7 @@ fn commit(revision: &Revision) -> Value {
     })
 }
 
-pub async fn log(call: &Call) -> Result<Value> {
+pub(crate) async fn log(call: &Call) -> Result<Value> {
     let (filter, deadline) = (filter(call), Instant::now() + WORK_TIME);
     let bounds = history::bounds(&call.client, &filter.keys).await?;
     let mut until = call
@@ -157,7 +160,7 @@ pub async fn log(call: &Call) -> Result<Value> {
 }
 
 /// Returns the changes after a revision. If there are none yet, waits for the next ones.
-pub async fn changes(call: &Call) -> Result<Value> {
+pub(crate) async fn changes(call: &Call) -> Result<Value> {
     let after = required(call.params.after.filter(|after| *after > 0), "after")?;
     let (client, filter) = (&call.client, filter(call));
     let probe = RangeRequest {
@@ -232,7 +235,7 @@ async fn plan(call: &Call, at: i64) -> Result<Plan> {
     Ok(history::plan(&call.client, &undo, at).await?)
 }
 
-pub async fn plan_undo(call: &Call) -> Result<Value> {
+pub(crate) async fn plan_undo(call: &Call) -> Result<Value> {
     let plan = plan(call, 0).await?;
     let count = |steps: &[Step], effect| steps.iter().filter(|step| step.effect == effect).count();
     let list = |steps: &[Step]| {
@@ -271,7 +274,7 @@ fn fingerprint(plan: &Plan) -> String {
 
 /// Computes the undo plan that the user saw in the preview again, and applies it. Fails if keys or leases have changed
 /// since the preview.
-pub async fn apply_undo(call: &Call) -> Result<Value> {
+pub(crate) async fn apply_undo(call: &Call) -> Result<Value> {
     let params = &call.params;
     let at = required(params.revision.filter(|at| *at > 0), "revision")?;
     // An age such as "10 minutes ago" would now mean another revision than in the preview.
@@ -301,7 +304,7 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
     Ok(json!({ "revision": revision, "applied": applied }))
 }
 
-pub fn undo_progress(call: &Call) -> Result<Value> {
+pub(crate) fn undo_progress(call: &Call) -> Result<Value> {
     let id = call.params.id()?;
     Ok(json!({ "applied": call.undo_progress.written(id) }))
 }

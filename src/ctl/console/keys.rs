@@ -99,7 +99,7 @@ fn pages(call: &Call) -> Pages {
 ///
 /// Each range response counts the keys from its start to the end of the prefix. The difference between these counts for
 /// two adjacent folders is the number of keys in the first one. So counting needs no extra requests.
-pub async fn tree(call: &Call) -> Result<Value> {
+pub(crate) async fn tree(call: &Call) -> Result<Value> {
     let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
     let limit = call.params.limit.unwrap_or(ITEMS).clamp(1, MAX_ITEMS);
     let (mut scan, deadline) = (pages(call).keys_only(limit + 1), Instant::now() + WORK_TIME);
@@ -180,7 +180,7 @@ async fn visit_keys(
     }
 }
 
-pub async fn search(call: &Call) -> Result<Value> {
+pub(crate) async fn search(call: &Call) -> Result<Value> {
     let query = call.params.query.as_deref();
     let query = required(
         query.filter(|query| (1..=MAX_PATTERN_BYTES).contains(&query.len())),
@@ -226,7 +226,7 @@ impl Usage {
 
 /// Sums the sizes of keys and values for each folder or key directly below a prefix. One call may scan only some of the
 /// keys. The browser adds up the results of several calls.
-pub async fn usage(call: &Call) -> Result<Value> {
+pub(crate) async fn usage(call: &Call) -> Result<Value> {
     let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
     let (mut children, mut others) = (Vec::<(Child, Usage)>::new(), Usage::default());
     let mut keep_largest = |children: &mut Vec<(Child, Usage)>| {
@@ -277,7 +277,7 @@ async fn read(call: &Call, revision: i64) -> Result<(Option<KeyValue>, i64)> {
     ))
 }
 
-pub async fn get(call: &Call) -> Result<Value> {
+pub(crate) async fn get(call: &Call) -> Result<Value> {
     let (kv, revision) = read(call, call.params.revision.unwrap_or(0)).await?;
     let Some(kv) = kv else {
         return Ok(
@@ -303,7 +303,7 @@ pub async fn get(call: &Call) -> Result<Value> {
 }
 
 /// Writes a key if it still has the revision that the user saw. The key keeps its lease.
-pub async fn put(call: &Call) -> Result<Value> {
+pub(crate) async fn put(call: &Call) -> Result<Value> {
     let params = &call.params;
     let (key, seen) = (
         params.key()?,
@@ -330,7 +330,7 @@ pub async fn put(call: &Call) -> Result<Value> {
 }
 
 /// Deletes a key if it still has the revision that the user saw, or a prefix if no key in it is newer than that.
-pub async fn delete(call: &Call) -> Result<Value> {
+pub(crate) async fn delete(call: &Call) -> Result<Value> {
     let (params, keys) = (&call.params, call.params.keys()?);
     let condition = match params.key {
         Some(_) => (
@@ -399,7 +399,7 @@ async fn write_if(
     response.ok_or_else(|| Error::new(Code::Conflict, conflict))
 }
 
-pub async fn leases(call: &Call) -> Result<Value> {
+pub(crate) async fn leases(call: &Call) -> Result<Value> {
     let first = call.params.cursor_number()?.unwrap_or(i64::MIN);
     let mut leases = call.client.lease().list().await?.leases;
     let (total, deadline) = (leases.len(), Instant::now() + WORK_TIME);
@@ -416,7 +416,7 @@ pub async fn leases(call: &Call) -> Result<Value> {
     Ok(json!({ "total": total, "items": items, "cursor": cursor }))
 }
 
-pub async fn lease(call: &Call) -> Result<Value> {
+pub(crate) async fn lease(call: &Call) -> Result<Value> {
     let lease = describe_lease(call, call.params.id()? as i64, MAX_ITEMS).await?;
     lease.ok_or_else(|| Error::new(Code::NotFound, "this lease has expired or was revoked"))
 }

@@ -74,7 +74,7 @@ fn report(cluster: &Cluster) -> Value {
     json!({ "summary": summary, "findings": Vec::from_iter(findings) })
 }
 
-pub async fn list(call: &Call) -> Result<Value> {
+pub(crate) async fn list(call: &Call) -> Result<Value> {
     let (cluster, _) = query(call, Cluster::sample).await?;
     let silent = || cluster.nodes.iter().filter(|node| node.status.is_none());
     let node_of = |member: &Member| {
@@ -85,7 +85,8 @@ pub async fn list(call: &Call) -> Result<Value> {
         answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
     };
     let members = cluster.members.iter();
-    let mut members = Vec::from_iter(members.map(|member| describe(&cluster, Some(member), node_of(member))));
+    let mut members =
+        Vec::from_iter(members.map(|member| describe(&cluster, Some(member), node_of(member))));
     if members.is_empty() {
         members.extend(
             cluster
@@ -157,7 +158,7 @@ fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> 
     })
 }
 
-pub async fn doctor(call: &Call) -> Result<Value> {
+pub(crate) async fn doctor(call: &Call) -> Result<Value> {
     let (mut cluster, config) = query(call, Cluster::inspect).await?;
     if call.params.compare == Some(true) {
         cluster.compare(&config).await;
@@ -165,7 +166,7 @@ pub async fn doctor(call: &Call) -> Result<Value> {
     Ok(report(&cluster))
 }
 
-pub async fn move_leader(call: &Call) -> Result<Value> {
+pub(crate) async fn move_leader(call: &Call) -> Result<Value> {
     let target_id = call.params.id()?;
     // Only the leader accepts a request to transfer leadership.
     let (cluster, config) = query(call, Cluster::fetch_status).await?;
@@ -185,8 +186,11 @@ pub async fn move_leader(call: &Call) -> Result<Value> {
     Ok(json!({}))
 }
 
-pub async fn compact(call: &Call) -> Result<Value> {
-    let revision = required(call.params.revision.filter(|revision| *revision > 0), "revision")?;
+pub(crate) async fn compact(call: &Call) -> Result<Value> {
+    let revision = required(
+        call.params.revision.filter(|revision| *revision > 0),
+        "revision",
+    )?;
     let request = CompactionRequest {
         revision,
         physical: false,
@@ -198,7 +202,7 @@ pub async fn compact(call: &Call) -> Result<Value> {
     Ok(json!({ "oldest_revision": history.map_or(revision, |history| history.oldest_revision) }))
 }
 
-pub async fn disarm(call: &Call) -> Result<Value> {
+pub(crate) async fn disarm(call: &Call) -> Result<Value> {
     let maintenance = call.client.maintenance();
     let alarms = maintenance.alarm(AlarmRequest::default()).await?.alarms;
     for alarm in &alarms {

@@ -50,7 +50,7 @@ use kv_runtime::task;
 
 type Result<T> = std::result::Result<T, Error>;
 
-pub const PATH: &str = "/console/";
+pub(crate) const PATH: &str = "/console/";
 
 /// The name and the content of each file in `page/`. The build script lists them.
 const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/page.rs"));
@@ -67,7 +67,7 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 /// A call that lists keys or revisions ends its page at about this many bytes.
 const CALL_BYTES: usize = 1 << 20;
 
-pub struct Console {
+pub(crate) struct Console {
     /// The secret that each call must present.
     token: String,
     config: Config,
@@ -109,7 +109,7 @@ impl kv_net::Service for Console {
 }
 
 impl Console {
-    pub fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
+    pub(crate) fn new(token: String, config: Config, client: Client, is_writable: bool) -> Console {
         Console {
             token,
             config,
@@ -133,7 +133,7 @@ impl Console {
     }
 
     /// Samples the metrics of all members. Never returns.
-    pub async fn record_charts(&self) {
+    pub(crate) async fn record_charts(&self) {
         let mut list = MemberListResponse::default();
         loop {
             let next = tokio::time::sleep(SAMPLE_INTERVAL);
@@ -271,7 +271,10 @@ fn file(name: &str) -> Result<Response<Bytes>> {
     let dir = std::env::var("KV_CONSOLE_PAGE").ok();
     let content = match dir.filter(|_| cfg!(debug_assertions) && !name.contains('/')) {
         Some(dir) => std::fs::read(format!("{dir}/{name}")).ok().map(Bytes::from),
-        None => FILES.iter().find(|file| file.0 == name).map(|file| file.1.into()),
+        None => FILES
+            .iter()
+            .find(|file| file.0 == name)
+            .map(|file| file.1.into()),
     };
     let content =
         content.ok_or_else(|| Error::new(Code::NotFound, "the console has no such file"))?;

@@ -23,7 +23,7 @@ const MAX_UNPACKED_BYTES: usize = 4 << 20;
 const MAX_OBJECT_BYTES: usize = 512 << 10;
 
 /// If a list of keys cannot be paged, each key is cut to this many bytes, so that the response stays small.
-pub const LISTED_KEY_BYTES: usize = 1024;
+pub(crate) const LISTED_KEY_BYTES: usize = 1024;
 
 /// Number of characters in the preview of a value.
 const PREVIEW_CHARS: usize = 120;
@@ -31,7 +31,7 @@ const PREVIEW_CHARS: usize = 120;
 /// A key in a request, in the form that [`escape`] returns.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]
-pub struct Key(Vec<u8>);
+pub(crate) struct Key(Vec<u8>);
 
 impl Deref for Key {
     type Target = [u8];
@@ -64,7 +64,7 @@ impl TryFrom<String> for Key {
 }
 
 /// Converts a key to text without loss. Invisible characters become `\xNN`, so that one key cannot look like another.
-pub fn escape(key: &[u8]) -> String {
+pub(crate) fn escape(key: &[u8]) -> String {
     let mut text = String::with_capacity(key.len());
     let hex = |text: &mut String, bytes: &[u8]| {
         for byte in bytes {
@@ -85,7 +85,7 @@ pub fn escape(key: &[u8]) -> String {
 }
 
 /// Like [`escape`], but cuts off a long key. The result is then not a valid [`Key`], so it cannot name another key.
-pub fn abbreviate(key: &[u8]) -> String {
+pub(crate) fn abbreviate(key: &[u8]) -> String {
     match key.len() > LISTED_KEY_BYTES {
         true => escape(&key[..LISTED_KEY_BYTES]) + r"\…",
         false => escape(key),
@@ -102,12 +102,12 @@ fn is_invisible(c: char) -> bool {
             | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-pub fn id(id: u64) -> Option<String> {
+pub(crate) fn id(id: u64) -> Option<String> {
     (id != 0).then(|| format!("{id:x}"))
 }
 
 /// Describes a key without its value. The size is unknown if only the key was read.
-pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
+pub(crate) fn entry(kv: &KeyValue, has_value: bool) -> Value {
     json!({
         "key": escape(&kv.key),
         "size": has_value.then_some(kv.value.len()),
@@ -120,7 +120,7 @@ pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
 
 /// Describes a value as JSON, and decodes it. The result also contains the stored bytes, unless its `text` field is
 /// identical to them.
-pub fn value(stored: &[u8]) -> Value {
+pub(crate) fn value(stored: &[u8]) -> Value {
     let unpacked = decode::is_packed(stored)
         .then(|| decode::unpack(stored, MAX_UNPACKED_BYTES))
         .flatten();
@@ -144,7 +144,7 @@ pub fn value(stored: &[u8]) -> Value {
     })
 }
 
-pub fn preview(value: &[u8]) -> Option<String> {
+pub(crate) fn preview(value: &[u8]) -> Option<String> {
     Some(as_text(value)?.chars().take(PREVIEW_CHARS).collect())
 }
 
@@ -161,7 +161,7 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-pub fn origin(origin: Option<&Origin>) -> Option<Value> {
+pub(crate) fn origin(origin: Option<&Origin>) -> Option<Value> {
     let origin = origin?;
     let known = |text: &str| (!text.is_empty()).then(|| escape(text.as_bytes()));
     Some(json!({

@@ -16,7 +16,7 @@ use kv_api::json::wire;
 use kv_api::json::wire::Raw;
 
 /// Prefix of every protobuf value that Kubernetes stores.
-pub const MAGIC: &[u8] = b"k8s\0";
+pub(crate) const MAGIC: &[u8] = b"k8s\0";
 
 /// Nesting limit for messages. No real kind is nested this deeply.
 const MAX_DEPTH: usize = 64;
@@ -73,7 +73,7 @@ impl Field {
 }
 
 /// Returns `None` if the value is not a Kubernetes object or is malformed.
-pub fn decode(value: &[u8]) -> Option<Value> {
+pub(crate) fn decode(value: &[u8]) -> Option<Value> {
     // The envelope is a `runtime.Unknown`: the type is its field 1, and the object its field 2.
     let envelope = value.strip_prefix(MAGIC)?;
     let about = message("runtime.TypeMeta", bytes_field(envelope, 1)?, 0)?;

@@ -124,7 +124,7 @@ impl Node {
     }
 
     /// Returns true if the server rejected the user's credentials or permissions.
-    pub fn refuses(&self) -> bool {
+    pub(crate) fn refuses(&self) -> bool {
         use ApiError::*;
         matches!(
             self.refusal,
@@ -133,12 +133,12 @@ impl Node {
     }
 
     /// Returns true if the server has sent neither its status nor a reason in `/health`.
-    pub fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.status.is_none() && self.unhealthy.is_none()
     }
 
     /// Returns the server's revision, from its status or else from its metrics.
-    pub fn revision(&self) -> Option<i64> {
+    pub(crate) fn revision(&self) -> Option<i64> {
         let header = self.status.as_ref().and_then(|status| status.header);
         let metric = || self.metrics.get("etcd_debugging_mvcc_current_revision");
         header
@@ -161,7 +161,9 @@ impl Node {
         let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);
         let page = endpoint.http_get("/health", timeout).await.ok()?;
         let page: serde_json::Value = serde_json::from_slice(&page.body).ok()?;
-        let reason = page["reason"].as_str().filter(|reason| !reason.is_empty())?;
+        let reason = page["reason"]
+            .as_str()
+            .filter(|reason| !reason.is_empty())?;
         let reason = reason.replace(char::is_control, "?");
         self.problem = format!("its /health reports {reason}");
         self.unhealthy = Some(reason);
@@ -169,12 +171,12 @@ impl Node {
     }
 
     /// Returns true if the metrics show that the server is kv.
-    pub fn is_kv(&self) -> bool {
+    pub(crate) fn is_kv(&self) -> bool {
         self.metrics.has_prefix("kv_")
     }
 
     /// Returns the name of the certificate that expires first, and its remaining days.
-    pub fn certificate_days(&self) -> Option<(String, f64)> {
+    pub(crate) fn certificate_days(&self) -> Option<(String, f64)> {
         let mut days = self
             .metrics
             .by_label("kv_tls_certificate_days_left", "file");
@@ -189,7 +191,7 @@ impl Node {
     }
 
     /// Returns the increase of a counter per second.
-    pub fn rate(&self, name: &str) -> Option<f64> {
+    pub(crate) fn rate(&self, name: &str) -> Option<f64> {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
@@ -241,7 +243,11 @@ impl Node {
             self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
         }
         // Before 3.6, etcd reports its quota only as a metric.
-        if let Some(status) = self.status.as_mut().filter(|status| status.db_size_quota == 0) {
+        if let Some(status) = self
+            .status
+            .as_mut()
+            .filter(|status| status.db_size_quota == 0)
+        {
             let quota = self.metrics.get("etcd_server_quota_backend_bytes");
             status.db_size_quota = quota.unwrap_or_default() as i64;
         }
@@ -279,7 +285,7 @@ async fn client_of(endpoint: &str, config: &Config) -> kv_client::Result<Client>
 
 /// Returns `config` with a token, so that its connections need not log in: each login costs the cluster a password hash
 /// and a log entry. Returns `config` unchanged if it has no user, or if the login fails.
-pub async fn logged_in(config: &Config) -> Config {
+pub(crate) async fn logged_in(config: &Config) -> Config {
     let client = connect(config).await.ok();
     Config {
         token: client
@@ -290,13 +296,16 @@ pub async fn logged_in(config: &Config) -> Config {
 }
 
 /// Returns true if a disk of the member is nearly full.
-pub fn has_full_disk(status: &StatusResponse) -> bool {
-    status.errors.iter().any(|error| error == disk_space::WARNING)
+pub(crate) fn has_full_disk(status: &StatusResponse) -> bool {
+    status
+        .errors
+        .iter()
+        .any(|error| error == disk_space::WARNING)
 }
 
 impl Cluster {
     /// Fetches the status of every member. Finds the members through the endpoints in `config`.
-    pub async fn fetch_status(config: &Config) -> Cluster {
+    pub(crate) async fn fetch_status(config: &Config) -> Cluster {
         Cluster::ask(config, false).await
     }
 
@@ -355,7 +364,7 @@ impl Cluster {
     }
 
     /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
-    pub async fn inspect(config: &Config) -> Cluster {
+    pub(crate) async fn inspect(config: &Config) -> Cluster {
         let (mut cluster, read, auth_enabled, heaviest) = tokio::join!(
             Cluster::sample(config),
             read(config),
@@ -369,7 +378,7 @@ impl Cluster {
     }
 
     /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
-    pub async fn compare(&mut self, config: &Config) {
+    pub(crate) async fn compare(&mut self, config: &Config) {
         let hashes = async {
             match self.comparable().count() {
                 0 | 1 => Vec::new(),
@@ -392,7 +401,8 @@ impl Cluster {
                 (node.silence, node.problem) = (Some(cause), cause.text().into());
             }
         }
-        self.own_certificate = own_certificate(config).map(|(path, summary)| format!("{path}: {summary}"));
+        self.own_certificate =
+            own_certificate(config).map(|(path, summary)| format!("{path}: {summary}"));
     }
 
     /// Returns why a server does not answer, if its process accepts connections. A member that starts serves its peer
@@ -492,8 +502,9 @@ impl Cluster {
         });
         // If kv has rejected the user's certificate, no member answers, and the rule `tls` reports it.
         let own = own_certificate(config).filter(|_| self.alive().next().is_some());
-        let own = own
-            .and_then(|(path, summary)| Some((format!("the client certificate {path}"), summary.objection?)));
+        let own = own.and_then(|(path, summary)| {
+            Some((format!("the client certificate {path}"), summary.objection?))
+        });
         join_all(peers)
             .await
             .into_iter()
@@ -523,25 +534,25 @@ impl Cluster {
 
     /// Returns true if a member does not know the auth token. A member forgets simple tokens when it restarts, and when
     /// they are not used on that member for `--auth-token-ttl`.
-    pub fn rejects_token(&self) -> bool {
+    pub(crate) fn rejects_token(&self) -> bool {
         let rejected = Some(ApiError::InvalidAuthToken);
         self.nodes.iter().any(|node| node.refusal == rejected)
     }
 
     /// Returns true if the member has sent its status or its health, or may be healthy but cannot be queried with the
     /// user's credentials.
-    pub fn answers(&self, member: &Member) -> bool {
+    pub(crate) fn answers(&self, member: &Member) -> bool {
         let mut others = self.hidden().chain(self.unhealthy());
         self.has_status(member) || others.any(|node| self.owner(node) == Some(member))
     }
 
     /// Returns the servers that have sent no status, but a reason in `/health`.
-    pub fn unhealthy(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn unhealthy(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| node.unhealthy.is_some())
     }
 
     /// Returns the servers that have sent their status or their health.
-    pub fn running(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
         self.alive().map(|(node, _)| node).chain(self.unhealthy())
     }
 
@@ -551,13 +562,16 @@ impl Cluster {
 
     /// Returns the endpoints that cannot be queried with the user's credentials, except those whose member has sent its
     /// status from another endpoint.
-    pub fn hidden(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn hidden(&self) -> impl Iterator<Item = &Node> {
         let hidden = self.nodes.iter().filter(|node| node.is_hidden);
-        hidden.filter(|node| self.owner(node).is_none_or(|member| !self.has_status(member)))
+        hidden.filter(|node| {
+            self.owner(node)
+                .is_none_or(|member| !self.has_status(member))
+        })
     }
 
     /// Returns the member that advertises the node's endpoint.
-    pub fn owner(&self, node: &Node) -> Option<&Member> {
+    pub(crate) fn owner(&self, node: &Node) -> Option<&Member> {
         let endpoint = without_scheme(&node.endpoint);
         self.members.iter().find(|member| {
             let mut urls = member.client_ur_ls.iter();
@@ -565,7 +579,7 @@ impl Cluster {
         })
     }
 
-    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+    pub(crate) fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
@@ -595,7 +609,7 @@ impl Cluster {
     }
 
     /// Returns the highest revision that any server reports.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         let revisions = self.running().filter_map(Node::revision);
         revisions.max().unwrap_or_default()
     }
@@ -618,7 +632,7 @@ impl Cluster {
         }
     }
 
-    pub fn name_of(&self, node: &Node) -> String {
+    pub(crate) fn name_of(&self, node: &Node) -> String {
         let id = node.id().or_else(|| Some(self.owner(node)?.id));
         id.map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }
@@ -646,7 +660,7 @@ pub async fn peer_objection(dialer: &Dialer, urls: &[String]) -> Option<Option<S
 }
 
 /// Strips the scheme and trailing slashes from an endpoint.
-pub fn without_scheme(endpoint: &str) -> String {
+pub(crate) fn without_scheme(endpoint: &str) -> String {
     let rest = endpoint
         .split_once("://")
         .map_or(endpoint, |(_, rest)| rest);
@@ -672,14 +686,14 @@ async fn members(config: &Config) -> Vec<Member> {
 }
 
 /// Returns the path and a summary of the user's client certificate.
-pub fn own_certificate(config: &Config) -> Option<(String, Summary)> {
+pub(crate) fn own_certificate(config: &Config) -> Option<(String, Summary)> {
     let (path, _) = config.dialer.certificate()?;
     let summary = Summary::read(&path).ok()?;
     Some((path, summary))
 }
 
 /// Checks that the server answers a read. "Permission denied" also shows that it works.
-pub async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
+pub(crate) async fn probe(client: &Client, serializable: bool) -> kv_client::Result<()> {
     let request = RangeRequest {
         key: b"health".to_vec(),
         serializable,
@@ -765,7 +779,7 @@ async fn heaviest(config: &Config) -> kv_client::Result<Option<(String, i64, i64
 }
 
 /// Returns the time elapsed since a Unix timestamp.
-pub fn age(unix_seconds: f64) -> Duration {
+pub(crate) fn age(unix_seconds: f64) -> Duration {
     let now = Timestamp::now().as_second() as f64;
     Duration::from_secs_f64((now - unix_seconds).max(0.0))
 }

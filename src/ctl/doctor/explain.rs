@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_LISTED_LEASES: usize = 5;
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
-pub async fn explain(failure: Failure, config: Config) -> Failure {
+pub(crate) async fn explain(failure: Failure, config: Config) -> Failure {
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
         && let Some((path, certificate)) = own_certificate(&config)

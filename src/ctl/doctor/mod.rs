@@ -8,11 +8,11 @@ mod explain;
 mod rules;
 
 pub use cluster::Cluster;
-pub use cluster::Node;
-pub use cluster::logged_in;
+pub(crate) use cluster::Node;
+pub(crate) use cluster::logged_in;
 pub use cluster::peer_objection;
-pub use cluster::probe;
-pub use explain::explain;
-pub use rules::Finding;
-pub use rules::Level;
-pub use rules::examine;
+pub(crate) use cluster::probe;
+pub(crate) use explain::explain;
+pub(crate) use rules::Finding;
+pub(crate) use rules::Level;
+pub(crate) use rules::examine;

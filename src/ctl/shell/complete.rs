@@ -22,10 +22,10 @@ use kv_client::Config;
 /// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
-pub struct Completer<'a> {
-    pub voice: Voice,
-    pub root: &'a Command,
-    pub config: Config,
+pub(crate) struct Completer<'a> {
+    pub(crate) voice: Voice,
+    pub(crate) root: &'a Command,
+    pub(crate) config: Config,
 }
 
 impl Helper for Completer<'_> {}

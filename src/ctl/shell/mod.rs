@@ -52,10 +52,10 @@ const HISTORY_LINES: usize = 1000;
 /// Flags given here apply to every command. Without a terminal, it runs the lines of standard input.
 #[derive(Debug, Args)]
 #[command(override_usage = "shell")]
-pub struct Shell {}
+pub(crate) struct Shell {}
 
 impl Shell {
-    pub fn run(self, context: &mut Context, line: &Line<'_>) -> Result<(), Failure> {
+    pub(crate) fn run(self, context: &mut Context, line: &Line<'_>) -> Result<(), Failure> {
         let mut commands = Commands::new(line)?;
         if !context.is_interactive() {
             return commands.run_all(context.input());

@@ -56,7 +56,7 @@ struct Patterns {
     write: Option<Vec<String>>,
 }
 
-pub async fn run(line: &Line) -> Result<(), Failure> {
+pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
     let takes_name = !matches!(
         line.command,
         "user list" | "role list" | "auth enable" | "auth disable"
@@ -131,7 +131,11 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let users: Users = get(client, "/v2/auth/users".into()).await?;
-            users.users.iter().flatten().for_each(|user| say(&user.user));
+            users
+                .users
+                .iter()
+                .flatten()
+                .for_each(|user| say(&user.user));
         }
         "get" => {
             let user: User = get(client, page("users", name)).await?;
@@ -179,13 +183,19 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
     match action {
         "list" => {
             let roles: Roles = get(client, "/v2/auth/roles".into()).await?;
-            roles.roles.iter().flatten().for_each(|role| say(&role.role));
+            roles
+                .roles
+                .iter()
+                .flatten()
+                .for_each(|role| say(&role.role));
         }
         "get" => {
             let role: Role = get(client, page("roles", name)).await?;
             let list = |patterns: &Option<Vec<String>>| {
                 let patterns = patterns.iter().flatten();
-                patterns.map(|pattern| format!("\t{pattern}\n")).collect::<String>()
+                patterns
+                    .map(|pattern| format!("\t{pattern}\n"))
+                    .collect::<String>()
             };
             let kv = &role.permissions.kv;
             let (read, write) = (list(&kv.read), list(&kv.write));

@@ -37,13 +37,13 @@ const NO_ETCD: &str =
 /// A member in the JSON of the v2 API.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct Member {
-    pub id: String,
-    pub name: String,
+pub(crate) struct Member {
+    pub(crate) id: String,
+    pub(crate) name: String,
     #[serde(rename = "peerURLs")]
-    pub peer_urls: Vec<String>,
+    pub(crate) peer_urls: Vec<String>,
     #[serde(rename = "clientURLs")]
-    pub client_urls: Vec<String>,
+    pub(crate) client_urls: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -53,7 +53,7 @@ struct Members {
 
 /// Why a request failed.
 #[derive(Debug)]
-pub enum Error {
+pub(crate) enum Error {
     /// No member answered. Holds the error of each endpoint that was tried.
     Unreachable(Vec<String>),
     /// The request was rejected. For an error about a key, the text starts with the error code.
@@ -62,20 +62,20 @@ pub enum Error {
 
 /// An HTTP request that can be sent to any member.
 #[derive(Clone, Debug)]
-pub struct HttpRequest {
-    pub method: Method,
+pub(crate) struct HttpRequest {
+    pub(crate) method: Method,
     /// The path, including the query string.
-    pub path: String,
-    pub kind: &'static str,
-    pub body: String,
+    pub(crate) path: String,
+    pub(crate) kind: &'static str,
+    pub(crate) body: String,
 }
 
 impl HttpRequest {
-    pub fn get(path: impl Into<String>) -> HttpRequest {
+    pub(crate) fn get(path: impl Into<String>) -> HttpRequest {
         HttpRequest::new(Method::GET, path)
     }
 
-    pub fn new(method: Method, path: impl Into<String>) -> HttpRequest {
+    pub(crate) fn new(method: Method, path: impl Into<String>) -> HttpRequest {
         HttpRequest {
             method,
             path: path.into(),
@@ -84,13 +84,13 @@ impl HttpRequest {
         }
     }
 
-    pub fn form(mut self, body: String) -> HttpRequest {
+    pub(crate) fn form(mut self, body: String) -> HttpRequest {
         self.kind = "application/x-www-form-urlencoded";
         self.body = body;
         self
     }
 
-    pub fn json(mut self, value: &impl Serialize) -> HttpRequest {
+    pub(crate) fn json(mut self, value: &impl Serialize) -> HttpRequest {
         self.kind = "application/json";
         self.body = serde_json::to_string(value).unwrap_or_default();
         self
@@ -98,13 +98,13 @@ impl HttpRequest {
 }
 
 /// A member's HTTP response.
-pub struct Reply {
-    pub status: StatusCode,
-    pub index: u64,
-    pub body: Bytes,
+pub(crate) struct Reply {
+    pub(crate) status: StatusCode,
+    pub(crate) index: u64,
+    pub(crate) body: Bytes,
 }
 
-pub struct Client {
+pub(crate) struct Client {
     dialer: Dialer,
     endpoints: Vec<String>,
     login: Option<String>,
@@ -116,7 +116,7 @@ pub struct Client {
 
 impl Client {
     /// Creates a client from the flags and their environment variables.
-    pub async fn new(line: &Line) -> Result<Client, Failure> {
+    pub(crate) async fn new(line: &Line) -> Result<Client, Failure> {
         let endpoints = flag(line, "endpoints", &["ETCDCTL_ENDPOINTS"])
             .or_else(|| flag(line, "endpoint", &["ETCDCTL_ENDPOINT"]))
             .or_else(|| flag(line, "peers", &["ETCDCTL_PEERS"]));
@@ -155,7 +155,7 @@ impl Client {
     }
 
     /// Like [`Client::new`], but replaces the endpoints with the members' client URLs unless `--no-sync` is set.
-    pub async fn connect(line: &Line) -> Result<Client, Failure> {
+    pub(crate) async fn connect(line: &Line) -> Result<Client, Failure> {
         let mut client = Client::new(line).await?;
         if line.is_on("no-sync") {
             return Ok(client);
@@ -179,32 +179,35 @@ impl Client {
         Ok(client)
     }
 
-    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+    pub(crate) async fn members(&self) -> Result<Vec<Member>, Error> {
         let members: Members = self.ask_json(HttpRequest::get("/v2/members")).await?;
         Ok(members.members)
     }
 
     /// Sends a request and parses the response as JSON.
-    pub async fn ask_json<T: for<'a> Deserialize<'a>>(&self, ask: HttpRequest) -> Result<T, Error> {
+    pub(crate) async fn ask_json<T: for<'a> Deserialize<'a>>(
+        &self,
+        ask: HttpRequest,
+    ) -> Result<T, Error> {
         let reply = self.ask(ask).await?;
         let garbled = |_| Error::Refused(NO_ETCD.into());
         serde_json::from_slice(&reply.body).map_err(garbled)
     }
 
     /// Tries the endpoints in order, within `--total-timeout`.
-    pub async fn ask(&self, ask: HttpRequest) -> Result<Reply, Error> {
+    pub(crate) async fn ask(&self, ask: HttpRequest) -> Result<Reply, Error> {
         let asked = tokio::time::timeout(self.total, self.try_all(&ask, Some(self.timeout)));
         let late = || Err(Error::Refused("context deadline exceeded".into()));
         asked.await.unwrap_or_else(|_| late())
     }
 
     /// Like [`Client::ask`], but without timeouts. Used for watches.
-    pub async fn wait(&self, ask: HttpRequest) -> Result<Reply, Error> {
+    pub(crate) async fn wait(&self, ask: HttpRequest) -> Result<Reply, Error> {
         self.try_all(&ask, None).await
     }
 
     /// Fetches `path` from one member.
-    pub async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
+    pub(crate) async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
         let ask = HttpRequest::get(path);
         let sent = tokio::time::timeout(self.total, self.send(url, &ask, &mut false)).await;
         let sent = sent.unwrap_or_else(|_| Err("context deadline exceeded".into()));
@@ -307,7 +310,7 @@ impl Error {
     }
 
     /// Converts the error of a command about keys, such as `get` or `set`, into a failure with the exit code `code`.
-    pub fn end(self, code: u8) -> Failure {
+    pub(crate) fn end(self, code: u8) -> Failure {
         let failure = Failure::new(Exit::Child(code), format!(" {}", self.text()));
         match self {
             Error::Refused(_) => failure,
@@ -316,7 +319,7 @@ impl Error {
     }
 
     /// Prints the error of a command that is not about keys, and returns a failure with exit code 1.
-    pub fn report(self) -> Failure {
+    pub(crate) fn report(self) -> Failure {
         fail(self.text())
     }
 }
@@ -362,7 +365,7 @@ fn login_of(text: &str) -> Result<String, Failure> {
 }
 
 /// Splits `name[:password]`, and prompts for a missing password.
-pub fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), Failure> {
+pub(crate) fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), Failure> {
     match text.split_once(':') {
         Some((name, password)) => Ok((name.into(), password.into())),
         None => Ok((text.into(), input::ask_password(prompt)?)),
@@ -370,7 +373,7 @@ pub fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), F
 }
 
 /// Percent-encodes text for a URL or a form, except for the characters in `keep`.
-pub fn escape(text: &str, keep: &str) -> String {
+pub(crate) fn escape(text: &str, keep: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
         let c = char::from(byte);

@@ -20,18 +20,18 @@ use kv_cli::failure::Failure;
 /// A node in the JSON form that etcdctl v2 prints.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Node {
-    pub key: String,
+pub(crate) struct Node {
+    pub(crate) key: String,
     #[serde(skip_serializing_if = "is_false")]
-    pub dir: bool,
-    pub value: String,
-    pub nodes: Option<Vec<Node>>,
-    pub created_index: u64,
-    pub modified_index: u64,
+    pub(crate) dir: bool,
+    pub(crate) value: String,
+    pub(crate) nodes: Option<Vec<Node>>,
+    pub(crate) created_index: u64,
+    pub(crate) modified_index: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expiration: Option<String>,
+    pub(crate) expiration: Option<String>,
     #[serde(skip_serializing_if = "is_zero")]
-    pub ttl: i64,
+    pub(crate) ttl: i64,
 }
 
 fn is_false(on: &bool) -> bool {
@@ -45,22 +45,22 @@ fn is_zero(number: &i64) -> bool {
 /// A response of the v2 keys API.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Answer {
-    pub action: String,
-    pub node: Node,
-    pub prev_node: Option<Node>,
+pub(crate) struct Answer {
+    pub(crate) action: String,
+    pub(crate) node: Node,
+    pub(crate) prev_node: Option<Node>,
     #[serde(skip)]
-    pub index: u64,
+    pub(crate) index: u64,
 }
 
 impl Answer {
-    pub fn of(reply: &Reply) -> serde_json::Result<Answer> {
+    pub(crate) fn of(reply: &Reply) -> serde_json::Result<Answer> {
         let index = reply.index;
         serde_json::from_slice(&reply.body).map(|answer| Answer { index, ..answer })
     }
 
     /// Prints the answer in the format of `--output`.
-    pub fn print(&self, format: &str) -> Result<(), Failure> {
+    pub(crate) fn print(&self, format: &str) -> Result<(), Failure> {
         let previous = self.prev_node.as_ref().map(|node| node.value.as_str());
         let deleted = self.action == "delete";
         let text = match format {
@@ -102,17 +102,17 @@ fn print_json(answer: &Answer) -> String {
     text.replace('&', "\\u0026") + "\n"
 }
 
-pub fn format(line: &Line) -> &str {
+pub(crate) fn format(line: &Line) -> &str {
     line.get("output").unwrap_or("simple")
 }
 
 /// Returns the URL path of a key.
-pub fn path(key: &str) -> String {
+pub(crate) fn path(key: &str) -> String {
     format!("/v2/keys/{}", escape(key.trim_start_matches('/'), "/"))
 }
 
 /// Returns the first argument, which is the key for most commands.
-pub fn key(line: &Line) -> Result<&str, Failure> {
+pub(crate) fn key(line: &Line) -> Result<&str, Failure> {
     let key = line.args.first().map(String::as_str);
     key.ok_or_else(|| bad_args("key required"))
 }
@@ -134,7 +134,7 @@ async fn ask(client: &Client, ask: HttpRequest) -> Result<Answer, Failure> {
     Answer::of(&reply).map_err(|error| Error::Refused(error.to_string()).end(SERVER_ERROR))
 }
 
-pub async fn run(line: &Line) -> Result<(), Failure> {
+pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
     let client = Client::connect(line).await?;
     match line.command {
         "get" => get(line, &client).await,

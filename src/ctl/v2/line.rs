@@ -215,25 +215,25 @@ const BACKUP: &[Flag] = &[
 
 /// A parsed command with its arguments and flags.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Line {
-    pub command: &'static str,
-    pub args: Vec<String>,
+pub(crate) struct Line {
+    pub(crate) command: &'static str,
+    pub(crate) args: Vec<String>,
     flags: Vec<(&'static str, String)>,
 }
 
 impl Line {
     /// Returns the last value of a flag.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let found = self.flags.iter().rfind(|(flag, _)| *flag == name);
         found.map(|(_, value)| value.as_str())
     }
 
-    pub fn is_on(&self, name: &str) -> bool {
+    pub(crate) fn is_on(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| value != "false")
     }
 
     /// Returns all values of a list flag, which may be comma-separated or repeated.
-    pub fn list(&self, name: &str) -> Vec<String> {
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
         let given = self.flags.iter().filter(|(flag, _)| *flag == name);
         let items = given.flat_map(|(_, value)| value.split(','));
         let items = items.map(str::trim).filter(|item| !item.is_empty());
@@ -243,7 +243,7 @@ impl Line {
 
 /// The action that a command line requests.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     Run(Line),
     Help(String),
     Version,
@@ -251,7 +251,7 @@ pub enum Action {
 
 /// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ParseError {
+pub(crate) enum ParseError {
     Command(String),
     Flag(String),
 }
@@ -261,7 +261,7 @@ fn group_of(name: &str) -> &str {
 }
 
 /// Parses the arguments after the program name.
-pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
+pub(crate) fn parse(words: Vec<String>) -> Result<Action, ParseError> {
     let mut line = Line::default();
     let mut command: Option<&'static Command> = None;
     let mut group: Option<&'static str> = None;
@@ -295,7 +295,10 @@ pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
         };
         if let Some(found) = COMMANDS.iter().find(|command| command.name == name) {
             (command, line.command) = (Some(found), found.name);
-        } else if let Some(found) = COMMANDS.iter().find(|command| group_of(command.name) == name) {
+        } else if let Some(found) = COMMANDS
+            .iter()
+            .find(|command| group_of(command.name) == name)
+        {
             group = Some(group_of(found.name));
         } else if name != "help" && name != "h" {
             return Err(ParseError::Command(name));
@@ -317,7 +320,9 @@ fn help(group: Option<&str>) -> String {
         "NAME:\n   etcdctl - A simple command line client for etcd.\n\nUSAGE:\n   etcdctl [global options] {shown}command [command options] [arguments...]\n\nCOMMANDS:\n"
     );
     let commands = COMMANDS.iter();
-    for command in commands.filter(|command| group.is_none_or(|group| group_of(command.name) == group)) {
+    for command in
+        commands.filter(|command| group.is_none_or(|group| group_of(command.name) == group))
+    {
         let _ = writeln!(out, "   {:16}{}", command.name, command.help);
     }
     out.push_str("\nGLOBAL OPTIONS:\n");

@@ -21,7 +21,7 @@ use kv_cli::say;
 /// Interval between checks with `--forever`. etcdctl's output states this value.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-pub async fn run(line: &Line) -> Result<(), Failure> {
+pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
     let args: Vec<&str> = line.args.iter().map(String::as_str).collect();
     match (line.command, &args[..]) {
         ("cluster-health", _) => health(line).await,

@@ -33,7 +33,7 @@ const SERVER_ERROR: u8 = 4;
 const UNHEALTHY: u8 = 5;
 
 /// Returns true if this value of `ETCDCTL_API` selects the v2 commands.
-pub fn is_selected(api: Option<&str>) -> Result<bool, Failure> {
+pub(crate) fn is_selected(api: Option<&str>) -> Result<bool, Failure> {
     match api.unwrap_or_default() {
         "" | "3" => Ok(false),
         "2" => Ok(true),
@@ -45,7 +45,7 @@ pub fn is_selected(api: Option<&str>) -> Result<bool, Failure> {
 }
 
 /// If `args` name a v2-only command, returns a hint with its v3 equivalent.
-pub fn advice(args: &[OsString]) -> Option<String> {
+pub(crate) fn advice(args: &[OsString]) -> Option<String> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let word = words.into_iter().find(|word| !word.starts_with('-'))?;
     let new = match &*word {
@@ -81,7 +81,7 @@ fn bad_args(text: &str) -> Failure {
 }
 
 /// Runs the program; the first argument is its name.
-pub fn run(args: &[OsString]) -> Result<(), Failure> {
+pub(crate) fn run(args: &[OsString]) -> Result<(), Failure> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
         Ok(Action::Run(line)) => line,

@@ -15,7 +15,7 @@ use super::line::Line;
 use kv_cli::failure::Failure;
 
 /// Runs until the watch ends or the user presses Ctrl-C, which counts as success.
-pub async fn run(line: &Line) -> Result<(), Failure> {
+pub(crate) async fn run(line: &Line) -> Result<(), Failure> {
     let client = Client::connect(line).await?;
     let watch = async {
         match line.command {

@@ -13,29 +13,29 @@
 //!
 //! The position of a key is relative to its element. The value follows the key.
 
-pub mod read;
-pub mod write;
+pub(crate) mod read;
+pub(crate) mod write;
 
-pub const MAGIC: u32 = kv_storage::engine::BBOLT_MAGIC;
-pub const VERSION: u32 = 2;
+pub(crate) const MAGIC: u32 = kv_storage::engine::BBOLT_MAGIC;
+pub(crate) const VERSION: u32 = 2;
 
-pub const PAGE_HEADER_BYTES: usize = 16;
+pub(crate) const PAGE_HEADER_BYTES: usize = 16;
 /// Bytes of one element header, which has the same size in leaf pages and in branch pages.
-pub const ELEMENT_BYTES: usize = 16;
-pub const BUCKET_HEADER_BYTES: usize = 16;
+pub(crate) const ELEMENT_BYTES: usize = 16;
+pub(crate) const BUCKET_HEADER_BYTES: usize = 16;
 /// Bytes of a meta page's fields that precede its checksum.
-pub const META_BYTES: usize = 56;
+pub(crate) const META_BYTES: usize = 56;
 
-pub const BRANCH_PAGE: u16 = 1;
-pub const LEAF_PAGE: u16 = 2;
-pub const META_PAGE: u16 = 4;
+pub(crate) const BRANCH_PAGE: u16 = 1;
+pub(crate) const LEAF_PAGE: u16 = 2;
+pub(crate) const META_PAGE: u16 = 4;
 /// The flag of a leaf element whose value is a bucket.
-pub const BUCKET_ELEMENT: u32 = 1;
+pub(crate) const BUCKET_ELEMENT: u32 = 1;
 /// The value of the freelist page ID if the file stores no freelist.
-pub const NO_FREELIST: u64 = u64::MAX;
+pub(crate) const NO_FREELIST: u64 = u64::MAX;
 
 /// The checksum of a meta page: 64-bit FNV-1a.
-pub fn checksum(bytes: &[u8]) -> u64 {
+pub(crate) fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
     })

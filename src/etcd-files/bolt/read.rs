@@ -31,12 +31,12 @@ use kv_base::tables::Result;
 const MAX_DEPTH: usize = 64;
 
 /// An open bbolt file.
-pub struct Bolt {
+pub(crate) struct Bolt {
     path: PathBuf,
     file: File,
     meta: Meta,
     /// True if one of the two meta pages is invalid. It may have described a later state than the valid one.
-    pub has_damaged_meta: bool,
+    pub(crate) has_damaged_meta: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -59,7 +59,8 @@ impl Meta {
         let _flags = fields.get_u32_le();
         let [root, _sequence, _freelist, pages, transaction, stored] =
             [(); 6].map(|()| fields.get_u64_le());
-        let is_valid = is_known && stored == checksum && page_sizes().any(|size| size == page_bytes);
+        let is_valid =
+            is_known && stored == checksum && page_sizes().any(|size| size == page_bytes);
         is_valid.then_some(Meta {
             page_bytes,
             root,
@@ -77,7 +78,7 @@ fn page_sizes() -> impl Iterator<Item = u64> {
 
 impl Bolt {
     /// Reads the meta pages of `file`, and uses the valid one with the later transaction.
-    pub fn open(path: &Path, file: File) -> Result<Arc<Bolt>> {
+    pub(crate) fn open(path: &Path, file: File) -> Result<Arc<Bolt>> {
         let damaged = |reason: String| Fault::damaged(path.display().to_string(), reason);
         let first = Meta::read(&file, 0);
         let second = match first {
@@ -102,21 +103,21 @@ impl Bolt {
         }))
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// The bytes of all pages, including the free ones. The file may be longer.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.meta.pages * self.meta.page_bytes
     }
 
-    pub fn damaged(&self, reason: impl Into<String>) -> Fault {
+    pub(crate) fn damaged(&self, reason: impl Into<String>) -> Fault {
         Fault::damaged(self.path.display().to_string(), reason)
     }
 
     /// Returns the name of each bucket in order, and a cursor at its start.
-    pub fn buckets(self: &Arc<Bolt>) -> Result<Vec<(Bytes, Cursor)>> {
+    pub(crate) fn buckets(self: &Arc<Bolt>) -> Result<Vec<(Bytes, Cursor)>> {
         let root = Cursor::new(self, self.page(self.meta.root)?, BUCKET_ELEMENT);
         root.map(|pair| {
             let (name, value) = pair?;
@@ -259,7 +260,7 @@ impl Page {
 
 /// Iterates over the keys and values of a bucket. Ends after the first error.
 #[derive(Clone)]
-pub struct Cursor {
+pub(crate) struct Cursor {
     bolt: Arc<Bolt>,
     /// The flags that every leaf element must have: only the root bucket contains buckets.
     flags: u32,
@@ -278,7 +279,7 @@ impl Cursor {
     }
 
     /// Estimates the share of the bucket that was read, from 0 to 1.
-    pub fn progress(&self) -> f64 {
+    pub(crate) fn progress(&self) -> f64 {
         self.path.iter().rev().fold(1.0, |below, page| {
             (page.next as f64 - 1.0 + below) / page.count.max(1) as f64
         })

@@ -34,7 +34,7 @@ const MAX_KEY_BYTES: usize = 32_768;
 const PADDING_DIVISOR: usize = 8;
 
 /// The writer of one file. Call [`Writer::put`] for the pairs of a bucket, and then [`Writer::end_bucket`].
-pub struct Writer {
+pub(crate) struct Writer {
     /// The bytes that [`Writer::take`] has not returned yet.
     out: Vec<u8>,
     /// The number of pages so far, which is also the ID of the next page.
@@ -69,7 +69,7 @@ impl Node {
 
 impl Writer {
     /// Starts a file with `meta_pages`, which an earlier writer returned for the same pairs. Zeros replace missing ones.
-    pub fn new(mut meta_pages: Vec<u8>) -> Writer {
+    pub(crate) fn new(mut meta_pages: Vec<u8>) -> Writer {
         meta_pages.resize(2 * PAGE_BYTES, 0);
         Writer {
             out: meta_pages,
@@ -80,12 +80,12 @@ impl Writer {
     }
 
     /// Returns the bytes of the file that were written since the last call.
-    pub fn take(&mut self) -> Vec<u8> {
+    pub(crate) fn take(&mut self) -> Vec<u8> {
         mem::take(&mut self.out)
     }
 
     /// Adds a pair to the current bucket. Its key must be greater than the previous one.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), Fault> {
         if key.is_empty() || key.len() > MAX_KEY_BYTES {
             return Err(Fault::Unsupported(format!(
                 "etcd cannot store a name of {} bytes; the limit is {MAX_KEY_BYTES}",
@@ -106,7 +106,7 @@ impl Writer {
 
     /// Finishes the bucket `name`, which gets all pairs that were put since the previous bucket. Buckets may come in
     /// any order.
-    pub fn end_bucket(&mut self, name: &[u8]) {
+    pub(crate) fn end_bucket(&mut self, name: &[u8]) {
         let mut level = 0;
         while level + 1 < self.levels.len() {
             self.close(level);
@@ -118,7 +118,7 @@ impl Writer {
     }
 
     /// Writes the list of buckets, and returns the meta pages.
-    pub fn finish(&mut self) -> Vec<u8> {
+    pub(crate) fn finish(&mut self) -> Vec<u8> {
         self.buckets.sort();
         let mut list = Node::default();
         for (name, root) in mem::take(&mut self.buckets) {
@@ -172,7 +172,9 @@ impl Writer {
         let mut data = Vec::with_capacity(node.bytes);
         for (at, (key, value)) in node.elements.iter().enumerate() {
             let position = (count - at) * ELEMENT_BYTES + data.len();
-            leaf_flags.into_iter().for_each(|flags| page.put_u32_le(flags));
+            leaf_flags
+                .into_iter()
+                .for_each(|flags| page.put_u32_le(flags));
             page.put_u32_le(position as u32);
             page.put_u32_le(key.len() as u32);
             data.put_slice(key);
@@ -236,7 +238,12 @@ mod tests {
     fn every_branch_has_at_least_two_children() {
         for (pairs, key_bytes) in (0..150).flat_map(|pairs| [(pairs, 900), (pairs, 4000)]) {
             let (nodes, _) = nodes(pairs, key_bytes, 0);
-            let counts = |kind| nodes.iter().filter(move |node| node.0 == kind).map(|node| node.1);
+            let counts = |kind| {
+                nodes
+                    .iter()
+                    .filter(move |node| node.0 == kind)
+                    .map(|node| node.1)
+            };
             assert!(counts(BRANCH_PAGE).all(|count| count >= 2), "{nodes:?}");
             // The list of buckets adds one leaf element. Every node has a parent, except that list and the bucket's
             // root.

@@ -10,18 +10,18 @@ pub mod write;
 /// The types of records, and the message in their data.
 pub mod record {
     /// The record's data is a `Metadata` message.
-    pub const METADATA: i64 = 1;
+    pub(crate) const METADATA: i64 = 1;
     /// The record's data is an `Entry` message.
     pub const ENTRY: i64 = 2;
     /// The record's data is a `HardState` message.
-    pub const STATE: i64 = 3;
+    pub(crate) const STATE: i64 = 3;
     /// A record without data, which carries the checksum over from the previous file.
-    pub const CRC: i64 = 4;
+    pub(crate) const CRC: i64 = 4;
     /// The record's data is a `WalSnapshot` message.
-    pub const SNAPSHOT: i64 = 5;
+    pub(crate) const SNAPSHOT: i64 = 5;
 }
 
 /// The name of a log file, or of a `.snap` file: two numbers and an extension.
-pub fn file_name(first: u64, second: u64, extension: &str) -> String {
+pub(crate) fn file_name(first: u64, second: u64, extension: &str) -> String {
     format!("{first:016x}-{second:016x}.{extension}")
 }

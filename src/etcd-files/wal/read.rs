@@ -61,7 +61,7 @@ struct Run {
 }
 
 impl Log {
-    pub fn read(dir: &Path) -> Result<Log> {
+    pub(crate) fn read(dir: &Path) -> Result<Log> {
         let files = files(dir)?;
         let mut log = Log::default();
         let mut metadata = None;
@@ -112,7 +112,10 @@ impl Log {
             }
             _ => return Err("a record has an unknown type"),
         }
-        let newest = self.snapshots().next().map(|snapshot| (snapshot.index, snapshot.term));
+        let newest = self
+            .snapshots()
+            .next()
+            .map(|snapshot| (snapshot.index, snapshot.term));
         if let Some((index, term)) = newest {
             self.install(number, index, term);
         }
@@ -180,24 +183,28 @@ impl Log {
     }
 
     /// The committed snapshots, the newest first. A crash may leave one that is not committed.
-    pub fn snapshots(&self) -> impl Iterator<Item = &WalSnapshot> {
+    pub(crate) fn snapshots(&self) -> impl Iterator<Item = &WalSnapshot> {
         let all = self.snapshots.iter().rev();
         all.filter(|snapshot| snapshot.index <= self.state.commit)
     }
 
-    pub fn term_at(&self, index: u64) -> Result<u64> {
+    pub(crate) fn term_at(&self, index: u64) -> Result<u64> {
         let snapshot = || self.snapshots().find(|snapshot| snapshot.index == index);
         let term = self.run_at(index).map(|run| run.term);
         let term = term.or_else(|| snapshot().map(|snapshot| snapshot.term));
         term.ok_or_else(|| self.lacks(index))
     }
 
-    pub fn has_entries_after(&self, index: u64) -> bool {
+    pub(crate) fn has_entries_after(&self, index: u64) -> bool {
         index == self.last_index || self.run_at(index.saturating_add(1)).is_some()
     }
 
     /// Passes all entries after `index` to `visit`, in order.
-    pub fn entries(&self, index: u64, visit: &mut dyn FnMut(Entry) -> Result<()>) -> Result<()> {
+    pub(crate) fn entries(
+        &self,
+        index: u64,
+        visit: &mut dyn FnMut(Entry) -> Result<()>,
+    ) -> Result<()> {
         let mut next = index + 1;
         each_record(&self.files, &mut |path, number, record| {
             let is_current = self.run_at(next).is_some_and(|run| run.record <= number);
@@ -228,7 +235,7 @@ impl Log {
 
 /// Returns a fingerprint of the log in `dir`, which changes when etcd adds an entry or a snapshot. Returns `None` if
 /// there is no log.
-pub fn fingerprint(dir: &Path) -> Result<Option<String>> {
+pub(crate) fn fingerprint(dir: &Path) -> Result<Option<String>> {
     let Some(path) = files(dir)?.pop() else {
         return Ok(None);
     };
@@ -370,7 +377,8 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
     });
     // A corrupted length can also point into zeros or past the end of the file. Then the record itself is complete, so
     // this is damage and not a torn write.
-    let is_whole = length > 0 && unframed(&bytes[start..]).is_some_and(|record| follows(crc, &record));
+    let is_whole =
+        length > 0 && unframed(&bytes[start..]).is_some_and(|record| follows(crc, &record));
     lacks_sector && !is_whole && !has_later_write(bytes, start)
 }
 
@@ -391,7 +399,8 @@ fn unframed(bytes: &[u8]) -> Option<Record> {
 fn has_later_write(bytes: &[u8], offset: usize) -> bool {
     /// Size limit for a hard state record, which has only three numbers and a checksum.
     const MAX_STATE_BYTES: usize = 48;
-    let is_short = |at: &usize| record_length(bytes, *at).is_some_and(|length| length <= MAX_STATE_BYTES);
+    let is_short =
+        |at: &usize| record_length(bytes, *at).is_some_and(|length| length <= MAX_STATE_BYTES);
     let offsets = (offset..used_length(bytes)).step_by(8).filter(is_short);
     offsets
         .filter_map(|at| frame(bytes, at))

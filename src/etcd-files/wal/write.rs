@@ -11,7 +11,7 @@ use crate::messages::SnapshotMetadata;
 use crate::messages::WalSnapshot;
 
 /// Returns the first log file of `owner`, in which everything up to `snapshot` is committed.
-pub fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8> {
+pub(crate) fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8> {
     let (index, term) = (snapshot.index, snapshot.term);
     let state = HardState {
         term,

@@ -240,14 +240,15 @@ impl State {
                 .filter(|(_, entry)| entry.remote.memory.lacks_user());
             // Take the newest of each address first, so that a flood does not displace the logins of other addresses.
             let ranked = found.rev().enumerate();
-            anonymous.extend(
-                ranked.map(|(rank, (number, entry))| (entry.is_heavy(), rank, Reverse(*number), *source)),
-            );
+            anonymous.extend(ranked.map(|(rank, (number, entry))| {
+                (entry.is_heavy(), rank, Reverse(*number), *source)
+            }));
         }
         anonymous.sort_unstable();
         let light = anonymous.partition_point(|(is_heavy, ..)| !is_heavy);
         let kept = light.min(spared);
-        let evict = |(_, _, Reverse(number), source)| self.update(source, |client| client.remove(number));
+        let evict =
+            |(_, _, Reverse(number), source)| self.update(source, |client| client.remove(number));
         let evicted = anonymous.into_iter().skip(kept).filter_map(evict);
         evicted.map(|entry| entry.remote).collect()
     }
@@ -308,7 +309,7 @@ impl Connections {
 
     /// Counts an accepted connection, and evicts another one if the process has nearly `max_sockets`. Returns `None` if
     /// the new connection must be closed. Never waits, so that a listener always reaches the next client.
-    pub fn open(
+    pub(crate) fn open(
         &self,
         remote: &Arc<Remote>,
         is_essential: bool,
@@ -432,7 +433,11 @@ impl Connections {
         };
         let (idle, count) = state.update(source, |client| {
             let is_idle = |entry: &Entry| entry.remote.memory.total() == 0;
-            let idle = client.admitted.values().filter(|entry| is_idle(entry)).count();
+            let idle = client
+                .admitted
+                .values()
+                .filter(|entry| is_idle(entry))
+                .count();
             let excess = idle.saturating_sub(limit / 5 / BUSY_BYTES).div_ceil(8);
             // Take the oldest, because a new connection is about to make its first call.
             let evicted = client.admitted.extract_if(.., |_, entry| is_idle(entry));
@@ -448,7 +453,10 @@ impl Connections {
     /// Closes the newer half of each client's waiting connections. They have no weight, but the kernel buffers their requests.
     pub(super) fn halve_waiting(&self) {
         let mut state = self.state.lock();
-        let crowded = state.clients.iter().filter(|(_, client)| client.waiting.len() > 1);
+        let crowded = state
+            .clients
+            .iter()
+            .filter(|(_, client)| client.waiting.len() > 1);
         for source in crowded.map(|(source, _)| *source).collect::<Vec<_>>() {
             state.closed += state.update(source, |client| {
                 let half = client.waiting.len() / 2;
@@ -520,7 +528,7 @@ impl Connections {
 }
 
 /// Counts a connection until it is dropped.
-pub struct Slot<'a> {
+pub(crate) struct Slot<'a> {
     connections: &'a Connections,
     source: Source,
     number: u64,
@@ -531,7 +539,7 @@ pub struct Slot<'a> {
 }
 
 /// Counts an admitted connection in [`State::unserved`] until it is dropped.
-pub struct Unserved<'a>(&'a Connections);
+pub(crate) struct Unserved<'a>(&'a Connections);
 
 impl Drop for Unserved<'_> {
     fn drop(&mut self) {
@@ -541,7 +549,7 @@ impl Drop for Unserved<'_> {
 
 impl<'a> Slot<'a> {
     /// Waits until there is memory for the connection. Returns `None` if the connection is evicted meanwhile.
-    pub async fn admit(mut self) -> Option<Self> {
+    pub(crate) async fn admit(mut self) -> Option<Self> {
         let Some(queue) = self.queue.take() else {
             return Some(self);
         };
@@ -569,12 +577,12 @@ impl<'a> Slot<'a> {
     }
 
     /// Drop the result when the connection runs for the first time.
-    pub fn take_unserved(&mut self) -> Option<Unserved<'a>> {
+    pub(crate) fn take_unserved(&mut self) -> Option<Unserved<'a>> {
         self.unserved.take()
     }
 
     /// Poll this while the connection is served. Completes when the connection must be closed.
-    pub async fn evicted(&mut self) {
+    pub(crate) async fn evicted(&mut self) {
         let _ = (&mut self.evicted).await;
     }
 }
@@ -725,7 +733,13 @@ mod tests {
             Arc::get_mut(&mut remote).expect("not shared").memory = account;
             let slot = connections.open(&remote, false, SOCKETS);
             // The first half is admitted, and the second half waits.
-            flood.extend(slot.and_then(|slot| if number < 500 { admit(slot) } else { Some(slot) }));
+            flood.extend(slot.and_then(|slot| {
+                if number < 500 {
+                    admit(slot)
+                } else {
+                    Some(slot)
+                }
+            }));
             flood.retain_mut(|slot| !is_evicted(slot));
         }
         assert!(!user.iter_mut().any(is_evicted));
@@ -798,7 +812,10 @@ mod tests {
         let flood = remote(FLOOD);
         let connect = |_| Box::pin(connections.evicted(&flood, 0));
         let mut open: Vec<_> = (0..30).map(connect).collect();
-        assert!(open.iter_mut().all(|eviction| eviction.now_or_never().is_none()));
+        assert!(
+            open.iter_mut()
+                .all(|eviction| eviction.now_or_never().is_none())
+        );
         assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
         while connections.enforce(LIMIT, LIMIT) > 0 {}
         let closed: Vec<_> = open
@@ -808,7 +825,11 @@ mod tests {
         assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
 
         let mut later: Vec<_> = (0..30).map(connect).collect();
-        assert!(later.iter_mut().all(|eviction| eviction.now_or_never().is_none()));
+        assert!(
+            later
+                .iter_mut()
+                .all(|eviction| eviction.now_or_never().is_none())
+        );
         assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
         assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
         drop((open, later));
@@ -848,7 +869,11 @@ mod tests {
             .into_iter()
             .map(|slot| Box::pin(unconstrained(slot.admit())))
             .collect();
-        assert!(waiting.iter_mut().all(|admission| admission.now_or_never().is_none()));
+        assert!(
+            waiting
+                .iter_mut()
+                .all(|admission| admission.now_or_never().is_none())
+        );
         connections.admissions.add_permits(2);
         let admitted = (0..=100).filter(|at: &usize| (&mut waiting[*at]).now_or_never().is_some());
         assert_eq!(admitted.collect::<Vec<_>>(), [0, 100]);
@@ -894,7 +919,9 @@ mod tests {
         assert_eq!((unserved.len(), admit_all(0).len()), (45, 1));
         assert!(!unserved.iter_mut().any(is_evicted));
         assert_eq!(admit_all(0).len(), 1, "they still wait for their turns");
-        unserved.iter_mut().for_each(|slot| drop(slot.take_unserved()));
+        unserved
+            .iter_mut()
+            .for_each(|slot| drop(slot.take_unserved()));
         assert_eq!(
             admit_all(0).len(),
             45,
@@ -915,9 +942,14 @@ mod tests {
     fn a_flood_loses_its_waiting_connections_except_the_oldest() {
         let connections = Connections::new();
         let from = [FLOOD; 100].into_iter().chain([OPERATOR]);
-        let mut slots: Vec<_> = from.filter_map(|address| open(&connections, address)).collect();
+        let mut slots: Vec<_> = from
+            .filter_map(|address| open(&connections, address))
+            .collect();
         (0..10).for_each(|_| connections.halve_waiting());
         slots.retain_mut(|slot| !is_evicted(slot));
-        assert_eq!(Vec::from_iter(slots.iter().map(|slot| slot.number)), [0, 100]);
+        assert_eq!(
+            Vec::from_iter(slots.iter().map(|slot| slot.number)),
+            [0, 100]
+        );
     }
 }

@@ -39,7 +39,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use self::connections::CONNECTIONS;
-pub use self::connections::Slot;
+pub(crate) use self::connections::Slot;
 pub use self::limit::enforce;
 pub use self::limit::guard;
 pub use self::limit::set_limit;
@@ -284,7 +284,7 @@ impl Default for Account {
 }
 
 impl Account {
-    pub fn new(budget: &'static Budget) -> Account {
+    pub(crate) fn new(budget: &'static Budget) -> Account {
         Account {
             budget,
             group: None,
@@ -432,7 +432,7 @@ impl Account {
         self.has_user.store(true, SeqCst);
     }
 
-    pub fn has_user(&self) -> bool {
+    pub(crate) fn has_user(&self) -> bool {
         self.has_user.load(SeqCst)
     }
 
@@ -683,7 +683,10 @@ impl Charge {
                 true => self.pool_limit(&held, bytes, before, after),
                 false => usize::MAX,
             };
-            let add = |used: usize| used.checked_add(after - before).filter(|total| *total <= most);
+            let add = |used: usize| {
+                used.checked_add(after - before)
+                    .filter(|total| *total <= most)
+            };
             if pool.used.fetch_update(SeqCst, SeqCst, add).is_err() {
                 // A client without a login is refused long before memory is short.
                 if account.budget.can_ever_fit(self.kind, bytes) && !account.lacks_user() {
@@ -776,4 +779,4 @@ impl Drop for Waiter<'_> {
 }
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

@@ -88,7 +88,10 @@ async fn a_backlog_blocks_only_its_own_connection() {
         slow.caught_up().now_or_never().is_some(),
         "responses that are still being built do not count"
     );
-    unread = unread.into_iter().map(|charge| charge.unsent(MIB)).collect();
+    unread = unread
+        .into_iter()
+        .map(|charge| charge.unsent(MIB))
+        .collect();
     assert!(slow.caught_up().now_or_never().is_none());
     let mut urgent = slow.charge(Responses);
     urgent.set_urgent();

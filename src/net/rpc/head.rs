@@ -26,7 +26,7 @@ const EXCERPT_BYTES: usize = 128;
 
 // The headers that every call looks up. A name that is given as text is parsed for each lookup.
 pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
-pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+pub(crate) const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 pub const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 pub const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -154,7 +154,9 @@ fn escape(text: &str) -> String {
 /// Returns the error for a path that matches no method.
 pub fn unknown(path: &str) -> Status {
     let path = excerpt(path.as_bytes());
-    let parts = path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'));
+    let parts = path
+        .strip_prefix('/')
+        .and_then(|rest| rest.rsplit_once('/'));
     Status::from(match parts {
         Some((service, method)) if is_service(service) => Detailed::NoSuchMethod {
             service: service.into(),

@@ -550,7 +550,7 @@ pub fn seal(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
 }
 
 /// Checks the size limit and returns the length field of a frame. The limit applies to the size after compression.
-pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
+pub(crate) fn check_length(length: usize) -> Result<[u8; 4], Status> {
     match length {
         ..=LONGEST_BYTES => Ok((length as u32).to_be_bytes()),
         _ => Err(too_long(length)),

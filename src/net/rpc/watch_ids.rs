@@ -28,7 +28,9 @@ pub fn request_bytes(request: &WatchCreateRequest) -> usize {
 /// Removes unknown and repeated filters. They have no effect, and a request can have millions of them.
 pub fn reduce_filters(request: &mut WatchCreateRequest) {
     let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
-    let given = known.into_iter().filter(|filter| request.filters.contains(filter));
+    let given = known
+        .into_iter()
+        .filter(|filter| request.filters.contains(filter));
     request.filters = given.collect();
 }
 

@@ -75,12 +75,12 @@ struct LoadedServer {
 }
 
 /// The result of a successful handshake.
-pub struct Accepted {
-    pub stream: Stream,
+pub(crate) struct Accepted {
+    pub(crate) stream: Stream,
     /// Whether ALPN selected HTTP/2; `None` if the client did not use ALPN.
-    pub http2: Option<bool>,
+    pub(crate) http2: Option<bool>,
     /// The common name of the client's certificate, if client certificate authentication is on.
-    pub common_name: Option<String>,
+    pub(crate) common_name: Option<String>,
 }
 
 impl Acceptor {
@@ -120,7 +120,7 @@ impl Acceptor {
     }
 
     /// Performs the server side of a handshake. Logs the reason if it fails.
-    pub async fn accept(
+    pub(crate) async fn accept(
         self: &Arc<Acceptor>,
         stream: Stream,
         client: &Remote,
@@ -147,7 +147,7 @@ impl Acceptor {
     }
 
     /// Logs a rejected connection, unless the same host and reason were logged less than a minute ago.
-    pub fn reject(&self, from: &str, server_name: &str, error: &io::Error) {
+    pub(crate) fn reject(&self, from: &str, server_name: &str, error: &io::Error) {
         let reason = errors::of(error);
         if !self.should_log(from, &reason) {
             return;

@@ -21,7 +21,7 @@ struct Names {
 }
 
 /// Rejects a certificate that names hosts, but not the one at `remote`. The error text is that of Go.
-pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Result<()> {
+pub(crate) async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Result<()> {
     let names = Names::of(certificate).map_err(io::Error::other)?;
     let remote = remote.to_canonical();
     if names.allow(remote) {
@@ -64,7 +64,9 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
 
 async fn resolves_to(host: String, remote: IpAddr) -> bool {
     let addresses = hosts::resolve(&host).await.unwrap_or_default();
-    addresses.iter().any(|address| address.ip().to_canonical() == remote)
+    addresses
+        .iter()
+        .any(|address| address.ip().to_canonical() == remote)
 }
 
 impl Names {

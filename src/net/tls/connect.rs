@@ -28,7 +28,7 @@ use crate::stream::Stream;
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.
 #[derive(Debug, Default)]
-pub struct Connector {
+pub(crate) struct Connector {
     options: Options,
     loaded: OnceLock<Result<Reloading<LoadedClient>, String>>,
 }
@@ -40,7 +40,7 @@ struct LoadedClient {
 }
 
 impl Connector {
-    pub fn new(options: Options) -> Connector {
+    pub(crate) fn new(options: Options) -> Connector {
         Connector {
             options,
             loaded: OnceLock::new(),
@@ -48,7 +48,7 @@ impl Connector {
     }
 
     /// Returns a copy that accepts any server certificate.
-    pub fn unverified(&self) -> Connector {
+    pub(crate) fn unverified(&self) -> Connector {
         Connector::new(Options {
             skip_verify: true,
             ..self.options.clone()
@@ -67,18 +67,18 @@ impl Connector {
     }
 
     /// Reads the files, and fails if they are invalid.
-    pub fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         self.loaded().map(drop)
     }
 
     /// The path and expiry time of the most recently loaded client certificate.
-    pub fn certificate(&self) -> Option<(String, SystemTime)> {
+    pub(crate) fn certificate(&self) -> Option<(String, SystemTime)> {
         let loaded = self.loaded.get()?.as_ref().ok()?.last();
         Some((self.options.client_pair().0.to_string(), loaded.until?))
     }
 
     /// Performs the client side of a handshake with the server `host`.
-    pub async fn connect(
+    pub(crate) async fn connect(
         self: &Arc<Connector>,
         stream: Stream,
         host: &str,

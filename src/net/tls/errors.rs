@@ -35,7 +35,7 @@ const UNSUPPORTED: [(&str, &str); 3] = [
 
 /// A client's handshake has failed with this error.
 #[derive(Debug)]
-pub struct Handshake(pub io::Error);
+pub(crate) struct Handshake(pub io::Error);
 
 impl fmt::Display for Handshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,7 +47,7 @@ impl std::error::Error for Handshake {}
 
 /// The certificate with this serial number is on the revocation list.
 #[derive(Debug)]
-pub struct RevokedSerial(pub String);
+pub(crate) struct RevokedSerial(pub String);
 
 impl fmt::Display for RevokedSerial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,7 +68,7 @@ pub fn rejection(error: &io::Error) -> Option<String> {
 }
 
 /// Returns true if either side has rejected a certificate, and the error's text does not say how to fix that.
-pub fn needs_advice(error: &io::Error) -> bool {
+pub(crate) fn needs_advice(error: &io::Error) -> bool {
     use AlertDescription::*;
     match inner(error) {
         Some(Error::InvalidCertificate(CertificateError::Other(error))) => {
@@ -97,7 +97,7 @@ fn unsupported(error: &OtherError) -> Option<&'static str> {
 }
 
 /// Describes a connection error.
-pub fn of(error: &io::Error) -> String {
+pub(crate) fn of(error: &io::Error) -> String {
     match inner(error) {
         Some(error) => reason(error),
         None if error.kind() == io::ErrorKind::UnexpectedEof => "EOF".into(),
@@ -106,14 +106,14 @@ pub fn of(error: &io::Error) -> String {
 }
 
 /// Rewords an error of an open connection. With TLS 1.3, a server rejects a client certificate after the handshake.
-pub fn reworded(error: io::Error) -> io::Error {
+pub(crate) fn reworded(error: io::Error) -> io::Error {
     match inner(&error).map(reason) {
         Some(text) => io::Error::new(error.kind(), text),
         None => error,
     }
 }
 
-pub fn reason(error: &Error) -> String {
+pub(crate) fn reason(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("remote error: tls: {}", alert_text(*alert)),
         Error::InvalidCertificate(error) => certificate(error, UNVERIFIED),
@@ -125,7 +125,7 @@ pub fn reason(error: &Error) -> String {
 }
 
 /// Returns why a certificate was rejected, without Go's prefixes.
-pub fn plain(error: &Error) -> String {
+pub(crate) fn plain(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => certificate(error, ""),
         other => reason(other),

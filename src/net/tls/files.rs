@@ -26,7 +26,7 @@ use kv_base::os_text;
 /// list.
 const MAX_BYTES: u64 = 64 << 20;
 
-pub fn read(path: &str) -> Result<Vec<u8>, String> {
+pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
     let failed = |error| format!("open {path}: {}", os_text(&error));
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(failed)?;
@@ -42,7 +42,7 @@ pub fn read(path: &str) -> Result<Vec<u8>, String> {
 }
 
 /// Reads all certificates in a PEM file, in order.
-pub fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let certificates = certificates.map_err(|error| format!("{path}: {error}"))?;
@@ -57,25 +57,27 @@ pub fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> 
     Ok(certificates)
 }
 
-pub fn key(path: &str) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn key(path: &str) -> Result<PrivateKeyDer<'static>, String> {
     let text = read(path)?;
     PrivateKeyDer::from_pem_slice(&text)
         .map_err(|_| format!("tls: failed to find any PEM data in key input ({path})"))
 }
 
-pub fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {
+pub(crate) fn parse<'a>(
+    certificate: &'a CertificateDer<'_>,
+) -> Result<X509Certificate<'a>, String> {
     X509Certificate::from_der(certificate)
         .map(|(_, parsed)| parsed)
         .map_err(|error| format!("x509: malformed certificate: {error}"))
 }
 
 /// A certificate chain and its private key.
-pub struct Pair(CertifiedKey);
+pub(crate) struct Pair(CertifiedKey);
 
 impl Pair {
     /// Reads both files and checks that they match. rustls has the same check, but cannot parse X.509 v1 certificates,
     /// which `openssl x509 -req` creates by default.
-    pub fn read(cert: &str, key: &str, provider: &CryptoProvider) -> Result<Pair, String> {
+    pub(crate) fn read(cert: &str, key: &str, provider: &CryptoProvider) -> Result<Pair, String> {
         if cert.is_empty() || key.is_empty() {
             return Err(format!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
@@ -96,25 +98,25 @@ impl Pair {
     }
 
     /// When the certificate expires.
-    pub fn until(&self) -> Option<SystemTime> {
+    pub(crate) fn until(&self) -> Option<SystemTime> {
         let until = parse(self.0.cert.first()?).ok()?.validity().not_after;
         let seconds = u64::try_from(until.timestamp()).ok()?;
         Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
     }
 
     /// Converts the pair to a rustls resolver that always presents it.
-    pub fn into_resolver(self) -> Arc<SingleCertAndKey> {
+    pub(crate) fn into_resolver(self) -> Arc<SingleCertAndKey> {
         Arc::new(SingleCertAndKey::from(self.0))
     }
 }
 
 /// The serial numbers on a revocation list. As in etcd, the list's issuer and age are ignored.
 #[derive(Debug)]
-pub struct Revoked(HashSet<Vec<u8>>);
+pub(crate) struct Revoked(HashSet<Vec<u8>>);
 
 impl Revoked {
     /// Reads a list in DER, as etcd does since 3.6, or in PEM, as earlier versions do.
-    pub fn read(path: &str) -> Result<Revoked, String> {
+    pub(crate) fn read(path: &str) -> Result<Revoked, String> {
         let bytes = read(path)?;
         let unwrapped = CertificateRevocationListDer::from_pem_slice(&bytes);
         let list = unwrapped.as_ref().map_or(&bytes[..], |list| list.as_ref());
@@ -122,12 +124,14 @@ impl Revoked {
             .map_err(|error| format!("{path}: x509: malformed crl: {error}"))?;
         let revoked = list.iter_revoked_certificates();
         Ok(Revoked(
-            revoked.map(|certificate| strip_zeros(certificate.raw_serial())).collect(),
+            revoked
+                .map(|certificate| strip_zeros(certificate.raw_serial()))
+                .collect(),
         ))
     }
 
     /// Returns the serial number of `certificate` in hex if the certificate is revoked, and `None` otherwise.
-    pub fn find(&self, certificate: &X509Certificate<'_>) -> Option<String> {
+    pub(crate) fn find(&self, certificate: &X509Certificate<'_>) -> Option<String> {
         let serial = strip_zeros(certificate.raw_serial());
         let hex = || serial.iter().map(|byte| format!("{byte:02x}")).collect();
         self.0.contains(&serial).then(hex)

@@ -21,10 +21,10 @@ use std::time::Duration;
 
 pub use self::accept::Acceptor;
 pub use self::accept::Endpoint;
-pub use self::connect::Connector;
+pub(crate) use self::connect::Connector;
 pub use self::errors::REISSUE;
 pub use self::errors::rejection;
-pub use self::errors::reworded;
+pub(crate) use self::errors::reworded;
 pub use self::self_signed::make as make_certificate;
 pub use self::settings::Policy;
 pub use self::settings::Settings;
@@ -33,7 +33,7 @@ pub use self::summary::Summary;
 use self::verify::Rules;
 
 /// How long a handshake may take.
-pub const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";

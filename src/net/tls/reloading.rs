@@ -20,7 +20,7 @@ use kv_runtime::telemetry::raw;
 /// this is therefore reloaded on every access.
 const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
-pub struct Reloading<T> {
+pub(crate) struct Reloading<T> {
     paths: Vec<String>,
     load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
     /// The last valid value.
@@ -46,7 +46,7 @@ struct Stamp {
 
 impl<T> Reloading<T> {
     /// Loads the first value, or fails. Empty paths are ignored.
-    pub fn new(
+    pub(crate) fn new(
         paths: impl IntoIterator<Item = String>,
         load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Reloading<T>, String> {
@@ -65,12 +65,12 @@ impl<T> Reloading<T> {
     }
 
     /// The most recently loaded value, without checking the files. Never waits for a disk.
-    pub fn last(&self) -> Arc<T> {
+    pub(crate) fn last(&self) -> Arc<T> {
         self.value.load_full()
     }
 
     /// Reloads the value if the files have changed. Returns the last valid value.
-    pub fn get(&self) -> Arc<T> {
+    pub(crate) fn get(&self) -> Arc<T> {
         let mut cached = self.cached.lock();
         // Get the files' timestamps and sizes before their contents, so that a change during the reload causes another
         // reload.

@@ -38,8 +38,8 @@ const WEAK: [&str; 16] = [
 /// Which versions and suites may be used. The default is all that are safe.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    pub versions: Vec<&'static SupportedProtocolVersion>,
-    pub provider: Arc<CryptoProvider>,
+    pub(crate) versions: Vec<&'static SupportedProtocolVersion>,
+    pub(crate) provider: Arc<CryptoProvider>,
 }
 
 impl Default for Settings {
@@ -210,7 +210,12 @@ mod tests {
             let suites = suites.split(',').filter(|name| !name.is_empty());
             let suites: Vec<String> = suites.map(str::to_string).collect();
             let settings = Settings::new(min, max, &suites);
-            let counts = settings.map(|settings| (settings.versions.len(), settings.provider.cipher_suites.len()));
+            let counts = settings.map(|settings| {
+                (
+                    settings.versions.len(),
+                    settings.provider.cipher_suites.len(),
+                )
+            });
             assert_eq!(
                 counts,
                 expected.map_err(str::to_string),

@@ -31,7 +31,7 @@ impl Summary {
     }
 
     /// Describes the first certificate of a chain.
-    pub fn of(chain: &[CertificateDer<'_>]) -> Result<Summary, String> {
+    pub(crate) fn of(chain: &[CertificateDer<'_>]) -> Result<Summary, String> {
         let parsed = files::parse(chain.first().ok_or("no certificate")?)?;
         let date = |seconds| Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
         Ok(Summary {
@@ -52,7 +52,9 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (from, until) = (self.not_before, self.not_after);
         write!(f, "issued by {}, valid from {from} to {until}", self.issuer)?;
-        self.objection.iter().try_for_each(|objection| write!(f, "; {objection}"))
+        self.objection
+            .iter()
+            .try_for_each(|objection| write!(f, "; {objection}"))
     }
 }
 

@@ -43,7 +43,7 @@ static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
 });
 
 /// Runs a handshake on the TLS threads. Dropping the future cancels the handshake.
-pub async fn run<T: Send + 'static>(
+pub(crate) async fn run<T: Send + 'static>(
     handshake: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
     let threads = THREADS.as_ref().map_err(|error| {
@@ -74,7 +74,7 @@ impl Steps {
 
 /// Takes a permit of `client` for each poll of `handshake`, so that a flood does not delay other clients. A handshake
 /// that waits for the network holds no permit. It sets `is_signed` in the step that answers the client's hello.
-pub async fn in_steps<T>(
+pub(crate) async fn in_steps<T>(
     endpoint: Endpoint,
     client: Arc<Account>,
     is_signed: Arc<AtomicBool>,
@@ -101,7 +101,7 @@ pub async fn in_steps<T>(
 }
 
 /// Cancels the handshake at `deadline`.
-pub async fn until<T>(
+pub(crate) async fn until<T>(
     deadline: Instant,
     handshake: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {

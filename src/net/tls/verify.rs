@@ -48,7 +48,7 @@ const MAX_INTERMEDIATES: usize = 5;
 
 /// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
-pub struct Trusted {
+pub(crate) struct Trusted {
     /// The certificates that may sign others.
     roots: Arc<RootCertStore>,
     /// The subjects of all certificates. A client selects its certificate by them.
@@ -60,7 +60,7 @@ pub struct Trusted {
 
 impl Trusted {
     /// Reads the certificates in a file, or those of the system if `path` is empty.
-    pub fn read(path: &str) -> Result<Trusted, String> {
+    pub(crate) fn read(path: &str) -> Result<Trusted, String> {
         if path.is_empty() {
             return Ok(Trusted::system());
         }
@@ -83,7 +83,11 @@ impl Trusted {
 
     fn new(certificates: Vec<Certificate<'static>>, all: &RootCertStore) -> Trusted {
         let mut roots = RootCertStore::empty();
-        let signers = || certificates.iter().filter(|certificate| may_sign(certificate));
+        let signers = || {
+            certificates
+                .iter()
+                .filter(|certificate| may_sign(certificate))
+        };
         roots.add_parsable_certificates(signers().cloned());
         let (mut from, mut until) = (i64::MIN, i64::MAX);
         for signer in signers().flat_map(parse) {
@@ -109,7 +113,8 @@ impl Trusted {
             return Ok(());
         }
         let is_valid = |certificate: &&Certificate<'_>| {
-            may_sign(certificate) && parse(certificate).is_ok_and(|parsed| check_time(&parsed, now).is_ok())
+            may_sign(certificate)
+                && parse(certificate).is_ok_and(|parsed| check_time(&parsed, now).is_ok())
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.certificates.iter().filter(is_valid).cloned());
@@ -122,7 +127,11 @@ impl Trusted {
     /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
     /// validity period or key usage, or if it is the certificate of an unknown CA.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
-        if !self.certificates.iter().any(|trusted| trusted == certificate) {
+        if !self
+            .certificates
+            .iter()
+            .any(|trusted| trusted == certificate)
+        {
             // webpki would only report that a self-signed certificate is marked as a CA.
             return match is_self_signed_ca(certificate) {
                 true => Err(CertificateError::UnknownIssuer.into()),
@@ -154,14 +163,15 @@ fn parse<'a>(certificate: &'a Certificate<'_>) -> Result<X509Certificate<'a>, Er
 }
 
 fn is_self_signed_ca(certificate: &Certificate<'_>) -> bool {
-    parse(certificate).is_ok_and(|parsed| parsed.is_ca() && parsed.subject().as_raw() == parsed.issuer().as_raw())
+    parse(certificate)
+        .is_ok_and(|parsed| parsed.is_ca() && parsed.subject().as_raw() == parsed.issuer().as_raw())
 }
 
 /// Returns webpki's error if it accepts a certificate chain neither from a client nor from a server.
 ///
 /// Without `trusted` certificates, an unknown issuer and the dates are no errors, and a self-signed certificate is
 /// assumed to be trusted.
-pub fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) -> Option<Error> {
+pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) -> Option<Error> {
     use CertificateError::*;
     let (leaf, others) = chain.split_first()?;
     let parsed = match ParsedCertificate::try_from(leaf) {
@@ -220,7 +230,7 @@ fn intermediates<'a, 'b>(others: &'a [Certificate<'b>]) -> &'a [Certificate<'b>]
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
-pub fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), Error> {
+pub(crate) fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), Error> {
     let unix = |time: ASN1Time| {
         let seconds = u64::try_from(time.timestamp()).unwrap_or_default();
         UnixTime::since_unix_epoch(Duration::from_secs(seconds))
@@ -237,10 +247,10 @@ pub fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<()
 
 /// Additional requirements for a valid certificate. Empty lists allow every name.
 #[derive(Debug, Default)]
-pub struct Rules {
-    pub common_names: Vec<String>,
-    pub hosts: Vec<String>,
-    pub revoked: Option<Revoked>,
+pub(crate) struct Rules {
+    pub(crate) common_names: Vec<String>,
+    pub(crate) hosts: Vec<String>,
+    pub(crate) revoked: Option<Revoked>,
 }
 
 impl Rules {
@@ -283,7 +293,7 @@ impl Rules {
 }
 
 /// The subject's common name. If there are several, returns the last one.
-pub fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
+pub(crate) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     let names = certificate.subject().iter_common_name();
     let name = names.last()?.as_str().ok()?;
     Some(name.to_string()).filter(|name| !name.is_empty())
@@ -322,7 +332,7 @@ macro_rules! verify_signatures {
 
 /// Verifies client certificates.
 #[derive(Debug)]
-pub struct ClientVerifier {
+pub(crate) struct ClientVerifier {
     /// The verifier of certificate chains. `None` if there is no trusted CA.
     chains: Option<Arc<dyn ClientCertVerifier>>,
     trusted: Trusted,
@@ -331,7 +341,7 @@ pub struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    pub fn new(
+    pub(crate) fn new(
         trusted: Trusted,
         rules: Rules,
         provider: Arc<CryptoProvider>,
@@ -386,7 +396,7 @@ impl ClientCertVerifier for ClientVerifier {
 
 /// Verifies server certificates. Without `trusted`, accepts any certificate unless the rules restrict names.
 #[derive(Debug)]
-pub struct ServerVerifier {
+pub(crate) struct ServerVerifier {
     trusted: Option<Trusted>,
     /// The verifier of certificate chains. `None` if there is no trusted CA.
     chains: Option<Arc<WebPkiServerVerifier>>,
@@ -395,7 +405,7 @@ pub struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    pub fn new(
+    pub(crate) fn new(
         trusted: Option<Trusted>,
         rules: Rules,
         provider: Arc<CryptoProvider>,

@@ -25,7 +25,7 @@ const FRAGMENT_BYTES: usize = (3 << 19) + (512 << 10);
 const MIN_SHARED_BYTES: usize = 512;
 
 /// Encodes a response as one gRPC frame.
-pub fn whole(response: &WatchResponse) -> Piece {
+pub(crate) fn whole(response: &WatchResponse) -> Piece {
     joined(response, &Bytes::new())
 }
 
@@ -51,7 +51,12 @@ fn joined(head: &WatchResponse, events: &Bytes) -> Piece {
 }
 
 /// Encodes the events of the batch from revision `next` on that pass the watcher's filters. The result may be empty.
-pub fn of_batch(watcher: &WatchCreateRequest, id: i64, next: i64, batch: &Batch) -> Vec<Piece> {
+pub(crate) fn of_batch(
+    watcher: &WatchCreateRequest,
+    id: i64,
+    next: i64,
+    batch: &Batch,
+) -> Vec<Piece> {
     let head = WatchResponse {
         header: Some(batch.header),
         watch_id: id,
@@ -74,7 +79,7 @@ pub fn of_batch(watcher: &WatchCreateRequest, id: i64, next: i64, batch: &Batch)
 }
 
 /// Encodes a response for one watcher. Splits a large response if the watcher asked for fragments.
-pub fn of_response(watcher: &WatchCreateRequest, mut response: WatchResponse) -> Vec<Piece> {
+pub(crate) fn of_response(watcher: &WatchCreateRequest, mut response: WatchResponse) -> Vec<Piece> {
     if !watcher.fragment || response.events.len() < 2 || response.encoded_len() < FRAGMENT_BYTES {
         return vec![whole(&response)];
     }

@@ -35,7 +35,7 @@ const MAX_UNROUTED_BYTES: u32 = 4 << 20;
 const MAX_PROGRESS_REQUESTS: usize = 256;
 
 /// One watch stream to the cluster. It carries all shared watches (feeds) of the clients with the same token.
-pub struct Upstream {
+pub(crate) struct Upstream {
     watch: kv_client::Watch,
     output: kv_client::Output,
     /// The recipients of the cluster's responses. Never drop a [`Feed`] while holding this lock: its `drop` takes it.
@@ -56,7 +56,7 @@ struct Routes {
 }
 
 impl Upstream {
-    pub fn open(client: &Client, ticket: Arc<()>) -> Arc<Upstream> {
+    pub(crate) fn open(client: &Client, ticket: Arc<()>) -> Arc<Upstream> {
         let (output, responses) = kv_client::Output::new(MAX_UNROUTED, MAX_UNROUTED_BYTES);
         let upstream = Arc::new(Upstream {
             watch: client.watch(),
@@ -74,7 +74,10 @@ impl Upstream {
     }
 
     /// Starts a feed for a range. Returns `None` if the stream has failed.
-    pub fn watch(self: &Arc<Upstream>, mut request: WatchCreateRequest) -> Option<Arc<Feed>> {
+    pub(crate) fn watch(
+        self: &Arc<Upstream>,
+        mut request: WatchCreateRequest,
+    ) -> Option<Arc<Feed>> {
         let from = request.start_revision;
         // A member reports no progress for a watch that starts at a future revision, so start the watch one revision
         // before `from`. The events of that extra revision are discarded.
@@ -102,7 +105,7 @@ impl Upstream {
 
     /// Requests a progress response for all shared watches on this stream, to be delivered to `notifier`. The cluster
     /// does not respond while one of these watches is unsynced.
-    pub fn ask_progress(&self, notifier: &Arc<Notifier>) {
+    pub(crate) fn ask_progress(&self, notifier: &Arc<Notifier>) {
         let mut routes = self.routes.lock();
         if routes.progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
             routes.progress_waiters.pop_front();
@@ -147,7 +150,7 @@ async fn route(upstream: Weak<Upstream>, mut responses: kv_client::Inbox) {
     }
 }
 
-pub struct Feed {
+pub(crate) struct Feed {
     upstream: Arc<Upstream>,
     number: i64,
     /// The feed's recent events and its readers. The task that routes responses writes this state, and the client
@@ -168,17 +171,17 @@ struct State {
 }
 
 impl Feed {
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.state.lock().has_ended
     }
 
-    pub fn upstream(&self) -> &Arc<Upstream> {
+    pub(crate) fn upstream(&self) -> &Arc<Upstream> {
         &self.upstream
     }
 
     /// Adds a watcher that reads this shared watch from revision `next` on. Returns `None` if the shared watch has
     /// ended, or does not have the events from that revision on.
-    pub fn join(
+    pub(crate) fn join(
         self: &Arc<Feed>,
         next: i64,
         notifier: &Arc<Notifier>,
@@ -248,7 +251,7 @@ impl Drop for Feed {
 }
 
 /// The result of a watcher's attempt to read from a shared watch (feed).
-pub enum ReadResult {
+pub(crate) enum ReadResult {
     Batch(Arc<Batch>),
     /// A periodic progress notification from the cluster.
     Notice(ResponseHeader),
@@ -259,7 +262,7 @@ pub enum ReadResult {
 }
 
 /// One watcher's registration with a shared watch (feed).
-pub struct Reader {
+pub(crate) struct Reader {
     feed: Arc<Feed>,
     number: u64,
     notifier: Arc<Notifier>,
@@ -269,13 +272,13 @@ pub struct Reader {
 }
 
 impl Reader {
-    pub fn feed(&self) -> &Feed {
+    pub(crate) fn feed(&self) -> &Feed {
         &self.feed
     }
 
     /// Returns the next events or progress notification of the shared watch, for a watcher whose next revision is
     /// `next`.
-    pub fn read(&mut self, next: i64) -> ReadResult {
+    pub(crate) fn read(&mut self, next: i64) -> ReadResult {
         let mut state = self.feed.state.lock();
         if !state.recent.covers(next) {
             return ReadResult::Gone;

@@ -32,7 +32,7 @@ struct GroupKey {
     prev_kv: bool,
 }
 
-pub struct Hub {
+pub(crate) struct Hub {
     client: Client,
     lanes: Lanes,
     /// For streams that need no login. A member gives more memory to a connection on which it has seen a user.
@@ -45,7 +45,7 @@ pub struct Hub {
 }
 
 /// The watchers with the same [`GroupKey`]. Each of them holds a reference to the group.
-pub struct Group {
+pub(crate) struct Group {
     hub: Arc<Hub>,
     key: GroupKey,
     /// The group's shared watch on the cluster. The lock is held while that watch starts, so that a group never starts
@@ -54,7 +54,7 @@ pub struct Group {
 }
 
 impl Hub {
-    pub fn new(client: Client) -> Arc<Hub> {
+    pub(crate) fn new(client: Client) -> Arc<Hub> {
         Arc::new(Hub {
             lanes: Lanes::new(client.clone(), true),
             anonymous_lanes: Lanes::new(client.clone(), false),
@@ -66,7 +66,7 @@ impl Hub {
 
     /// Returns the cluster's "no leader" error if no member has a leader. A caller that requires a leader must get this
     /// error even before it creates a watch.
-    pub async fn leaderless(&self) -> Option<Status> {
+    pub(crate) async fn leaderless(&self) -> Option<Status> {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("content-type", "application/grpc"),
@@ -88,30 +88,34 @@ impl Hub {
 
     /// Opens a watch stream to the cluster for a single client. Also returns a ticket that reserves one of the
     /// connection's HTTP/2 streams until it is dropped.
-    pub fn dedicated_stream(&self, caller: &Caller) -> (kv_client::Watch, Arc<()>) {
+    pub(crate) fn dedicated_stream(&self, caller: &Caller) -> (kv_client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }
 
     /// Returns a cluster client for a long-lived call, and a ticket that reserves one of its HTTP/2 streams until the
     /// ticket is dropped.
-    pub fn lane(&self) -> (Client, Arc<()>) {
+    pub(crate) fn lane(&self) -> (Client, Arc<()>) {
         self.lanes.take()
     }
 
     /// Like [`Hub::lane`], for a call that needs no login.
-    pub fn anonymous_lane(&self) -> (Client, Arc<()>) {
+    pub(crate) fn anonymous_lane(&self) -> (Client, Arc<()>) {
         self.anonymous_lanes.take()
     }
 
     /// Returns the clients that are used only for long-lived calls.
-    pub fn clients(&self) -> Vec<Client> {
+    pub(crate) fn clients(&self) -> Vec<Client> {
         [self.lanes.others(), self.anonymous_lanes.others()].concat()
     }
 
     /// Returns the group of watchers with which a watcher could share a watch on the cluster. Creates the group if
     /// necessary.
-    pub fn group(self: &Arc<Hub>, caller: &Caller, request: &WatchCreateRequest) -> Arc<Group> {
+    pub(crate) fn group(
+        self: &Arc<Hub>,
+        caller: &Caller,
+        request: &WatchCreateRequest,
+    ) -> Arc<Group> {
         let key = GroupKey {
             caller: caller.clone(),
             key: request.key.clone(),
@@ -158,13 +162,13 @@ impl Hub {
 
 impl Group {
     /// Returns true if the group has more than one watcher.
-    pub fn is_shared(self: &Arc<Group>) -> bool {
+    pub(crate) fn is_shared(self: &Arc<Group>) -> bool {
         Arc::strong_count(self) > 1
     }
 
     /// Adds a watcher at revision `next` to the group's shared watch on the cluster. Only a synced watcher
     /// (`is_current`) may start that watch.
-    pub fn join(
+    pub(crate) fn join(
         self: &Arc<Group>,
         next: i64,
         is_current: bool,

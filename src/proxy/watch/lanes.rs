@@ -15,7 +15,7 @@ use kv_client::Client;
 const STREAMS_PER_LANE: usize = 128;
 
 /// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
-pub struct Lanes {
+pub(crate) struct Lanes {
     lanes: Mutex<Vec<Lane>>,
     /// False if streams must not use the first lane, which the short calls use.
     shares_first: bool,
@@ -30,7 +30,7 @@ struct Lane {
 
 impl Lanes {
     /// Creates the pool with the connections of `client`, which short calls also use.
-    pub fn new(client: Client, shares_first: bool) -> Lanes {
+    pub(crate) fn new(client: Client, shares_first: bool) -> Lanes {
         let ticket = Arc::new(());
         let lanes = Mutex::new(vec![Lane { client, ticket }]);
         Lanes {
@@ -40,13 +40,13 @@ impl Lanes {
     }
 
     /// Returns the clients that the pool has added for long-lived calls.
-    pub fn others(&self) -> Vec<Client> {
+    pub(crate) fn others(&self) -> Vec<Client> {
         let lanes = self.lanes.lock();
         lanes[1..].iter().map(|lane| lane.client.clone()).collect()
     }
 
     /// Reserves a stream slot until the returned ticket is dropped. Opens another set of connections if all are full.
-    pub fn take(&self) -> (Client, Arc<()>) {
+    pub(crate) fn take(&self) -> (Client, Arc<()>) {
         let mut lanes = self.lanes.lock();
         let is_free = |lane: &Lane| Arc::strong_count(&lane.ticket) <= STREAMS_PER_LANE;
         let free = (usize::from(!self.shares_first)..lanes.len()).find(|at| is_free(&lanes[*at]));

@@ -27,5 +27,5 @@ mod stream;
 mod unread;
 mod watchers;
 
-pub use hub::Hub;
-pub use stream::call;
+pub(crate) use hub::Hub;
+pub(crate) use stream::call;

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use kv_api::etcdserverpb::ResponseHeader;
 
 #[derive(Default)]
-pub struct Notifier {
+pub(crate) struct Notifier {
     /// The notifications that the client's stream has not handled yet. Shared watches (feeds) add them.
     pending: Mutex<Pending>,
     notify: Notify,
@@ -25,7 +25,7 @@ struct Pending {
 }
 
 /// Why a client's watch stream is woken.
-pub enum Reason {
+pub(crate) enum Reason {
     Watcher(i64),
     Progress(ResponseHeader),
 }
@@ -33,25 +33,25 @@ pub enum Reason {
 impl Notifier {
     /// Notifies the client's stream that a watcher has something to read. A shared watch calls this at most once after
     /// each read that found nothing.
-    pub fn wake(&self, watcher: i64) {
+    pub(crate) fn wake(&self, watcher: i64) {
         self.pending.lock().watchers.push_back(watcher);
         self.notify.notify_one();
     }
 
     /// Queues the response to a progress request.
-    pub fn push_progress(&self, header: ResponseHeader) {
+    pub(crate) fn push_progress(&self, header: ResponseHeader) {
         self.pending.lock().progress.push_back(header);
         self.notify.notify_one();
     }
 
     /// Returns the next notification. Progress comes first, because events that arrived later must not overtake it.
-    pub fn next(&self) -> Option<Reason> {
+    pub(crate) fn next(&self) -> Option<Reason> {
         let mut pending = self.pending.lock();
         let progress = pending.progress.pop_front().map(Reason::Progress);
         progress.or_else(|| pending.watchers.pop_front().map(Reason::Watcher))
     }
 
-    pub async fn notified(&self) {
+    pub(crate) async fn notified(&self) {
         self.notify.notified().await;
     }
 }

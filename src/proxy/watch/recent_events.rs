@@ -20,13 +20,13 @@ use kv_net::memory::Kind;
 const KEPT_BYTES: usize = 1 << 20;
 
 /// The events of one response from the cluster. A revision is never split across batches.
-pub struct Batch {
-    pub header: ResponseHeader,
-    pub events: Vec<Event>,
+pub(crate) struct Batch {
+    pub(crate) header: ResponseHeader,
+    pub(crate) events: Vec<Event>,
     /// The revision of the last event.
-    pub last: i64,
+    pub(crate) last: i64,
     /// The events, encoded as the `events` field of a watch response.
-    pub encoded: Bytes,
+    pub(crate) encoded: Bytes,
 }
 
 impl Batch {
@@ -49,18 +49,18 @@ impl Batch {
     }
 
     /// Returns true if no event of the batch is older than revision `next`.
-    pub fn is_all_from(&self, next: i64) -> bool {
+    pub(crate) fn is_all_from(&self, next: i64) -> bool {
         self.events
             .first()
             .is_none_or(|event| revision(event) >= next)
     }
 }
 
-pub fn revision(event: &Event) -> i64 {
+pub(crate) fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-pub struct RecentEvents {
+pub(crate) struct RecentEvents {
     /// The first revision from which the buffer has all events of its range.
     from: i64,
     /// The next revision that is expected from the cluster. All earlier events have been received.
@@ -71,7 +71,7 @@ pub struct RecentEvents {
 }
 
 impl RecentEvents {
-    pub fn new(from: i64, account: &Arc<Account>) -> RecentEvents {
+    pub(crate) fn new(from: i64, account: &Arc<Account>) -> RecentEvents {
         RecentEvents {
             from,
             next: from,
@@ -82,12 +82,12 @@ impl RecentEvents {
     }
 
     /// Returns true if this buffer has every event that a watcher needs from revision `next` on.
-    pub fn covers(&self, next: i64) -> bool {
+    pub(crate) fn covers(&self, next: i64) -> bool {
         next >= self.from
     }
 
     /// Appends the events of a response, except those that were already received.
-    pub fn push(&mut self, response: WatchResponse) {
+    pub(crate) fn push(&mut self, response: WatchResponse) {
         let header = response.header.unwrap_or_default();
         let mut events = response.events;
         events.retain(|event| revision(event) >= self.next);
@@ -104,7 +104,7 @@ impl RecentEvents {
     }
 
     /// Discards all buffered events. Watchers that have not read them yet can no longer use this buffer.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.from = self.next;
         self.batches = VecDeque::new();
         self.bytes = 0;
@@ -112,7 +112,7 @@ impl RecentEvents {
     }
 
     /// Call this only when all readers have read all events.
-    pub fn clear_if_memory_is_short(&mut self) {
+    pub(crate) fn clear_if_memory_is_short(&mut self) {
         if !self.charge.account().has_capacity(Kind::Events) {
             self.clear();
         }
@@ -140,7 +140,7 @@ impl RecentEvents {
     }
 
     /// Returns the first batch with events at or after revision `next`.
-    pub fn read(&self, next: i64) -> Option<Arc<Batch>> {
+    pub(crate) fn read(&self, next: i64) -> Option<Arc<Batch>> {
         let at = self.batches.partition_point(|batch| batch.last < next);
         self.batches.get(at).cloned()
     }

@@ -36,7 +36,7 @@ const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Answers a Watch call.
-pub fn call(
+pub(crate) fn call(
     hub: Arc<Hub>,
     caller: Caller,
     requests: Requests,

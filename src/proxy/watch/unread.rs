@@ -13,18 +13,18 @@ use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
-pub const MAX_UNREAD: usize = 16;
+pub(crate) const MAX_UNREAD: usize = 16;
 /// With this many bytes of responses queued for a client, the proxy also stops reading events for it.
-pub const MAX_UNREAD_BYTES: u32 = 1 << 20;
+pub(crate) const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
-pub struct Unread {
+pub(crate) struct Unread {
     pieces: VecDeque<Piece>,
     /// The memory charge for the queued responses. It equals their total size.
     charge: Charge,
 }
 
 impl Unread {
-    pub fn new(account: &Arc<Account>) -> Unread {
+    pub(crate) fn new(account: &Arc<Account>) -> Unread {
         Unread {
             pieces: VecDeque::new(),
             charge: account.charge(Kind::Events),
@@ -32,24 +32,24 @@ impl Unread {
     }
 
     /// Returns true if no more events should be queued. If memory is short, this can be true for an empty queue.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.pieces.len() >= MAX_UNREAD
             || self.charge.bytes() >= MAX_UNREAD_BYTES as usize
             || self.charge.account().is_exhausted(Kind::Events)
     }
 
     /// The size of the next response, in bytes.
-    pub fn next_size(&self) -> Option<usize> {
+    pub(crate) fn next_size(&self) -> Option<usize> {
         self.pieces.front().map(Buf::remaining)
     }
 
-    pub fn push(&mut self, piece: Piece) {
+    pub(crate) fn push(&mut self, piece: Piece) {
         self.charge.set(self.charge.bytes() + piece.remaining());
         self.pieces.push_back(piece);
     }
 
     /// Takes the next response. It stays charged until the connection has sent it.
-    pub fn pop(&mut self) -> Option<Piece> {
+    pub(crate) fn pop(&mut self) -> Option<Piece> {
         let piece = self.pieces.pop_front()?;
         self.charge.set(self.charge.bytes() - piece.remaining());
         let charge = self.charge.account().charge(Kind::Events);

@@ -36,7 +36,7 @@ use kv_storage::wal;
 
 /// openraft's type configuration: one leader per term, etcd's member IDs, and [`Payload`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Types;
+pub(crate) struct Types;
 
 impl RaftTypeConfig for Types {
     type D = Batch;
@@ -61,31 +61,31 @@ impl RaftTypeConfig for Types {
     type ErrorSource = openraft::AnyError;
 }
 
-pub type Entry = EntryOf<Types>;
-pub type LogId = LogIdOf<Types>;
-pub type Vote = VoteOf<Types>;
-pub type Membership = openraft::Membership<u64, Peer>;
-pub type StoredMembership = StoredMembershipOf<Types>;
-pub type SnapshotMeta = SnapshotMetaOf<Types>;
-pub type Snapshot<D> = SnapshotOf<Types, D>;
+pub(crate) type Entry = EntryOf<Types>;
+pub(crate) type LogId = LogIdOf<Types>;
+pub(crate) type Vote = VoteOf<Types>;
+pub(crate) type Membership = openraft::Membership<u64, Peer>;
+pub(crate) type StoredMembership = StoredMembershipOf<Types>;
+pub(crate) type SnapshotMeta = SnapshotMetaOf<Types>;
+pub(crate) type Snapshot<D> = SnapshotOf<Types, D>;
 
 /// What the Raft membership stores about a member. The member's other attributes are in the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Peer {
-    pub peer_urls: Vec<String>,
+pub(crate) struct Peer {
+    pub(crate) peer_urls: Vec<String>,
     /// The name of an initial member. A member that is added later publishes its name instead.
-    pub name: String,
+    pub(crate) name: String,
     /// True if the member was added as a voter. It is a Raft learner until it has caught up, but the API shows it as a
     /// voter at once.
-    pub joins: bool,
+    pub(crate) joins: bool,
 }
 
 /// Receives the result of one proposal.
-pub type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
+pub(crate) type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
 
 /// The proposals of one entry, and their local waiters. Clones share them.
 #[derive(Clone)]
-pub struct Batch(Arc<Shared>);
+pub(crate) struct Batch(Arc<Shared>);
 
 struct Shared {
     /// Unset until the first use if the batch comes from [`Batch::deferred`].
@@ -98,12 +98,15 @@ struct Shared {
 
 impl Batch {
     /// Creates a batch without waiters.
-    pub fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
+    pub(crate) fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
         Batch::with_waiters(proposals, Vec::new())
     }
 
     /// Creates a batch with one element of `waiters` for each proposal.
-    pub fn with_waiters(proposals: Vec<kvpb::Proposal>, waiters: Vec<Option<Waiter>>) -> Batch {
+    pub(crate) fn with_waiters(
+        proposals: Vec<kvpb::Proposal>,
+        waiters: Vec<Option<Waiter>>,
+    ) -> Batch {
         assert!(waiters.is_empty() || waiters.len() == proposals.len());
         Batch(Arc::new(Shared {
             proposals: OnceLock::from(proposals),
@@ -127,23 +130,23 @@ impl Batch {
     }
 
     /// Returns the batch as it is encoded in a log record. The result is cached.
-    pub fn encoded(&self) -> &Bytes {
+    pub(crate) fn encoded(&self) -> &Bytes {
         let encode = || encode_proposals(self.proposals()).into();
         self.0.encoded.get_or_init(encode)
     }
 
     /// The size of the encoding in bytes. A sole voter's batch may have no cached one.
-    pub fn encoded_len(&self) -> usize {
+    pub(crate) fn encoded_len(&self) -> usize {
         let sum = || self.proposals().iter().map(Message::encoded_len).sum();
         self.0.encoded.get().map_or_else(sum, Bytes::len)
     }
 
     /// Caches `data` as the encoding of this batch.
-    pub fn keep_encoded(&self, data: Bytes) {
+    pub(crate) fn keep_encoded(&self, data: Bytes) {
         self.0.encoded.get_or_init(|| data);
     }
 
-    pub fn proposals(&self) -> &[kvpb::Proposal] {
+    pub(crate) fn proposals(&self) -> &[kvpb::Proposal] {
         self.0.proposals.get_or_init(|| {
             let data = self.0.encoded.get().expect("a deferred batch is encoded");
             let read = kvpb::LogEntry::decode(data.clone());
@@ -152,14 +155,14 @@ impl Batch {
     }
 
     /// Returns true while a local request waits for one of the proposals.
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         let waiters = self.0.waiters.lock();
         waiters.iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
     /// Takes the waiters, so that each gets only one response. The result is empty, or has one element for each
     /// proposal.
-    pub fn take_waiters(&self) -> Vec<Option<Waiter>> {
+    pub(crate) fn take_waiters(&self) -> Vec<Option<Waiter>> {
         mem::take(&mut *self.0.waiters.lock())
     }
 }
@@ -173,7 +176,7 @@ fn encode_proposals(proposals: &[kvpb::Proposal]) -> Vec<u8> {
 }
 
 /// Returns the ID that matches a proposal to its waiter in `Waiters`.
-pub fn proposal_id(proposal: &kvpb::Proposal) -> u64 {
+pub(crate) fn proposal_id(proposal: &kvpb::Proposal) -> u64 {
     command::header(proposal).map_or(0, |header| header.id)
 }
 
@@ -197,17 +200,17 @@ impl fmt::Display for Batch {
 
 /// The contents of an entry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Payload {
-    pub batch: Option<Batch>,
-    pub membership: Option<Membership>,
+pub(crate) struct Payload {
+    pub(crate) batch: Option<Batch>,
+    pub(crate) membership: Option<Membership>,
     /// A random number in the first entry of each leader, otherwise 0. The first such number in the log becomes the
     /// cluster's [incarnation](kv_state::cluster::Cluster::incarnation), before any client writes.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
 }
 
 impl Payload {
     /// Returns the entry's batch of proposals, if the entry contains nothing else.
-    pub fn plain(&self) -> Option<&Batch> {
+    pub(crate) fn plain(&self) -> Option<&Batch> {
         let alone = self.membership.is_none() && self.incarnation == 0;
         self.batch.as_ref().filter(|_| alone)
     }
@@ -265,20 +268,20 @@ impl RaftPayload for Payload {
 }
 
 /// Returns openraft's ID for the leader of `term`.
-pub fn leader_id(term: u64) -> CommittedLeaderIdOf<Types> {
+pub(crate) fn leader_id(term: u64) -> CommittedLeaderIdOf<Types> {
     *log_id(term, 0).committed_leader_id()
 }
 
-pub fn log_id(term: u64, index: u64) -> LogId {
+pub(crate) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-pub fn term(id: &LogId) -> u64 {
+pub(crate) fn term(id: &LogId) -> u64 {
     **id.committed_leader_id()
 }
 
 /// Encodes an entry as a `kvpb.LogEntry`, without building that message in memory.
-pub fn encode(entry: &Entry) -> wal::Entry {
+pub(crate) fn encode(entry: &Entry) -> wal::Entry {
     let payload = &entry.payload;
     let kept = payload.plain().and_then(|batch| batch.0.encoded.get());
     if let Some(kept) = kept {
@@ -304,11 +307,14 @@ pub fn encode(entry: &Entry) -> wal::Entry {
 }
 
 /// Decodes a log record. The batch has no waiters.
-pub fn decode(record: &wal::Entry) -> io::Result<Entry> {
+pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
     let read = kvpb::LogEntry::decode(record.data.clone())
         .map_err(|error| damaged(format!("log entry {}: {error}", record.index)))?;
     let proposals = read.proposals;
-    let membership = read.membership.map(|record| membership_from(&record)).transpose()?;
+    let membership = read
+        .membership
+        .map(|record| membership_from(&record))
+        .transpose()?;
     let payload = Payload {
         batch: (!proposals.is_empty()).then(|| Batch::new(proposals)),
         membership,
@@ -320,7 +326,7 @@ pub fn decode(record: &wal::Entry) -> io::Result<Entry> {
     })
 }
 
-pub fn membership_record(membership: &Membership) -> kvpb::Membership {
+pub(crate) fn membership_record(membership: &Membership) -> kvpb::Membership {
     let configs = membership.get_joint_config().iter();
     let nodes = membership.nodes();
     kvpb::Membership {
@@ -340,7 +346,7 @@ pub fn membership_record(membership: &Membership) -> kvpb::Membership {
     }
 }
 
-pub fn membership_from(record: &kvpb::Membership) -> io::Result<Membership> {
+pub(crate) fn membership_from(record: &kvpb::Membership) -> io::Result<Membership> {
     let configs: Vec<BTreeSet<u64>> = record
         .configs
         .iter()
@@ -365,7 +371,9 @@ pub fn membership_from(record: &kvpb::Membership) -> io::Result<Membership> {
 }
 
 /// Converts the last applied membership to openraft's type.
-pub fn stored_membership(record: Option<&kvpb::MembershipRecord>) -> io::Result<StoredMembership> {
+pub(crate) fn stored_membership(
+    record: Option<&kvpb::MembershipRecord>,
+) -> io::Result<StoredMembership> {
     let Some(record) = record else {
         return Ok(StoredMembership::default());
     };
@@ -374,7 +382,7 @@ pub fn stored_membership(record: Option<&kvpb::MembershipRecord>) -> io::Result<
     Ok(StoredMembership::new(log_id, membership_from(&membership)?))
 }
 
-pub fn vote_record(vote: &Vote) -> kvpb::Vote {
+pub(crate) fn vote_record(vote: &Vote) -> kvpb::Vote {
     let leader = vote.leader_id();
     kvpb::Vote {
         term: leader.term(),
@@ -383,36 +391,36 @@ pub fn vote_record(vote: &Vote) -> kvpb::Vote {
     }
 }
 
-pub fn vote_from(record: &kvpb::Vote) -> Vote {
+pub(crate) fn vote_from(record: &kvpb::Vote) -> Vote {
     let leader = RaftLeaderId::new(record.term, record.voted_for);
     Vote::from_leader_id(leader, record.committed)
 }
 
-pub fn encode_vote(vote: &Vote) -> Bytes {
+pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     vote_record(vote).encode_to_vec().into()
 }
 
-pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
+pub(crate) fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let record = kvpb::Vote::decode(bytes).map_err(|error| damaged(format!("vote: {error}")))?;
     Ok(vote_from(&record))
 }
 
-pub fn log_id_record(id: &LogId) -> kvpb::LogId {
+pub(crate) fn log_id_record(id: &LogId) -> kvpb::LogId {
     kvpb::LogId {
         term: term(id),
         index: id.index(),
     }
 }
 
-pub fn encode_log_id(id: &LogId) -> Bytes {
+pub(crate) fn encode_log_id(id: &LogId) -> Bytes {
     log_id_record(id).encode_to_vec().into()
 }
 
-pub fn log_id_from(record: &kvpb::LogId) -> LogId {
+pub(crate) fn log_id_from(record: &kvpb::LogId) -> LogId {
     log_id(record.term, record.index)
 }
 
-pub fn decode_log_id(bytes: &[u8]) -> io::Result<LogId> {
+pub(crate) fn decode_log_id(bytes: &[u8]) -> io::Result<LogId> {
     let record = kvpb::LogId::decode(bytes).map_err(|error| damaged(format!("log id: {error}")))?;
     Ok(log_id_from(&record))
 }

@@ -7,9 +7,9 @@
 //! Entries are readable before `append` returns, and its callback runs once they are durable. Saving a vote waits until
 //! the vote is durable. The commit index, truncations and purges are only queued.
 
-pub mod entry;
-pub mod retention;
-pub mod store;
+pub(crate) mod entry;
+pub(crate) mod retention;
+pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 
@@ -68,7 +68,7 @@ const KEPT_ALONE: u64 = 64;
 const LOOKUP_ATTEMPTS: usize = 100;
 
 /// The log of this member, shared by openraft's core, its readers and the node.
-pub struct Log {
+pub(crate) struct Log {
     wal: Wal,
     member_id: u64,
     tail_bytes: usize,
@@ -80,7 +80,7 @@ pub struct Log {
     appended: AtomicU64,
     /// Entries below this index are applied and need not stay in memory.
     unapplied: AtomicU64,
-    pub sole_voter: SoleVoter,
+    pub(crate) sole_voter: SoleVoter,
 }
 
 #[derive(Default)]
@@ -107,7 +107,7 @@ impl State {
 
 impl Log {
     /// Wraps an opened write-ahead log. `recovered` describes its contents.
-    pub fn new(
+    pub(crate) fn new(
         wal: Wal,
         recovered: &Recovered,
         member_id: u64,
@@ -134,29 +134,29 @@ impl Log {
         }))
     }
 
-    pub fn member_id(&self) -> u64 {
+    pub(crate) fn member_id(&self) -> u64 {
         self.member_id
     }
 
     /// Index of the last entry; zero if there is none.
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.last.load(Ordering::Acquire)
     }
 
     /// The term and the index of the last entry, or higher ones that were truncated since startup. Before openraft
     /// installs a snapshot that conflicts with the log, it can truncate entries that the leader has committed.
-    pub fn reached(&self) -> kvpb::LogId {
+    pub(crate) fn reached(&self) -> kvpb::LogId {
         self.state.lock().reached()
     }
 
     /// The term of the last saved vote.
-    pub fn saved_term(&self) -> u64 {
+    pub(crate) fn saved_term(&self) -> u64 {
         let vote = self.state.lock().vote;
         vote.map_or(0, |vote| vote.leader_id().term)
     }
 
     /// For the leader of `term`, returns an index that covers all committed entries. `None` if the term has ended.
-    pub fn read_index(&self, term: u64) -> Option<u64> {
+    pub(crate) fn read_index(&self, term: u64) -> Option<u64> {
         let state = self.state.lock();
         state.vote.filter(|vote| vote.leader_id().term == term)?;
         // A new leader has all committed entries, but knows which they are only once it has committed its own.
@@ -166,29 +166,29 @@ impl Log {
     }
 
     /// Bytes of the entries appended since startup.
-    pub fn appended(&self) -> u64 {
+    pub(crate) fn appended(&self) -> u64 {
         self.appended.load(Ordering::Relaxed)
     }
 
     /// Index up to which entries are known to be committed.
-    pub fn committed(&self) -> u64 {
+    pub(crate) fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
 
     /// Lowers the commit index to the `applied` entry, so that openraft applies no later entries at startup. The next
     /// leader raises the commit index again.
-    pub fn forget_commits_after(&self, applied: Option<LogId>) {
+    pub(crate) fn forget_commits_after(&self, applied: Option<LogId>) {
         self.state.lock().committed = applied;
     }
 
     /// Returns true if openraft applies entries after `index`. It does not if their commit was forgotten.
-    pub fn is_committed_after(&self, index: u64) -> bool {
+    pub(crate) fn is_committed_after(&self, index: u64) -> bool {
         index_of(&self.state.lock().committed) > index
     }
 
     /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
     /// contain both.
-    pub fn contradicts(&self, id: LogId) -> bool {
+    pub(crate) fn contradicts(&self, id: LogId) -> bool {
         self.state.lock().committed.is_some_and(|committed| {
             id.index() == committed.index() && id != committed
                 || id.index() < committed.index() && id > committed
@@ -196,71 +196,77 @@ impl Log {
     }
 
     /// Returns the log IDs of the last entry and of the last purged entry.
-    pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
+    pub(crate) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.state.lock();
         (state.last, state.purged)
     }
 
     /// Term of an entry that is on the disk.
-    pub fn term_at(&self, index: u64) -> Result<u64, Fault> {
+    pub(crate) fn term_at(&self, index: u64) -> Result<u64, Fault> {
         let entries = self.wal.read(index..index + 1, 1)?;
         let missing = || Fault::damaged("the log", format!("entry {index} is missing"));
         entries.first().map(|entry| entry.term).ok_or_else(missing)
     }
 
     /// The index up to which the log must be purged to fit in `bytes`. See [`Wal::surplus`].
-    pub fn surplus(&self, bytes: u64) -> Option<u64> {
+    pub(crate) fn surplus(&self, bytes: u64) -> Option<u64> {
         self.wal.surplus(bytes)
     }
 
     /// See [`Wal::bytes_after`].
-    pub fn bytes_after(&self, index: u64) -> usize {
+    pub(crate) fn bytes_after(&self, index: u64) -> usize {
         self.wal.bytes_after(index)
     }
 
     /// Index up to which entries are durable on this member.
-    pub fn durable(&self) -> u64 {
+    pub(crate) fn durable(&self) -> u64 {
         self.wal.durable()
     }
 
     /// Returns true while a write to the log is queued or in progress. See [`Wal::is_writing`].
-    pub fn is_writing(&self) -> bool {
+    pub(crate) fn is_writing(&self) -> bool {
         self.wal.is_writing()
     }
 
     /// Returns true if the disk is far behind the appended entries. See [`Wal::has_backlog`].
-    pub fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         self.wal.has_backlog()
     }
 
     /// Returns true while this member is the only voter. See [`SoleVoter::votes_alone`].
-    pub fn is_sole_voter(&self) -> bool {
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.sole_voter.votes_alone()
     }
 
     /// Sets the membership that is in effect until the next one is appended. Must not run concurrently with an append:
     /// call it on openraft's core task, or while that task waits for a snapshot.
-    pub fn set_membership(&self, effective: &Membership) {
+    pub(crate) fn set_membership(&self, effective: &Membership) {
         let _nothing_is_appended = self.state.lock();
         self.sole_voter.begin(effective);
     }
 
     /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
-    pub fn find_membership(&self, applied: &StoredMembership, last: Option<u64>) -> io::Result<()> {
+    pub(crate) fn find_membership(
+        &self,
+        applied: &StoredMembership,
+        last: Option<u64>,
+    ) -> io::Result<()> {
         let newest = self.membership_after(last)?;
         self.set_membership(newest.as_ref().unwrap_or(applied.membership()));
         Ok(())
     }
 
     /// Returns the newest membership in the log after the entry `last`.
-    pub fn membership_after(&self, last: Option<u64>) -> io::Result<Option<Membership>> {
+    pub(crate) fn membership_after(&self, last: Option<u64>) -> io::Result<Option<Membership>> {
         let (mut next, mut newest) = (last.map_or(0, |last| last + 1), None);
         // Read the log in steps: a member that could not apply entries may have more of them than fit into memory.
         loop {
             let step = self.entries(next..u64::MAX, SCAN_BYTES)?;
             let Some(end) = step.last() else { break };
             next = end.log_id.index() + 1;
-            let memberships = step.into_iter().filter_map(|entry| entry.payload.membership);
+            let memberships = step
+                .into_iter()
+                .filter_map(|entry| entry.payload.membership);
             newest = memberships.last().or(newest);
         }
         Ok(newest)
@@ -269,7 +275,7 @@ impl Log {
     /// Purges the log up to `applied` if the log ends earlier, as after a crash during a snapshot installation.
     /// openraft does the same at startup, except if the log ends in a later term than `applied`. Returns true if the
     /// log was purged.
-    pub fn advance_to(&self, applied: LogId) -> bool {
+    pub(crate) fn advance_to(&self, applied: LogId) -> bool {
         let ends_before = index_of(&self.bounds().0) < applied.index();
         if ends_before {
             self.purge(applied);
@@ -279,7 +285,7 @@ impl Log {
 
     /// Returns the log ID that the next entry would have if it reused the term of the last entry. If the log ends
     /// before `applied`, it is purged up to `applied` first.
-    pub fn next_after(&self, applied: Option<LogId>) -> LogId {
+    pub(crate) fn next_after(&self, applied: Option<LogId>) -> LogId {
         if let Some(applied) = applied {
             self.advance_to(applied);
         }
@@ -291,7 +297,7 @@ impl Log {
     /// Appends a membership with only member `id`, and blocks until it is durable. Call before openraft starts.
     ///
     /// `at` is the result of [`Log::next_after`].
-    pub fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
+    pub(crate) fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(at, id, peer)?;
         // The channel needs no limit, because the callback runs once.
         let (done, written) = std::sync::mpsc::channel();
@@ -309,7 +315,7 @@ impl Log {
 
     /// Queues the first records of a new cluster of one: the membership, and a vote for this member in term 1. Call it
     /// before openraft starts, so that these records become durable before anything that openraft writes.
-    pub fn found(&self, peer: Peer) -> Result<(), Fault> {
+    pub(crate) fn found(&self, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(entry::log_id(0, 0), self.member_id, peer)?;
         self.write([entry], Box::new(|_| {}));
         let vote = Vote::from_leader_id(RaftLeaderId::new(1, self.member_id), false);
@@ -320,7 +326,7 @@ impl Log {
     }
 
     /// Returns once everything that was queued so far is durable.
-    pub async fn wait_durable(&self) -> io::Result<()> {
+    pub(crate) async fn wait_durable(&self) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
             // Ignore a send error: the receiver is dropped only if the caller was cancelled.
@@ -331,12 +337,12 @@ impl Log {
     }
 
     /// Allows entries up to `index` to be evicted from memory.
-    pub fn set_applied(&self, index: u64) {
+    pub(crate) fn set_applied(&self, index: u64) {
         self.unapplied.store(index + 1, Ordering::Release);
     }
 
     /// Writes out and syncs what is queued, then stops the log's thread. Blocks.
-    pub fn close(&self) -> Result<(), Fault> {
+    pub(crate) fn close(&self) -> Result<(), Fault> {
         self.wal.close()
     }
 
@@ -395,7 +401,7 @@ impl Log {
     }
 
     /// Raises [`Log::committed`]. The leader calls this before any other member or client can learn of the commit.
-    pub fn raise_committed(&self, index: u64) {
+    pub(crate) fn raise_committed(&self, index: u64) {
         self.committed.fetch_max(index, Ordering::AcqRel);
     }
 
@@ -482,7 +488,10 @@ impl Log {
             next += records.len() as u64;
         }
         let state = self.state.lock();
-        let first = state.tail.front().map_or(0, |(entry, _)| entry.log_id.index());
+        let first = state
+            .tail
+            .front()
+            .map_or(0, |(entry, _)| entry.log_id.index());
         if next < range.end && next >= first && next >= tail_start {
             let skip = (next - first) as usize;
             let wanted = (range.end - next) as usize;
@@ -501,7 +510,7 @@ impl Log {
     }
 
     /// Returns true if the log has every entry of `range`.
-    pub fn has_all(&self, range: Range<u64>) -> bool {
+    pub(crate) fn has_all(&self, range: Range<u64>) -> bool {
         self.clip(range.clone()).0 == range
     }
 
@@ -572,8 +581,12 @@ impl Log {
 }
 
 /// Estimates the memory that an entry takes in addition to its encoded size, without keys and values.
-pub fn decoded_bytes(entry: &Entry) -> usize {
-    let proposals = entry.payload.batch.iter().flat_map(|batch| batch.proposals());
+pub(crate) fn decoded_bytes(entry: &Entry) -> usize {
+    let proposals = entry
+        .payload
+        .batch
+        .iter()
+        .flat_map(|batch| batch.proposals());
     let sizes = proposals.map(|proposal| {
         // A transaction can take a hundred times its encoded size.
         if let Some(Command::Txn(txn)) = command::of(proposal) {

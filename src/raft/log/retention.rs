@@ -23,7 +23,7 @@ use kv_base::Uptime;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub struct Retention {
+pub(crate) struct Retention {
     /// The log may always grow to this many bytes. If the stored data is larger, the log may grow to the size of the
     /// data.
     min_bytes: u64,
@@ -60,7 +60,7 @@ struct Receiver {
 }
 
 impl Retention {
-    pub fn new(min_bytes: u64, max_bytes: u64) -> Retention {
+    pub(crate) fn new(min_bytes: u64, max_bytes: u64) -> Retention {
         Retention {
             min_bytes,
             max_bytes,
@@ -69,12 +69,12 @@ impl Retention {
     }
 
     /// Returns the size limit of the log in bytes, if the tables have `data` bytes.
-    pub fn max_bytes(&self, data: u64) -> u64 {
+    pub(crate) fn max_bytes(&self, data: u64) -> u64 {
         data.max(self.min_bytes).min(self.max_bytes)
     }
 
     /// Records a snapshot transfer to a member, until the guard is dropped.
-    pub fn sending(&self, to: u64) -> Sending<'_> {
+    pub(crate) fn sending(&self, to: u64) -> Sending<'_> {
         let mut followers = self.followers.lock();
         let receiver = followers.receivers.entry(to).or_default();
         receiver.transfers += 1;
@@ -86,17 +86,17 @@ impl Retention {
     }
 
     /// Records that the snapshot transfer to a member was canceled for a compaction.
-    pub fn record_canceled(&self, to: u64) {
+    pub(crate) fn record_canceled(&self, to: u64) {
         self.followers.lock().canceled.insert(to);
     }
 
     /// Returns true if the last snapshot transfer to a member was canceled, and clears that record.
-    pub fn take_canceled(&self, to: u64) -> bool {
+    pub(crate) fn take_canceled(&self, to: u64) -> bool {
         self.followers.lock().canceled.remove(&to)
     }
 
     /// Returns true if purging up to `upto` must wait for a follower. `matched` returns the match index of a member.
-    pub fn holds(&self, upto: u64, matched: impl Fn(u64) -> u64, now: Uptime) -> bool {
+    pub(crate) fn holds(&self, upto: u64, matched: impl Fn(u64) -> u64, now: Uptime) -> bool {
         let mut held = false;
         // Keep tracking a follower that makes no progress. Otherwise its next snapshot transfer would count as its
         // first, and delay purging again.
@@ -111,12 +111,12 @@ impl Retention {
 
     /// Sets the index up to which entries are purged even if a follower needs them. A snapshot must cover these
     /// entries.
-    pub fn give_up(&self, upto: u64) {
+    pub(crate) fn give_up(&self, upto: u64) {
         self.given_up.store(upto, Ordering::Relaxed);
     }
 
     /// True if a member whose log ends at `matched` is to be sent a snapshot instead of entries.
-    pub fn is_given_up(&self, matched: u64) -> bool {
+    pub(crate) fn is_given_up(&self, matched: u64) -> bool {
         matched < self.given_up.load(Ordering::Relaxed)
     }
 }
@@ -135,20 +135,20 @@ impl Receiver {
 }
 
 /// Guard for a snapshot transfer in progress.
-pub struct Sending<'a> {
+pub(crate) struct Sending<'a> {
     retention: &'a Retention,
     to: u64,
 }
 
 impl Sending<'_> {
     /// Records how many bytes of the snapshot the follower has received.
-    pub fn taken(&self, bytes: u64) {
+    pub(crate) fn taken(&self, bytes: u64) {
         self.change(|receiver| receiver.taken = receiver.taken.max(bytes));
     }
 
     /// Records that the snapshot transfer is complete after the time `took`. Log purging then waits at least that long
     /// again, so that the follower can install the snapshot.
-    pub fn arrived(&self, took: Duration) {
+    pub(crate) fn arrived(&self, took: Duration) {
         self.change(|receiver| receiver.timeout = took.max(PROGRESS_TIMEOUT));
     }
 
@@ -166,7 +166,7 @@ impl Drop for Sending<'_> {
 }
 
 /// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
-pub fn matched(metrics: &RaftDataMetrics<Types>, id: u64) -> Option<u64> {
+pub(crate) fn matched(metrics: &RaftDataMetrics<Types>, id: u64) -> Option<u64> {
     let progress = metrics.replication.as_ref()?.get(&id)?;
     progress.map(|last| last.index())
 }

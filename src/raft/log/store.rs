@@ -34,13 +34,13 @@ use kv_runtime::blocking::blocking_if;
 const MESSAGE_BYTES: usize = 512 * 1024;
 
 /// Applies an entry on the fast path, before openraft knows that it is committed.
-pub type ApplyNow = Arc<dyn Fn(Entry) + Send + Sync>;
+pub(crate) type ApplyNow = Arc<dyn Fn(Entry) + Send + Sync>;
 
 #[derive(Clone)]
-pub struct LogStore {
-    pub log: Arc<Log>,
+pub(crate) struct LogStore {
+    pub(crate) log: Arc<Log>,
     /// Applies entries on the fast path of a cluster of one: see `sole_voter.rs`.
-    pub apply_now: ApplyNow,
+    pub(crate) apply_now: ApplyNow,
 }
 
 impl RaftLogReader<Types> for LogStore {
@@ -59,7 +59,10 @@ impl RaftLogReader<Types> for LogStore {
         let read = blocking_if(start < first_in_memory, read).await;
         // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
         let mut entries = read.or_else(|_| self.log.entries(start..end, MESSAGE_BYTES))?;
-        if entries.first().is_some_and(|first| first.log_id.index() != start) {
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index() != start)
+        {
             entries.clear();
         }
         Ok(entries)
@@ -80,7 +83,10 @@ impl RaftLogReader<Types> for LogStore {
                 return Ok(None);
             }
             let (_, first_in_memory) = log.clip(next..end);
-            let read = move || log.entries(next..end, MESSAGE_BYTES).map(|entries| (entries, log));
+            let read = move || {
+                log.entries(next..end, MESSAGE_BYTES)
+                    .map(|entries| (entries, log))
+            };
             let (entries, log) = blocking_if(next < first_in_memory, read).await?;
             let next = next + entries.len() as u64;
             let step = (!entries.is_empty()).then(|| stream::iter(entries).map(Ok));

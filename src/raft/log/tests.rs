@@ -111,7 +111,9 @@ impl RaftStateMachine<Types> for Reference {
             if let Some(membership) = entry.get_membership() {
                 self.membership = StoredMembership::new(self.applied, membership);
             }
-            responder.into_iter().for_each(|responder| responder.send(()));
+            responder
+                .into_iter()
+                .for_each(|responder| responder.send(()));
         }
         Ok(())
     }

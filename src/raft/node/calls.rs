@@ -358,7 +358,11 @@ impl Node {
                 Ok(min_keys) => min_keys,
                 Err(refusal) => return Some(Err(refusal.into())),
             };
-            if let Some(header) = proposal.request.as_mut().and_then(|request| request.header.as_mut()) {
+            if let Some(header) = proposal
+                .request
+                .as_mut()
+                .and_then(|request| request.header.as_mut())
+            {
                 header.min_keys = min_keys;
             }
             let pending = Pending {
@@ -397,7 +401,10 @@ impl Node {
         // Count the keys first. A deletion that is applied meanwhile then shows in the count, if not in the memory.
         let (keys, key_bytes) = self.query_local(|machine| {
             let keys = machine.store.live_keys().max(1);
-            (keys, machine.store.deletion_bytes(keys as usize) / keys as usize)
+            (
+                keys,
+                machine.store.deletion_bytes(keys as usize) / keys as usize,
+            )
         });
         let left = process_memory::spare_for_deletion()
             .checked_sub(bytes)

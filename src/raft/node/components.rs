@@ -36,17 +36,17 @@ use crate::state::space::Space;
 use crate::state::space::Writes;
 use kv_base::Fault;
 
-pub struct Components {
-    pub applier: Arc<Applier>,
-    pub installer: Arc<Installer>,
-    pub retention: Arc<Retention>,
+pub(crate) struct Components {
+    pub(crate) applier: Arc<Applier>,
+    pub(crate) installer: Arc<Installer>,
+    pub(crate) retention: Arc<Retention>,
     is_disk_low: bool,
     /// Receives a message each time that an applied proposal finds this member over its quota.
-    pub full: mpsc::UnboundedReceiver<Option<Answer>>,
+    pub(crate) full: mpsc::UnboundedReceiver<Option<Answer>>,
 }
 
 impl Components {
-    pub fn new(opened: &Opened, options: &Options, environment: &Environment) -> Components {
+    pub(crate) fn new(opened: &Opened, options: &Options, environment: &Environment) -> Components {
         let Opened { log, state, .. } = opened;
         // The channel is unbounded, because applying entries must not block. It stays short: only proposals from before
         // the NOSPACE alarm send a message.
@@ -100,7 +100,7 @@ impl Components {
     ///
     /// All committed entries are applied first. If one depends on a damaged record, this member starts as if that
     /// entry were not committed yet. It blocks on the entry again later, but votes by then.
-    pub async fn build(
+    pub(crate) async fn build(
         &self,
         config: Config,
         links: &Arc<Links>,
@@ -175,6 +175,6 @@ async fn replay(store: &mut LogStore, adapter: &mut Adapter) -> io::Result<()> {
         .await
 }
 
-pub fn cannot_start(error: &dyn std::fmt::Display) -> Fault {
+pub(crate) fn cannot_start(error: &dyn std::fmt::Display) -> Fault {
     Fault::Stopped(format!("cannot start consensus: {error}"))
 }

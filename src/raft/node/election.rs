@@ -53,7 +53,7 @@ const DELAY_PER_RANK: Duration = Duration::from_millis(60);
 
 /// A member that lags by at most this many entries may become the leader or a voter. The cluster waits for it to catch
 /// up, which takes only a moment.
-pub const MAX_LAG_ENTRIES: u64 = 1000;
+pub(crate) const MAX_LAG_ENTRIES: u64 = 1000;
 
 /// The same limit in bytes, because each entry can have megabytes. It exceeds the admitted writes of one address.
 const MAX_LAG_BYTES: usize = 64 << 20;

@@ -19,14 +19,14 @@ use kv_storage::disk::remove_if_there;
 /// This file exists in the member directory if the cluster was given up.
 const NAME: &str = "given-up";
 
-pub struct GivenUp {
+pub(crate) struct GivenUp {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     is_set: AtomicBool,
 }
 
 impl GivenUp {
-    pub fn read(disk: Arc<dyn Disk>, dir: PathBuf) -> tables::Result<GivenUp> {
+    pub(crate) fn read(disk: Arc<dyn Disk>, dir: PathBuf) -> tables::Result<GivenUp> {
         let is_set = disk::read_text(&*disk, &dir.join(NAME))?.is_some();
         Ok(GivenUp {
             disk,
@@ -35,15 +35,15 @@ impl GivenUp {
         })
     }
 
-    pub fn file(&self) -> PathBuf {
+    pub(crate) fn file(&self) -> PathBuf {
         self.dir.join(NAME)
     }
 
-    pub fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         self.is_set.load(Ordering::Relaxed)
     }
 
-    pub fn set(&self, is_set: bool) {
+    pub(crate) fn set(&self, is_set: bool) {
         self.is_set.store(is_set, Ordering::Relaxed);
         let saved = match is_set {
             true => disk::replace_text(&*self.disk, &self.dir, NAME, ""),

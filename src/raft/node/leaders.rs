@@ -36,30 +36,30 @@ use kv_runtime::clock::Clock;
 /// openraft's reports of the vote, the leader and the membership.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
-pub fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
+pub(crate) fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
     (report.state == ServerState::Leader).then(|| report.vote.leader_id().term())
 }
 
-pub struct Leaders {
-    pub member_id: u64,
-    pub heartbeat: Duration,
+pub(crate) struct Leaders {
+    pub(crate) member_id: u64,
+    pub(crate) heartbeat: Duration,
     /// The election timeout. A leader that is silent for this long does not count as alive.
-    pub election: Duration,
-    pub raft: Raft<Types, Adapter>,
-    pub log: Arc<Log>,
-    pub state: Arc<State>,
-    pub role: Arc<Role>,
+    pub(crate) election: Duration,
+    pub(crate) raft: Raft<Types, Adapter>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) state: Arc<State>,
+    pub(crate) role: Arc<Role>,
     /// The last log index when this leader was last found to have no quorum. Entries up to it may revoke leases, so the
     /// leader renews no leases until it has applied them.
-    pub silent_at: AtomicU64,
-    pub clock: Arc<dyn Clock>,
-    pub fatal: Fatal,
-    pub stop: CancellationToken,
+    pub(crate) silent_at: AtomicU64,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) fatal: Fatal,
+    pub(crate) stop: CancellationToken,
 }
 
 impl Leaders {
     /// Processes openraft's reports until openraft stops. Then stops the process, unless this is a shutdown.
-    pub async fn follow(self: Arc<Self>) {
+    pub(crate) async fn follow(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
         let mut applied = self.state.applied.subscribe();
         loop {
@@ -90,7 +90,7 @@ impl Leaders {
 
     /// Sends heartbeats while this member is a leader with followers. Runs on the consensus thread, and waits for no
     /// other thread.
-    pub async fn send_heartbeats(self: Arc<Self>) {
+    pub(crate) async fn send_heartbeats(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
         loop {
             let leads = leading_term(&reports.borrow_watched()).is_some();
@@ -127,7 +127,9 @@ impl Leaders {
         let seen = reports.borrow_watched();
         let memberships = [&seen.membership_config, &seen.committed_membership_config];
         seen.state == ServerState::Leader
-            && memberships.into_iter().all(|membership| membership.nodes().count() <= 1)
+            && memberships
+                .into_iter()
+                .all(|membership| membership.nodes().count() <= 1)
     }
 
     /// Returns true while this leader has no quorum, and afterwards until it has applied the entries that it appended
@@ -203,7 +205,7 @@ impl Leaders {
     }
 
     /// Returns the leader if it was in contact within the election timeout, else 0.
-    pub fn live(&self) -> u64 {
+    pub(crate) fn live(&self) -> u64 {
         let is_fresh = |at: Uptime| self.clock.uptime().saturating_sub(at) < self.election;
         if !self.role.leads() {
             let fresh = self.role.last_contact().is_some_and(is_fresh);
@@ -220,7 +222,7 @@ impl Leaders {
 
     /// Returns the leader that is reported to clients. Unlike [`Leaders::live`], it includes a newly elected leader
     /// that no majority has acknowledged yet.
-    pub fn shown(&self) -> u64 {
+    pub(crate) fn shown(&self) -> u64 {
         let now = self.clock.uptime();
         let elected = self.role.elected().filter(|_| self.role.leads());
         let is_new = elected.is_some_and(|at| now.saturating_sub(at) < self.election);
@@ -231,7 +233,7 @@ impl Leaders {
     }
 
     /// Returns etcd's error for a proposal that timed out. The error depends on the state of the leader since `start`.
-    pub fn timed_out(&self, start: Uptime) -> Error {
+    pub(crate) fn timed_out(&self, start: Uptime) -> Error {
         let took = self.clock.uptime().saturating_sub(start);
         let last_contact = self.role.last_contact_of_any_leader();
         let metrics = self.raft.data_metrics();

@@ -194,7 +194,10 @@ impl Node {
                 // Read the time and the leadership under the lock, because both can change while this thread waits for
                 // it. With an outdated time, a lease could be renewed although its revocation is already proposed.
                 let mut machine = self.machine_mut();
-                if renewal.epoch.is_some_and(|epoch| epoch < machine.auth.epoch()) {
+                if renewal
+                    .epoch
+                    .is_some_and(|epoch| epoch < machine.auth.epoch())
+                {
                     let who = renewal.user.as_ref().map(Who::of).unwrap_or_default();
                     machine
                         .check_renewal(&who, id)

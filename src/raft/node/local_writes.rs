@@ -74,7 +74,9 @@ impl Node {
     pub fn take_lease_checkpoints(&self, now: Uptime, limit: usize) -> LeaseCheckpointRequest {
         let lessor = &mut self.machine_mut().lessor;
         let due = lessor.take_checkpoints(now, limit).into_iter();
-        let due = due.filter_map(|checkpoint| Some((checkpoint, lessor.generation(LeaseId(checkpoint.id))?)));
+        let due = due.filter_map(|checkpoint| {
+            Some((checkpoint, lessor.generation(LeaseId(checkpoint.id))?))
+        });
         let (checkpoints, generations) = due.unzip();
         LeaseCheckpointRequest {
             checkpoints,

@@ -169,9 +169,9 @@ impl Node {
         match &change.change {
             Some(Change::Add(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Remove(request)) => cluster.is_removed(request.id),
-            Some(Change::Promote(request)) => {
-                cluster.member(request.id).is_some_and(|member| !member.is_learner)
-            }
+            Some(Change::Promote(request)) => cluster
+                .member(request.id)
+                .is_some_and(|member| !member.is_learner),
             Some(Change::Replace(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Update(_) | Change::Begin(_)) | None => false,
         }
@@ -383,7 +383,8 @@ impl Node {
     /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
     /// not enough: it also counts members that lag far behind, have a full disk, or are still joining.
     fn is_needed_for_quorum(&self, id: u64) -> bool {
-        let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|voter| *voter == id);
+        let (removed, others): (Vec<_>, Vec<_>) =
+            self.raft().voter_ids().partition(|voter| *voter == id);
         let able = others.iter().filter(|id| self.takes_entries(**id));
         !removed.is_empty() && able.count() <= others.len() / 2
     }

@@ -82,7 +82,7 @@ use super::state::checkpoint::CheckpointConfig;
 use super::state::checkpoint::Checkpointer;
 use super::state::install::Installer;
 use super::state::purger::Purger;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(test)]
 use super::state::recent_changes::RecentChanges;
 use kv_api::kvpb::Introduction;
 use kv_base::Fault;
@@ -466,25 +466,25 @@ impl Node {
     }
 }
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(test)]
 impl Node {
-    pub fn recent_changes(&self) -> &RecentChanges {
+    pub(crate) fn recent_changes(&self) -> &RecentChanges {
         &self.0.state.recent_changes
     }
 
     /// Indexes of the last entry and of the last purged one.
-    pub fn log_bounds(&self) -> (Option<u64>, Option<u64>) {
+    pub(crate) fn log_bounds(&self) -> (Option<u64>, Option<u64>) {
         let (last, purged) = self.0.log.bounds();
         (last.map(|id| id.index()), purged.map(|id| id.index()))
     }
 
     /// Returns true while large proposals are pending.
-    pub fn has_long_proposals(&self) -> bool {
+    pub(crate) fn has_long_proposals(&self) -> bool {
         self.0.limits.memory.used(kv_net::memory::Kind::Proposals) > 0
     }
 
     /// Queues a proposal without any checks.
-    pub async fn inject(&self, waiting: Pending) -> bool {
+    pub(crate) async fn inject(&self, waiting: Pending) -> bool {
         self.0.queues.proposals.send(waiting).await.is_ok()
     }
 }

@@ -21,7 +21,8 @@ impl Node {
         changes: &[Change],
         client: &Account,
     ) -> Result<(Vec<Origin>, i64), Error> {
-        let find = |machine: &Machine| Ok((machine.changes(who, changes)?, machine.store.revision()));
+        let find =
+            |machine: &Machine| Ok((machine.changes(who, changes)?, machine.store.revision()));
         self.read_for_client(client, find, |(changes, revision), view| {
             Ok((changes.origins(view)?, revision))
         })
@@ -30,7 +31,12 @@ impl Node {
 
     /// Returns the revision that the store had at the wall clock time `time_ms`. Any authenticated user may ask.
     pub async fn moment(&self, who: &Who, time_ms: i64, client: &Account) -> Result<Moment, Error> {
-        let find = |machine: &Machine| machine.auth.check_user(who).map(|()| machine.store.timeline());
+        let find = |machine: &Machine| {
+            machine
+                .auth
+                .check_user(who)
+                .map(|()| machine.store.timeline())
+        };
         self.read_for_client(client, find, move |timeline, view| {
             timeline.find(view, time_ms)
         })

@@ -21,7 +21,7 @@ use kv_net::Permits;
 use kv_net::memory::Account;
 
 /// A write may depend on this many stored values. Each value can need a page of 256 KiB.
-pub const MAX_STORED_VALUES: usize = 1000;
+pub(crate) const MAX_STORED_VALUES: usize = 1000;
 
 /// The longest wait for the other members before permits are returned, however slow their disks are.
 const MAX_WAIT: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_millis(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Each stored value of a write takes a permit, until the other voters have loaded it.
-pub struct Pacing {
+pub(crate) struct Pacing {
     permits: Permits,
     /// The permits that are returned after the next wait for the other voters.
     used: Mutex<Vec<OwnedSemaphorePermit>>,
@@ -44,7 +44,7 @@ pub struct Pacing {
 }
 
 /// The permits of the connection and the address of a running write.
-pub struct Paced<'a> {
+pub(crate) struct Paced<'a> {
     pacing: &'a Pacing,
     taken: Option<[OwnedSemaphorePermit; 2]>,
 }
@@ -61,7 +61,7 @@ impl Default for Pacing {
 
 impl Pacing {
     /// Waits until `client` may propose a write with this many stored `values`.
-    pub async fn admit(&self, client: &Account, values: usize) -> Paced<'_> {
+    pub(crate) async fn admit(&self, client: &Account, values: usize) -> Paced<'_> {
         debug_assert!(values <= MAX_STORED_VALUES);
         let [connection, address, shared] = self.permits.acquire_many(client, values as u32).await;
         // The write may still wait for others of its address, and must not block all addresses meanwhile.
@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn running_writes_block_only_their_own_address() {
         let pacing = Pacing::default();
-        let mut clients = Vec::from_iter((1..9).map(|host| Remote::new(format!("10.0.0.{host}:1"))));
+        let mut clients =
+            Vec::from_iter((1..9).map(|host| Remote::new(format!("10.0.0.{host}:1"))));
         clients.sort_by_key(|client| client.memory.group());
         clients.dedup_by_key(|client| client.memory.group());
         let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();

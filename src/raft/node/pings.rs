@@ -30,7 +30,7 @@ use kv_base::text;
 use kv_runtime::telemetry::raw;
 
 /// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
-pub const INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only

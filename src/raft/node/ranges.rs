@@ -120,7 +120,7 @@ pub struct Limits {
 
 impl Limits {
     /// Returns the limits of a process whose memory limit is `memory_limit` bytes.
-    pub fn new(memory_limit: usize) -> Limits {
+    pub(crate) fn new(memory_limit: usize) -> Limits {
         let memory = Arc::<Account>::default();
         Limits {
             writes: Admission::new(memory.clone()),
@@ -329,8 +329,12 @@ impl Node {
         loop {
             memory.account().next_step().await;
             let known = response.keys.len();
-            let (more, all) =
-                self.query_local(|machine| (machine.add_lease_keys(response), machine.lessor.key_count(id)));
+            let (more, all) = self.query_local(|machine| {
+                (
+                    machine.add_lease_keys(response),
+                    machine.lessor.key_count(id),
+                )
+            });
             let keys = response.keys.len();
             bytes += response
                 .keys
@@ -352,7 +356,7 @@ impl Node {
 
     /// Waits for one of `permits` if the transaction is heavy, or if the caller sets `is_heavy`. Other transactions need
     /// no permit. Fails if its stored values do not fit into memory.
-    pub async fn acquire_heavy_permit(
+    pub(crate) async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
         is_heavy: bool,
@@ -482,7 +486,7 @@ impl Node {
 
     /// Like `read_range`, for several ranges in one message. Fails before the next range if the results so far exceed
     /// `most` bytes, or after `MAX_RANGES_TIME`.
-    pub async fn read_ranges(
+    pub(crate) async fn read_ranges(
         &self,
         scans: Vec<RangeScan>,
         most: usize,

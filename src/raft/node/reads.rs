@@ -35,7 +35,7 @@ use kv_base::metrics;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.
-pub const QUEUED_READS: usize = 8192;
+pub(crate) const QUEUED_READS: usize = 8192;
 
 /// The pause before a failed ReadIndex request is retried. A leader change ends the pause early.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -49,7 +49,7 @@ const ASK_ALL_AFTER: Duration = Duration::from_millis(2);
 
 /// The voters that have last confirmed this leader. They are asked first, so a slow or dead voter gets few requests.
 #[derive(Default)]
-pub struct LastQuorum(Mutex<Vec<u64>>);
+pub(crate) struct LastQuorum(Mutex<Vec<u64>>);
 
 impl LastQuorum {
     /// Returns true once `confirms` has returned true for `needed` of the `voters`.

@@ -380,7 +380,8 @@ impl Connection {
     /// Returns true if the sender is the process that last responded at the peer address of its member.
     fn was_at_address(&self) -> bool {
         let (introduction, peers) = (self.introduction.get(), self.node.peers());
-        introduction.is_some_and(|introduction| peers.is_at_address(self.from, introduction.process))
+        introduction
+            .is_some_and(|introduction| peers.is_at_address(self.from, introduction.process))
     }
 
     /// Returns true if the sender is the process at the peer address of its member. Only that process may get votes or

@@ -56,13 +56,13 @@ pub enum Stall {
 
 /// The result of the last check for stalled work on this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
-    pub stall: Option<Stall>,
+pub(crate) struct Progress {
+    pub(crate) stall: Option<Stall>,
     /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
     /// entry causes this on all members at once.
-    pub is_slow: bool,
+    pub(crate) is_slow: bool,
     /// True if the member applies entries two seconds or more after their commit.
-    pub lags: bool,
+    pub(crate) lags: bool,
     /// See [`Node::stuck`].
     is_stuck: bool,
 }
@@ -225,7 +225,12 @@ impl Node {
     /// Returns once this member has had a leader for several seconds, but has not [followed](Node::follows_leader) it.
     /// A call that waits for a change must then end. Otherwise its client could get a lock, and never learn of it.
     pub async fn stuck(&self) -> Unlisted {
-        let _ = self.0.progress.subscribe().wait_for(|progress| progress.is_stuck).await;
+        let _ = self
+            .0
+            .progress
+            .subscribe()
+            .wait_for(|progress| progress.is_stuck)
+            .await;
         // Clients open their stream again at once, possibly on this member.
         tokio::time::sleep(self.timing().election).await;
         Unlisted::MemberStuck

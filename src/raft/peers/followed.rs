@@ -16,7 +16,7 @@ use kv_api::kvpb;
 
 /// What each follower has acknowledged.
 #[derive(Debug, Default)]
-pub struct Followed(Mutex<BTreeMap<u64, Acknowledged>>);
+pub(crate) struct Followed(Mutex<BTreeMap<u64, Acknowledged>>);
 
 /// The entries that a follower has synced. They are kept after this member has lost its leadership.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +34,7 @@ struct Acknowledged {
 impl Followed {
     /// Records that member `id` has accepted a request of this leader. `synced` is the last entry of the request, if
     /// the member has appended it. `commit` is the commit position in the request.
-    pub fn accepted(
+    pub(crate) fn accepted(
         &self,
         id: u64,
         term: u64,
@@ -55,19 +55,31 @@ impl Followed {
 
     /// Returns two entries that member `id` has acknowledged, or zeros: the last one that is known to be committed, and
     /// the last one if this member created it in the same term.
-    pub fn acknowledged(&self, id: u64) -> (kvpb::LogId, kvpb::LogId) {
+    pub(crate) fn acknowledged(&self, id: u64) -> (kvpb::LogId, kvpb::LogId) {
         let known = self.0.lock().get(&id).copied().unwrap_or_default();
         let own = known.last.filter(|last| entry::term(last) == known.term);
-        let record = |log_id: Option<LogId>| log_id.as_ref().map(entry::log_id_record).unwrap_or_default();
+        let record = |log_id: Option<LogId>| {
+            log_id
+                .as_ref()
+                .map(entry::log_id_record)
+                .unwrap_or_default()
+        };
         (record(known.committed), record(own))
     }
 
     /// Returns true if a majority of `voters` has accepted a request of `term` that was sent less than `limit` ago. The
     /// leader `own` always counts.
-    pub fn is_recent_majority(&self, own: u64, voters: &[u64], term: u64, limit: Duration) -> bool {
+    pub(crate) fn is_recent_majority(
+        &self,
+        own: u64,
+        voters: &[u64],
+        term: u64,
+        limit: Duration,
+    ) -> bool {
         let followers = self.0.lock();
-        let is_recent =
-            |known: &Acknowledged| known.term == term && known.sent.is_some_and(|at| at.elapsed() < limit);
+        let is_recent = |known: &Acknowledged| {
+            known.term == term && known.sent.is_some_and(|at| at.elapsed() < limit)
+        };
         let follows = |id: &&u64| **id == own || followers.get(id).is_some_and(is_recent);
         voters.iter().filter(follows).count() * 2 > voters.len()
     }
@@ -96,7 +108,10 @@ mod tests {
         for (term, synced, commit, expected) in steps {
             followed.accepted(2, term, Instant::now(), synced, commit);
             let (committed, own) = followed.acknowledged(2);
-            assert_eq!([committed, own].map(|log_id| (log_id.term, log_id.index)), expected);
+            assert_eq!(
+                [committed, own].map(|log_id| (log_id.term, log_id.index)),
+                expected
+            );
         }
     }
 

@@ -20,7 +20,7 @@ const MAX_LOGGED: usize = 16;
 
 /// The members of other clusters that were seen since the last log line.
 #[derive(Default)]
-pub struct Foreign(Mutex<ForeignMembers>);
+pub(crate) struct Foreign(Mutex<ForeignMembers>);
 
 #[derive(Default)]
 struct ForeignMembers {
@@ -30,7 +30,7 @@ struct ForeignMembers {
 }
 
 impl Foreign {
-    pub fn note(&self, id: u64, now: Uptime) {
+    pub(crate) fn note(&self, id: u64, now: Uptime) {
         let mut met = self.0.lock();
         if met.ids.is_empty() {
             met.due = met.due.max(now + COLLECT_FOR);
@@ -41,7 +41,7 @@ impl Foreign {
     }
 
     /// Returns the members to log, if a log line is due.
-    pub fn take_due(&self, now: Uptime) -> Option<BTreeSet<u64>> {
+    pub(crate) fn take_due(&self, now: Uptime) -> Option<BTreeSet<u64>> {
         let mut met = self.0.lock();
         if met.ids.is_empty() || now < met.due {
             return None;

@@ -19,22 +19,22 @@ use kv_api::kvpb::LogId;
 
 /// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Receiver {
-    pub incarnation: u64,
+pub(crate) struct Receiver {
+    pub(crate) incarnation: u64,
     /// See [`Log::reached`](crate::log::Log::reached).
-    pub last: LogId,
-    pub term: u64,
+    pub(crate) last: LogId,
+    pub(crate) term: u64,
     /// The receiver's current [start number](starts).
-    pub start: u64,
+    pub(crate) start: u64,
     /// True if the receiver started without a log, and the cluster admitted it.
-    pub is_new: bool,
+    pub(crate) is_new: bool,
     /// True if the receiver is the only member of its cluster, and has never known the sender.
-    pub is_alone: bool,
+    pub(crate) is_alone: bool,
 }
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rejection {
+pub(crate) enum Rejection {
     /// The sender belongs to another cluster.
     Foreign,
     /// The receiver has lost data that it had before.
@@ -44,8 +44,10 @@ pub enum Rejection {
 impl Receiver {
     /// Returns the term and the index that the receiver's log must have reached. A synced entry leaves a log only if it
     /// is not committed, and only through the leader of a later term. This holds however old the introduction is.
-    pub fn expected(&self, introduction: &Introduction) -> LogId {
-        let acknowledged = introduction.acknowledged.filter(|log_id| log_id.term >= self.term);
+    pub(crate) fn expected(&self, introduction: &Introduction) -> LogId {
+        let acknowledged = introduction
+            .acknowledged
+            .filter(|log_id| log_id.term >= self.term);
         let committed = introduction.committed.unwrap_or_default();
         committed.highest(acknowledged.unwrap_or_default())
     }
@@ -53,7 +55,7 @@ impl Receiver {
     /// Returns why a request from another member must be refused, or `None` if it is accepted. `incarnation` is that of
     /// the sender's cluster. `has_started` returns whether the sender is known to have started in the receiver's
     /// cluster.
-    pub fn objection(
+    pub(crate) fn objection(
         &self,
         incarnation: u64,
         introduction: &Introduction,

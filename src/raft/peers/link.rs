@@ -33,8 +33,8 @@ use crate::identity::Identity;
 use kv_api::kvpb::Hello;
 use kv_api::kvpb::PeerRequest;
 use kv_api::kvpb::PeerResponse;
-pub use kv_api::kvpb::peer_request::Ask;
-pub use kv_api::kvpb::peer_response::Answer;
+pub(crate) use kv_api::kvpb::peer_request::Ask;
+pub(crate) use kv_api::kvpb::peer_response::Answer;
 use kv_base::metrics;
 use kv_runtime::supervisor::Tasks;
 
@@ -49,18 +49,18 @@ const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 /// A request to another member has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member {to:x} is unreachable: {reason}")]
-pub struct LinkError {
-    pub to: u64,
-    pub reason: String,
+pub(crate) struct LinkError {
+    pub(crate) to: u64,
+    pub(crate) reason: String,
     /// True if the request may have reached the other member. False if it certainly has not, and never will.
-    pub sent: bool,
+    pub(crate) sent: bool,
     /// True if the request failed because the other member belongs to a different cluster.
-    pub foreign: bool,
+    pub(crate) foreign: bool,
 }
 
 impl LinkError {
     /// Creates the error for a request that was sent, but got no usable response.
-    pub fn after(to: u64, reason: impl Into<String>) -> LinkError {
+    pub(crate) fn after(to: u64, reason: impl Into<String>) -> LinkError {
         LinkError {
             to,
             reason: reason.into(),
@@ -72,7 +72,7 @@ impl LinkError {
 
 /// Adds the sender's incarnation to a request, and an introduction to the first request of a connection. The arguments
 /// are the receiver's ID, the acknowledgements if the request is the first, and the request.
-pub type Introducer = Arc<dyn Fn(u64, Option<&Followed>, &mut PeerRequest) + Send + Sync>;
+pub(crate) type Introducer = Arc<dyn Fn(u64, Option<&Followed>, &mut PeerRequest) + Send + Sync>;
 
 type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
@@ -83,16 +83,19 @@ struct Request {
 
 /// One connection to one member. Cloning shares it.
 #[derive(Clone)]
-pub struct Link {
-    pub to: u64,
+pub(crate) struct Link {
+    pub(crate) to: u64,
     queue: mpsc::UnboundedSender<Request>,
     appends: Arc<Appends>,
-    pub followed: Arc<Followed>,
+    pub(crate) followed: Arc<Followed>,
 }
 
 impl Link {
     /// Queues the request at once, even if the future is polled later. Callers must limit their pending requests.
-    pub fn ask(&self, ask: Ask) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
+    pub(crate) fn ask(
+        &self,
+        ask: Ask,
+    ) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
         if matches!(ask, Ask::Append(_)) {
             self.appends.sent.fetch_add(1, Ordering::Relaxed);
         }
@@ -108,14 +111,14 @@ impl Link {
     }
 
     /// Like [`Link::ask`], but fails after `ttl`.
-    pub async fn ask_within(&self, ask: Ask, ttl: Duration) -> Result<Answer, LinkError> {
+    pub(crate) async fn ask_within(&self, ask: Ask, ttl: Duration) -> Result<Answer, LinkError> {
         let answered = tokio::time::timeout(ttl, self.ask(ask)).await;
         answered.unwrap_or_else(|_| Err(LinkError::after(self.to, "request timed out")))
     }
 }
 
 /// The links to the other members, created on first use.
-pub struct Links {
+pub(crate) struct Links {
     own: Identity,
     sign: Introducer,
     connect: Arc<dyn Connect>,
@@ -123,8 +126,8 @@ pub struct Links {
     timeout: Duration,
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
-    pub appends: Arc<Appends>,
-    pub followed: Arc<Followed>,
+    pub(crate) appends: Arc<Appends>,
+    pub(crate) followed: Arc<Followed>,
     tasks: Tasks,
 }
 
@@ -137,7 +140,7 @@ const SEPARATE_TIMEOUT: Duration = Duration::from_secs(600);
 const APPEND_TIMEOUTS: u32 = 3;
 
 impl Links {
-    pub fn new(
+    pub(crate) fn new(
         own: Identity,
         sign: Introducer,
         connect: Arc<dyn Connect>,
@@ -156,7 +159,7 @@ impl Links {
         }
     }
 
-    pub fn to(&self, id: u64, lane: Lane) -> Link {
+    pub(crate) fn to(&self, id: u64, lane: Lane) -> Link {
         let mut links = self.links.lock();
         let link = links.entry((id, lane));
         let timeout = match lane {
@@ -169,29 +172,29 @@ impl Links {
 
     /// Returns a dedicated link for a request whose response may take long. On a shared link, the request would time
     /// out after one election timeout and fail all other requests. The connection is closed when the link is dropped.
-    pub fn separate(&self, id: u64, lane: Lane) -> Link {
+    pub(crate) fn separate(&self, id: u64, lane: Lane) -> Link {
         self.create(id, lane, SEPARATE_TIMEOUT)
     }
 
     /// Closes the links to the members that `is_needed` rejects, once no request uses them.
-    pub fn retain(&self, is_needed: impl Fn(u64) -> bool) {
+    pub(crate) fn retain(&self, is_needed: impl Fn(u64) -> bool) {
         self.links.lock().retain(|(id, _), _| is_needed(*id));
     }
 
     /// Sets the peer URLs of a member for future connections.
-    pub fn learn(&self, id: u64, peer_urls: &[String]) {
+    pub(crate) fn learn(&self, id: u64, peer_urls: &[String]) {
         self.connect.learn(id, peer_urls);
     }
 
     /// Opens a connection that belongs to no link.
-    pub fn open(&self, to: u64) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+    pub(crate) fn open(&self, to: u64) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         self.connect.open(self.own, to, Lane::Control)
     }
 
     /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `sender`, which
     /// must be an ID that no founding member knows. Otherwise a waiting founder would count the sender as a co-founder,
     /// and start a cluster.
-    pub async fn member_at_address(&self, id: u64, sender: u64) -> Option<u64> {
+    pub(crate) async fn member_at_address(&self, id: u64, sender: u64) -> Option<u64> {
         let sender = Identity {
             member_id: sender,
             ..self.own
@@ -368,7 +371,7 @@ impl LinkTask {
 }
 
 /// Sends one request over `wire`, and returns the response.
-pub async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
+pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     let mut out = BytesMut::new();
     let request = PeerRequest {
         ask: Some(ask),

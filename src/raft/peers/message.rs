@@ -33,7 +33,7 @@ fn vote(record: &Option<kvpb::Vote>) -> io::Result<entry::Vote> {
     Ok(entry::vote_from(record))
 }
 
-pub fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
+pub(crate) fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
     let entries = request.entries.iter().map(|entry| {
         let record = entry::encode(entry);
         kvpb::EntryRecord {
@@ -51,7 +51,7 @@ pub fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
     }
 }
 
-pub fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesRequest<Types>> {
+pub(crate) fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesRequest<Types>> {
     let entries = append.entries.into_iter().map(|record| {
         let record = wal::Entry {
             index: record.index,
@@ -72,7 +72,7 @@ pub fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesRequest<Type
     })
 }
 
-pub fn appended(response: &AppendEntriesResponse<Types>) -> kvpb::Appended {
+pub(crate) fn appended(response: &AppendEntriesResponse<Types>) -> kvpb::Appended {
     let result = match response {
         // A member accepts all entries of a request or none.
         AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
@@ -88,7 +88,7 @@ pub fn appended(response: &AppendEntriesResponse<Types>) -> kvpb::Appended {
     }
 }
 
-pub fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesResponse<Types>> {
+pub(crate) fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesResponse<Types>> {
     match &appended.result {
         Some(appended::Result::Success(_)) => Ok(AppendEntriesResponse::Success),
         Some(appended::Result::Conflict(_)) => Ok(AppendEntriesResponse::Conflict),
@@ -99,7 +99,7 @@ pub fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesRespo
     }
 }
 
-pub fn request_vote(
+pub(crate) fn request_vote(
     request: &VoteRequest<Types>,
     pre: bool,
     membership: Option<LogId>,
@@ -113,7 +113,9 @@ pub fn request_vote(
     }
 }
 
-pub fn read_request_vote(request_vote: &kvpb::RequestVote) -> io::Result<VoteRequest<Types>> {
+pub(crate) fn read_request_vote(
+    request_vote: &kvpb::RequestVote,
+) -> io::Result<VoteRequest<Types>> {
     Ok(VoteRequest {
         vote: vote(&request_vote.vote)?,
         last_log_id: log_id(&request_vote.last),
@@ -121,7 +123,7 @@ pub fn read_request_vote(request_vote: &kvpb::RequestVote) -> io::Result<VoteReq
     })
 }
 
-pub fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
+pub(crate) fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
     kvpb::VoteReply {
         vote: Some(entry::vote_record(&response.vote)),
         granted: response.vote_granted,
@@ -129,7 +131,7 @@ pub fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
     }
 }
 
-pub fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> io::Result<VoteResponse<Types>> {
+pub(crate) fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> io::Result<VoteResponse<Types>> {
     Ok(VoteResponse {
         vote: vote(&vote_reply.vote)?,
         vote_granted: vote_reply.granted,
@@ -137,7 +139,7 @@ pub fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> io::Result<VoteResponse<
     })
 }
 
-pub fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer {
+pub(crate) fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer {
     kvpb::Transfer {
         from: Some(entry::vote_record(request.from_leader())),
         to: *request.to_node_id(),
@@ -145,7 +147,7 @@ pub fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer {
     }
 }
 
-pub fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLeaderRequest<Types>> {
+pub(crate) fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLeaderRequest<Types>> {
     let from = vote(&transfer.from)?;
     let last = log_id(&transfer.last);
     Ok(TransferLeaderRequest::new(from, transfer.to, last))

@@ -14,14 +14,14 @@ use tokio::io::ReadBuf;
 use super::wire::Wire;
 use kv_base::metrics;
 
-pub struct Metered {
+pub(crate) struct Metered {
     wire: Box<dyn Wire>,
     sent: IntCounter,
     received: IntCounter,
 }
 
 impl Metered {
-    pub fn new(wire: Box<dyn Wire>, peer: u64) -> Metered {
+    pub(crate) fn new(wire: Box<dyn Wire>, peer: u64) -> Metered {
         let peer = format!("{peer:x}");
         Metered {
             wire,

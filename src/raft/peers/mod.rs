@@ -3,16 +3,16 @@
 //! This member believes a report of its own removal only if the voters that might contradict the report are not a
 //! majority.
 
-pub mod followed;
-pub mod foreign;
-pub mod introduction;
-pub mod link;
-pub mod message;
-pub mod metered;
-pub mod network;
-pub mod sender;
-pub mod traffic;
-pub mod wire;
+pub(crate) mod followed;
+pub(crate) mod foreign;
+pub(crate) mod introduction;
+pub(crate) mod link;
+pub(crate) mod message;
+pub(crate) mod metered;
+pub(crate) mod network;
+pub(crate) mod sender;
+pub(crate) mod traffic;
+pub(crate) mod wire;
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -145,7 +145,7 @@ impl Peers {
     }
 
     /// Records that the member has opened a connection.
-    pub fn connected(&self, id: u64) {
+    pub(crate) fn connected(&self, id: u64) {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
         peer.connections += 1;
@@ -155,7 +155,7 @@ impl Peers {
     }
 
     /// Records that a connection from the member has closed. Returns true if it was the last one.
-    pub fn disconnected(&self, id: u64) -> bool {
+    pub(crate) fn disconnected(&self, id: u64) -> bool {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
         debug_assert!(peer.connections > 0, "{id:x} was not connected");
@@ -303,14 +303,14 @@ impl Peers {
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
-    pub fn is_settled(&self, id: u64, now: Uptime) -> bool {
+    pub(crate) fn is_settled(&self, id: u64, now: Uptime) -> bool {
         let peers = self.known.lock();
         let since = peers.get(&id).and_then(|peer| peer.active_since);
         since.is_some_and(|since| now.saturating_sub(since) >= SETTLED_AFTER)
     }
 
     /// Returns the active members, each with the ID of its last log entry.
-    pub fn active(&self) -> Vec<(u64, Option<LogId>)> {
+    pub(crate) fn active(&self) -> Vec<(u64, Option<LogId>)> {
         let peers = self.known.lock();
         let active = peers.iter().filter(|(_, peer)| peer.active_since.is_some());
         active.map(|(id, peer)| (*id, peer.last)).collect()

@@ -65,22 +65,22 @@ const APPENDS_IN_FLIGHT: usize = 128;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
 /// Creates openraft's clients.
-pub struct Network {
-    pub links: Arc<Links>,
-    pub state: Arc<State>,
-    pub retention: Arc<Retention>,
-    pub log: Arc<Log>,
-    pub placement: Arc<Placement>,
-    pub metrics: Metrics,
+pub(crate) struct Network {
+    pub(crate) links: Arc<Links>,
+    pub(crate) state: Arc<State>,
+    pub(crate) retention: Arc<Retention>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) placement: Arc<Placement>,
+    pub(crate) metrics: Metrics,
 }
 
 /// openraft's view of this member. It is set once openraft runs.
-pub type Metrics = Arc<OnceLock<WatchReceiverOf<Types, RaftServerMetrics<Types>>>>;
+pub(crate) type Metrics = Arc<OnceLock<WatchReceiverOf<Types, RaftServerMetrics<Types>>>>;
 
 impl Network {
     /// Ends the sole voter's fast path, and moves openraft's tasks to the consensus thread. Called once the cluster has
     /// other members.
-    pub fn isolate(&self) {
+    pub(crate) fn isolate(&self) {
         self.log.sole_voter.end_fast_path();
         self.placement.isolate();
     }
@@ -114,7 +114,7 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 /// openraft's client for one member, over one of the connections to it.
-pub struct Client {
+pub(crate) struct Client {
     to: u64,
     link: Link,
     links: Arc<Links>,
@@ -151,7 +151,8 @@ impl Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let metrics = self.metrics.get();
-        let membership = metrics.and_then(|metrics| *metrics.borrow_watched().membership_config.log_id());
+        let membership =
+            metrics.and_then(|metrics| *metrics.borrow_watched().membership_config.log_id());
         let ask = Ask::RequestVote(message::request_vote(request, pre, membership));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {

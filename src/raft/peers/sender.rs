@@ -45,10 +45,10 @@ const CHUNK_BYTES: usize = 4 << 20;
 
 /// The timeout for each snapshot chunk except the last. A stuck transfer must end, because it pauses compaction. A
 /// chunk takes 32 s at the lowest supported bandwidth.
-pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's side of a transfer.
-pub struct Sender {
+pub(crate) struct Sender {
     state: Arc<State>,
     retention: Arc<Retention>,
     vote: Vote,
@@ -62,7 +62,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    pub fn new(
+    pub(crate) fn new(
         state: &Arc<State>,
         retention: &Arc<Retention>,
         vote: Vote,
@@ -82,7 +82,7 @@ impl Sender {
 
     /// Sends the snapshot, and returns the follower's vote. If that vote is higher than the leader's, nothing was
     /// installed.
-    pub async fn send(mut self, link: &Link) -> Result<Vote, LinkError> {
+    pub(crate) async fn send(mut self, link: &Link) -> Result<Vote, LinkError> {
         // Ping first, so that a member that is down does not pause log purging. openraft retries the snapshot every
         // second.
         link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await?;

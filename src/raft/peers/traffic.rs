@@ -5,9 +5,9 @@ use std::time::Duration;
 
 /// The number of append requests that this member has sent and received since it started.
 #[derive(Debug, Default)]
-pub struct Appends {
-    pub sent: AtomicU64,
-    pub received: AtomicU64,
+pub(crate) struct Appends {
+    pub(crate) sent: AtomicU64,
+    pub(crate) received: AtomicU64,
 }
 
 /// Round-trip times to another member, in seconds.
@@ -24,7 +24,7 @@ pub struct RoundTrips {
 }
 
 impl RoundTrips {
-    pub fn add(&mut self, took: Duration) {
+    pub(crate) fn add(&mut self, took: Duration) {
         let took = took.as_secs_f64();
         self.answered += 1;
         self.last = took;

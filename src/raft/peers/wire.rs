@@ -41,7 +41,7 @@ pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Wire for T {}
 
 /// Writes frames, and flushes them, because a TLS stream may buffer data.
-pub async fn send(wire: &mut (impl AsyncWrite + Unpin), frames: &[u8]) -> io::Result<()> {
+pub(crate) async fn send(wire: &mut (impl AsyncWrite + Unpin), frames: &[u8]) -> io::Result<()> {
     wire.write_all(frames).await?;
     wire.flush().await
 }
@@ -83,7 +83,7 @@ const READ_BYTES: usize = 64 << 10;
 const MIN_READ_BYTES: usize = 4 << 10;
 
 /// Appends a message to `out` as one frame.
-pub fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
+pub(crate) fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
     let start = out.len();
     out.put_bytes(0, 8);
     out.put_u64_le(number);
@@ -95,7 +95,7 @@ pub fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
 }
 
 /// Reads frames from a stream.
-pub struct Frames<R> {
+pub(crate) struct Frames<R> {
     wire: R,
     buffer: BytesMut,
     /// When the last bytes arrived.
@@ -103,7 +103,7 @@ pub struct Frames<R> {
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
-    pub fn new(wire: R) -> Frames<R> {
+    pub(crate) fn new(wire: R) -> Frames<R> {
         Frames {
             wire,
             buffer: BytesMut::new(),
@@ -112,7 +112,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     }
 
     /// Returns the next message and its number, or `None` if the stream ends between frames. Cancel safe.
-    pub async fn next<M: Message + Default>(&mut self) -> io::Result<Option<(u64, M)>> {
+    pub(crate) async fn next<M: Message + Default>(&mut self) -> io::Result<Option<(u64, M)>> {
         loop {
             if let Some((number, payload)) = take_frame(&mut self.buffer)? {
                 let message = M::decode(payload).map_err(|error| damaged(&error.to_string()))?;

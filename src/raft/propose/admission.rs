@@ -30,7 +30,7 @@ const SHARE_ENTRIES: usize = 32;
 const SHARE_WEIGHT: usize = super::ENTRIES_IN_FLIGHT * ENTRY_WEIGHT;
 
 /// The bytes of writes that one address may have admitted.
-pub fn share_bytes() -> usize {
+pub(crate) fn share_bytes() -> usize {
     (BUDGET.share(Kind::Proposals) / 2).clamp(1, SHARE_BYTES)
 }
 
@@ -47,7 +47,7 @@ pub struct Admitted {
 
 impl Admission {
     /// Admitted writes are charged to `memory`.
-    pub fn new(memory: Arc<Account>) -> Admission {
+    pub(crate) fn new(memory: Arc<Account>) -> Admission {
         Admission {
             permits: Permits::with_share(SHARE + SHARE / 3, SHARE),
             memory,
@@ -136,10 +136,16 @@ mod tests {
         let mut small: Vec<_> = (0..100)
             .map(|_| Box::pin(admission.admit(&other, 0, 1)))
             .collect();
-        assert!(small.iter_mut().all(|request| request.now_or_never().is_none()));
+        assert!(
+            small
+                .iter_mut()
+                .all(|request| request.now_or_never().is_none())
+        );
         drop(huge);
         assert!(next.as_mut().now_or_never().is_none());
-        let admitted = small.iter_mut().filter_map(|request| request.now_or_never());
+        let admitted = small
+            .iter_mut()
+            .filter_map(|request| request.now_or_never());
         assert_eq!(admitted.count(), 100);
     }
 }

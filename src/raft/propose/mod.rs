@@ -9,9 +9,9 @@
 //!
 //! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
-pub mod admission;
-pub mod queue;
-pub mod request;
+pub(crate) mod admission;
+pub(crate) mod queue;
+pub(crate) mod request;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ use kv_runtime::clock::Clock;
 
 /// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
 /// to the memory budget.
-pub const QUEUED_PROPOSALS: usize = 8192;
+pub(crate) const QUEUED_PROPOSALS: usize = 8192;
 
 /// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
 /// entries, not more throughput.
@@ -89,23 +89,23 @@ enum Sending {
 }
 
 /// Passes queued proposals to openraft, or to the remote leader.
-pub struct Proposer {
-    pub raft: Raft<Types, Adapter>,
-    pub log: Arc<Log>,
-    pub waiters: Arc<Waiters>,
+pub(crate) struct Proposer {
+    pub(crate) raft: Raft<Types, Adapter>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) waiters: Arc<Waiters>,
     /// The term of the last applied entry.
-    pub terms: watch::Receiver<u64>,
-    pub role: Arc<Role>,
-    pub links: Arc<Links>,
-    pub clock: Arc<dyn Clock>,
-    pub queue: mpsc::Receiver<Pending>,
-    pub forwarded: mpsc::Receiver<Forwarded>,
-    pub stop: CancellationToken,
+    pub(crate) terms: watch::Receiver<u64>,
+    pub(crate) role: Arc<Role>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) queue: mpsc::Receiver<Pending>,
+    pub(crate) forwarded: mpsc::Receiver<Forwarded>,
+    pub(crate) stop: CancellationToken,
 }
 
 impl Proposer {
     /// Runs until the node stops. Callers that still wait then find their channel closed.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut route = self.role.route();
         let mut queue = Queue::default();
         let mut in_flight = InFlight::new();

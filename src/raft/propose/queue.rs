@@ -19,23 +19,23 @@ use kv_state::mvcc::txn::ENTRY_WEIGHT;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
-pub const ENTRY_PROPOSALS: usize = 256;
-pub const ENTRY_BYTES: usize = 256 * 1024;
+pub(crate) const ENTRY_PROPOSALS: usize = 256;
+pub(crate) const ENTRY_BYTES: usize = 256 * 1024;
 
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
-pub const MAX_FORWARDED: usize = 64;
+pub(crate) const MAX_FORWARDED: usize = 64;
 
 /// A proposal and its waiter.
-pub struct Pending {
-    pub proposal: kvpb::Proposal,
-    pub waiter: Waiter,
+pub(crate) struct Pending {
+    pub(crate) proposal: kvpb::Proposal,
+    pub(crate) waiter: Waiter,
     /// The queue holds this until the proposal is in an entry, and the caller until the response.
-    pub admitted: Option<Arc<Admitted>>,
+    pub(crate) admitted: Option<Arc<Admitted>>,
 }
 
 impl Pending {
     /// A proposal that needs no admission.
-    pub fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
+    pub(crate) fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
         Pending {
             proposal,
             waiter,
@@ -44,7 +44,7 @@ impl Pending {
     }
 
     /// Pairs the proposals of an entry with their waiters, and skips those without one.
-    pub fn of(batch: &Batch, waiters: Vec<Option<Waiter>>) -> Vec<Pending> {
+    pub(crate) fn of(batch: &Batch, waiters: Vec<Option<Waiter>>) -> Vec<Pending> {
         debug_assert_eq!(batch.proposals().len(), waiters.len());
         let pairs = batch.proposals().iter().zip(waiters);
         let pending = pairs.filter_map(|(proposal, waiter)| {
@@ -56,43 +56,43 @@ impl Pending {
 }
 
 /// Reports the outcome of forwarded proposals: false if they were certainly not appended, else true.
-pub type Taken = oneshot::Sender<bool>;
+pub(crate) type Taken = oneshot::Sender<bool>;
 
 /// Proposals that another member has forwarded to the leader of `term`. Their waiters stay on that member.
-pub struct Forwarded {
-    pub term: u64,
-    pub proposals: Vec<kvpb::Proposal>,
+pub(crate) struct Forwarded {
+    pub(crate) term: u64,
+    pub(crate) proposals: Vec<kvpb::Proposal>,
     /// The total size of `proposals` in bytes, when they are encoded.
-    pub bytes: usize,
-    pub taken: Taken,
+    pub(crate) bytes: usize,
+    pub(crate) taken: Taken,
 }
 
 #[derive(Default)]
-pub struct Queue {
+pub(crate) struct Queue {
     own: VecDeque<Pending>,
     forwarded: VecDeque<Forwarded>,
 }
 
 impl Queue {
     /// Returns true if no local proposal is queued.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.own.is_empty()
     }
 
     /// Returns false once the local proposals fill an entry.
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.own.len() < ENTRY_PROPOSALS
     }
 
-    pub fn can_queue_forwarded(&self) -> bool {
+    pub(crate) fn can_queue_forwarded(&self) -> bool {
         self.forwarded.len() < MAX_FORWARDED
     }
 
-    pub fn push(&mut self, pending: Pending) {
+    pub(crate) fn push(&mut self, pending: Pending) {
         self.own.push_back(pending);
     }
 
-    pub fn push_forwarded(&mut self, forwarded: Forwarded) {
+    pub(crate) fn push_forwarded(&mut self, forwarded: Forwarded) {
         debug_assert!(
             self.can_queue_forwarded(),
             "the caller checks the capacity before it queues a forwarded batch"
@@ -101,14 +101,14 @@ impl Queue {
     }
 
     /// Puts proposals back to the front, in their old order.
-    pub fn put_back(&mut self, pending: Vec<Pending>) {
+    pub(crate) fn put_back(&mut self, pending: Vec<Pending>) {
         for pending in pending.into_iter().rev() {
             self.own.push_front(pending);
         }
     }
 
     /// Refuses forwarded proposals, unless this member leads in the term that they were meant for.
-    pub fn refuse_outdated(&mut self, to: Route) {
+    pub(crate) fn refuse_outdated(&mut self, to: Route) {
         for _ in 0..self.forwarded.len() {
             let Some(next) = self.forwarded.pop_front() else {
                 return;
@@ -123,7 +123,7 @@ impl Queue {
     /// Returns the next entry, and the result senders of the forwarded batches in it. Cancelled proposals are left out.
     ///
     /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
-    pub fn next_entry(&mut self, now_ms: i64) -> Option<(Batch, Vec<Taken>)> {
+    pub(crate) fn next_entry(&mut self, now_ms: i64) -> Option<(Batch, Vec<Taken>)> {
         let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
         let (mut bytes, mut weight) = (0, 0);
         while let Some(next) = self.own.front() {
@@ -168,7 +168,10 @@ impl Queue {
         if proposals.is_empty() {
             return None;
         }
-        for origin in proposals.iter_mut().flat_map(|proposal| &mut proposal.origin) {
+        for origin in proposals
+            .iter_mut()
+            .flat_map(|proposal| &mut proposal.origin)
+        {
             origin.wall_time_ms = now_ms;
         }
         Some((Batch::with_waiters(proposals, waiters), taken))
@@ -237,7 +240,10 @@ mod tests {
     }
 
     fn ids(batch: &Batch) -> Vec<u64> {
-        let requests = batch.proposals().iter().flat_map(|proposal| &proposal.request);
+        let requests = batch
+            .proposals()
+            .iter()
+            .flat_map(|proposal| &proposal.request);
         requests.map(|request| request.id).collect()
     }
 
@@ -250,11 +256,16 @@ mod tests {
         let (mut queue, _responses) = queue([1, 1, 1]);
         let batches = [10..12, 20..23, 100..355].map(|ids| forwarded(7, ids));
         let (batches, _results): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
-        batches.into_iter().for_each(|batch| queue.push_forwarded(batch));
+        batches
+            .into_iter()
+            .for_each(|batch| queue.push_forwarded(batch));
         let (batch, taken) = queue.next_entry(NOW).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
-        let origins = batch.proposals().iter().flat_map(|proposal| &proposal.origin);
+        let origins = batch
+            .proposals()
+            .iter()
+            .flat_map(|proposal| &proposal.origin);
         let times: Vec<i64> = origins.map(|origin| origin.wall_time_ms).collect();
         assert_eq!(times, [NOW; 8], "all proposals have the leader's time");
         let waiters = batch.take_waiters();
@@ -284,7 +295,9 @@ mod tests {
             queue.refuse_outdated(to);
             let terms: Vec<u64> = queue.forwarded.iter().map(|batch| batch.term).collect();
             assert_eq!(terms, stay, "{to:?}");
-            let refused = result.into_iter().filter_map(|mut receiver| receiver.try_recv().ok());
+            let refused = result
+                .into_iter()
+                .filter_map(|mut receiver| receiver.try_recv().ok());
             assert_eq!(refused.collect::<Vec<_>>(), vec![false; 2 - stay.len()]);
         }
     }
@@ -306,7 +319,11 @@ mod tests {
     #[test]
     fn eight_changes_of_roles_share_an_entry() {
         let (mut queue, _responses) = queue([0; 10]);
-        for request in queue.own.iter_mut().flat_map(|queued| &mut queued.proposal.request) {
+        for request in queue
+            .own
+            .iter_mut()
+            .flat_map(|queued| &mut queued.proposal.request)
+        {
             request.command = Some(Command::AuthRoleGrantPermission(Default::default()));
         }
         assert_eq!(next_ids(&mut queue).expect("an entry").len(), 8);

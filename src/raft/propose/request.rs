@@ -12,7 +12,7 @@ use kv_state::auth::Caller;
 use kv_state::machine::Command;
 use kv_state::machine::command;
 
-pub struct Requests {
+pub(crate) struct Requests {
     /// The ID of the next proposal. The first ID is random, because IDs must be unique across all members and restarts:
     /// the ID alone matches a proposal to its waiter. etcd's scheme (two bytes of the member ID, and the start time)
     /// can give two members the same IDs.
@@ -23,7 +23,7 @@ pub struct Requests {
 }
 
 impl Requests {
-    pub fn new(timing: &Timing, clock: &Arc<dyn Clock>) -> Requests {
+    pub(crate) fn new(timing: &Timing, clock: &Arc<dyn Clock>) -> Requests {
         let (election_ms, heartbeat_ms) = timing.millis();
         Requests {
             // The first proposal ID is below 2^62, so the IDs never overflow.
@@ -33,7 +33,7 @@ impl Requests {
         }
     }
 
-    pub fn proposal(&self, mut command: Command, caller: Caller) -> Proposal {
+    pub(crate) fn proposal(&self, mut command: Command, caller: Caller) -> Proposal {
         command::fill_defaults(&mut command, self.min_lease_ttl);
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut header = caller.who.header(id);

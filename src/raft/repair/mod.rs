@@ -376,7 +376,7 @@ impl Repair {
     }
 
     /// Deletes the file with the [`Note`] for the next start, if there is one.
-    pub fn clear(&self) -> tables::Result<()> {
+    pub(crate) fn clear(&self) -> tables::Result<()> {
         if self.note()?.is_none() {
             return Ok(());
         }
@@ -388,7 +388,11 @@ impl Repair {
     async fn clear_suspicion(self, node: Node, suspicion: String) {
         let last = node.status().last_index;
         let mut applied = node.applied();
-        if applied.wait_for(|applied| applied.index >= last).await.is_err() {
+        if applied
+            .wait_for(|applied| applied.index >= last)
+            .await
+            .is_err()
+        {
             return;
         }
         // Delete only a "suspected" note. Any other note records a problem that was found since the start, and must

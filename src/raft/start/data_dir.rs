@@ -23,16 +23,16 @@ use kv_storage::engine;
 use kv_storage::successor;
 
 /// A checked data directory, locked while this value lives.
-pub struct DataDir {
+pub(crate) struct DataDir {
     /// The member's directory. It contains `snap`, and also `wal` unless the log is stored elsewhere.
-    pub member: PathBuf,
-    pub wal: PathBuf,
-    pub snap: PathBuf,
+    pub(crate) member: PathBuf,
+    pub(crate) wal: PathBuf,
+    pub(crate) snap: PathBuf,
     /// True if the member already has a write-ahead log.
-    pub has_log: bool,
+    pub(crate) has_log: bool,
     /// True if the member already has a storage engine. The engine is created after the log.
-    pub has_data: bool,
-    pub lock: Arc<DirLock>,
+    pub(crate) has_data: bool,
+    pub(crate) lock: Arc<DirLock>,
 }
 
 /// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, so the log
@@ -42,7 +42,7 @@ const OWNER: &str = "owner";
 impl DataDir {
     /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
     /// directory, if that is elsewhere.
-    pub fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
+    pub(crate) fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
         let (member, wal, snap) = member_dirs(path, wal);
         let names = names(disk, path)?;
         classify(path, &names)?;
@@ -52,7 +52,9 @@ impl DataDir {
             disk.create_dir(dir)?;
         }
         let lock = Arc::new(disk.lock(&member)?);
-        let above = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let above = path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
         disk.sync_dir(above.unwrap_or(Path::new(".")))?;
         disk.sync_dir(path)?;
         disk.sync_dir(&member)?;
@@ -69,7 +71,7 @@ impl DataDir {
 
 /// Writes the [`OWNER`] file in `snap`. If the write fails, for example on a full disk, removes the file: it is rarely
 /// needed, and a missing file is better than a wrong one.
-pub fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
+pub(crate) fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
     let text = format!("{:x} {:x}", identity.cluster_id, identity.member_id);
     if noted_owner(disk, snap) != Some(identity)
         && disk::replace_text(disk, snap, OWNER, &text).is_err()
@@ -101,7 +103,7 @@ pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> 
 }
 
 /// The name of the directory that some file systems create in their root.
-pub const LOST_AND_FOUND: &str = "lost+found";
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
 /// Returns the member's directory, the log's directory and the engine's directory.
 pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
@@ -111,7 +113,7 @@ pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBu
     (member, wal, snap)
 }
 
-pub fn has_log(disk: &dyn Disk, wal: &Path) -> tables::Result<bool> {
+pub(crate) fn has_log(disk: &dyn Disk, wal: &Path) -> tables::Result<bool> {
     let names = names(disk, wal)?;
     Ok(names.iter().any(|name| name.ends_with(".wal")))
 }
@@ -136,7 +138,9 @@ fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
         paths => paths?,
     };
     let names = paths.iter().filter_map(|path| path.file_name());
-    Ok(names.map(|name| name.to_string_lossy().into_owned()).collect())
+    Ok(names
+        .map(|name| name.to_string_lossy().into_owned())
+        .collect())
 }
 
 fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
@@ -211,7 +215,7 @@ fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
 /// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`
 /// from the engine. `term_at` reads the term of an entry that is still in the log. If the engine was `replaced` from a
 /// snapshot, it may be ahead of the log.
-pub fn check_order(
+pub(crate) fn check_order(
     dir: &Path,
     applied: Option<LogId>,
     last: Option<LogId>,

@@ -16,7 +16,11 @@ const NAME: &str = "founders";
 
 /// Returns the initial configuration to use. A configuration from discovery is saved if there is no log yet. If there
 /// is a log, the saved configuration is loaded.
-pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> tables::Result<Initial> {
+pub(crate) fn load_or_save(
+    disk: &dyn Disk,
+    dir: &DataDir,
+    initial: &Initial,
+) -> tables::Result<Initial> {
     if !initial.is_found {
         return Ok(initial.clone());
     }

@@ -88,22 +88,22 @@ impl Default for Initial {
 
 /// This member's identity and the cluster's first configuration. `members` is empty if it joins an existing cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Plan {
-    pub identity: Identity,
-    pub members: BTreeMap<u64, Peer>,
+pub(crate) struct Plan {
+    pub(crate) identity: Identity,
+    pub(crate) members: BTreeMap<u64, Peer>,
 }
 
 /// Peer URLs by member name, sorted and without repeats.
-pub type Members = BTreeMap<String, BTreeSet<String>>;
+pub(crate) type Members = BTreeMap<String, BTreeSet<String>>;
 
 impl Initial {
     /// Returns true if no other machine can reach this member.
-    pub fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.advertise_peer_urls.iter().all(Url::is_local)
     }
 
     /// The identity and the members that the flags describe.
-    pub fn plan(&self) -> Result<Plan, Fault> {
+    pub(crate) fn plan(&self) -> Result<Plan, Fault> {
         match self.state {
             InitialState::New => {}
             InitialState::Existing(Some(identity)) => {
@@ -173,7 +173,7 @@ impl Initial {
     }
 
     /// Fails unless this member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` match exactly.
-    pub fn check_advertised(&self) -> Result<(), Fault> {
+    pub(crate) fn check_advertised(&self) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Misconfigured(text));
         let members = self.cluster.url_texts()?;
         let planned = members.get(&self.name).cloned().unwrap_or_default();

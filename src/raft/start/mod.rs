@@ -1,12 +1,12 @@
 //! Starting a member: its identity, its data directory, and its admission by the other members.
 
-pub mod data_dir;
+pub(crate) mod data_dir;
 mod founders;
-pub mod imported;
-pub mod initial;
-pub mod newcomer;
-pub mod open;
+pub(crate) mod imported;
+pub(crate) mod initial;
+pub(crate) mod newcomer;
+pub(crate) mod open;
 mod pair;
-pub mod restore;
-pub mod starts;
-pub mod stopped;
+pub(crate) mod restore;
+pub(crate) mod starts;
+pub(crate) mod stopped;

@@ -119,7 +119,7 @@ const COPIED_FLAGS: &str =
     "Two members probably have the same flags: give each member its own --name and peer URL";
 
 /// The message of a founder that meets a running cluster with another token.
-pub const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
+pub(crate) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
     or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
     or start it with --initial-cluster-state=existing and an empty data directory";
 
@@ -158,10 +158,11 @@ pub struct KnownMember {
 }
 
 /// Asks the other members under which identity they know this member.
-pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
+pub(crate) type Find<'a> =
+    dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
 
 /// The cluster's response to a member that asks to start.
-pub enum Verdict {
+pub(crate) enum Verdict {
     Granted,
     /// The request is refused, because a member with this ID has run before.
     KnownMember,
@@ -176,7 +177,7 @@ pub enum Verdict {
 
 impl Newcomer {
     /// Creates a founder from the `--initial-*` flags.
-    pub fn founder(initial: &Initial, connect: Arc<dyn Connect>) -> Result<Newcomer, Fault> {
+    pub(crate) fn founder(initial: &Initial, connect: Arc<dyn Connect>) -> Result<Newcomer, Fault> {
         let plan = initial.plan()?;
         let others = plan.members.into_iter();
         let others = others.map(|(id, peer)| (id, peer.peer_urls));
@@ -185,7 +186,7 @@ impl Newcomer {
 
     /// Creates a newcomer that joins a running cluster. It responds to other members under a random member ID. That ID
     /// becomes permanent if the newcomer must replace the member that the cluster knows at its address.
-    pub fn joiner(known: &KnownMember, connect: Arc<dyn Connect>) -> Newcomer {
+    pub(crate) fn joiner(known: &KnownMember, connect: Arc<dyn Connect>) -> Newcomer {
         let own = Identity {
             member_id: fastrand::u64(1..),
             ..known.own
@@ -194,7 +195,7 @@ impl Newcomer {
     }
 
     /// A newcomer with the given identity, and the IDs and peer URLs of the cluster's members.
-    pub fn new(
+    pub(crate) fn new(
         own: Identity,
         members: impl IntoIterator<Item = (u64, Vec<String>)>,
         connect: Arc<dyn Connect>,
@@ -225,13 +226,13 @@ impl Newcomer {
     }
 
     /// Returns true if there are no other members to ask.
-    pub fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         self.others.is_empty()
     }
 
     /// Returns true if the cluster of `known` was founded with the token of this founder, also if it was restored or has
     /// changed its members. The ID of a founder is derived from the token, and a cluster keeps the IDs of removed members.
-    pub fn has_token_of(&self, known: &KnownMember) -> bool {
+    pub(crate) fn has_token_of(&self, known: &KnownMember) -> bool {
         let members = known.members.iter().map(|(id, _)| id);
         known.own.cluster_id == self.own.cluster_id
             || members
@@ -309,14 +310,14 @@ impl Newcomer {
     /// certain which of the two applies.
     ///
     /// Returns `Existing(None)` if the cluster runs and this member needs a new identity: see [`Newcomer::join`].
-    pub async fn found(&self, find: &Find<'_>) -> Result<InitialState, String> {
+    pub(crate) async fn found(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let state = self.decide(find).await;
         self.decided.cancel();
         state
     }
 
     /// Like [`Newcomer::found`], for a sole founder that only its own machine can reach.
-    pub async fn found_locally(&self) -> InitialState {
+    pub(crate) async fn found_locally(&self) -> InitialState {
         let met = tokio::time::timeout(LOCAL_TIMEOUT, self.changed.notified()).await;
         self.decided.cancel();
         met.map_or(InitialState::New, |()| InitialState::Existing(None))
@@ -534,7 +535,7 @@ impl Newcomer {
     ///
     /// `known` is the result of `find`. It may be outdated, so `find` is called again before each further attempt.
     /// `wait` is the delay before an existing member is replaced.
-    pub async fn join(
+    pub(crate) async fn join(
         &self,
         known: KnownMember,
         find: &Find<'_>,
@@ -682,7 +683,7 @@ impl Newcomer {
     }
 
     /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
-    pub async fn is_rejected(&self, member: Identity) -> bool {
+    pub(crate) async fn is_rejected(&self, member: Identity) -> bool {
         // Send a ping instead of a greeting: a waiting founder would count the sender of a greeting as another founder.
         let mut answers = self.ask_all(member, Lane::Hello, Ask::Ping(Ping {}));
         while let Some(answer) = answers.next().await {
@@ -697,7 +698,7 @@ impl Newcomer {
 
     /// Returns true if another member is the leader, and has a quorum without this member.
     /// Does not return while members respond without a leader, because they may be in an election.
-    pub async fn have_leader(&self) -> bool {
+    pub(crate) async fn have_leader(&self) -> bool {
         loop {
             let ask = Ask::ReadIndex(ReadIndex::default());
             let (mut answers, mut has_answer) = (self.ask_all(self.own, Lane::Control, ask), false);
@@ -726,6 +727,6 @@ fn log_new_identity(former: Identity, identity: Identity) {
 }
 
 /// etcd's message to a removed member.
-pub fn removed_message() -> String {
+pub(crate) fn removed_message() -> String {
     "the member has been permanently removed from the cluster".into()
 }

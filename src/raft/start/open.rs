@@ -37,26 +37,26 @@ use kv_storage::wal::Recovered;
 use kv_storage::wal::Wal;
 
 /// The storage of a member, opened and checked.
-pub struct Opened {
-    pub identity: Identity,
+pub(crate) struct Opened {
+    pub(crate) identity: Identity,
     /// The number that identifies this start of the member: see `starts.rs`.
-    pub start: u64,
+    pub(crate) start: u64,
     /// The initial members, if this member must found the cluster.
-    pub plan: Option<Plan>,
-    pub log: Arc<Log>,
-    pub state: Arc<State>,
+    pub(crate) plan: Option<Plan>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) state: Arc<State>,
     /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
-    pub checkpoint: Option<CheckpointConfig>,
+    pub(crate) checkpoint: Option<CheckpointConfig>,
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
-    pub ahead_of_log: u64,
-    pub free_space: Arc<FreeSpace>,
+    pub(crate) ahead_of_log: u64,
+    pub(crate) free_space: Arc<FreeSpace>,
     /// The locked data directory. It is declared last, so that everything else is closed before it is unlocked.
-    pub dir: DataDir,
+    pub(crate) dir: DataDir,
 }
 
 impl Opened {
     /// Opens and checks the storage. Blocks while it reads the data.
-    pub fn open(options: &Options, environment: &Environment) -> Result<Opened, Fault> {
+    pub(crate) fn open(options: &Options, environment: &Environment) -> Result<Opened, Fault> {
         let disk = &environment.disk;
         let dir = DataDir::open(&**disk, &options.data_dir, options.wal_dir.as_deref())?;
         if !dir.has_log && dir.has_data {
@@ -106,7 +106,7 @@ impl Opened {
 
     /// Initializes the log of a single-member cluster as if the member had lost the election of term 1. The first
     /// leader then has term 2, as in etcd.
-    pub fn found_alone(&self) -> Result<(), Fault> {
+    pub(crate) fn found_alone(&self) -> Result<(), Fault> {
         let members = self.plan.as_ref().map(|plan| &plan.members);
         let alone = members.filter(|members| members.len() == 1);
         match alone.and_then(|members| members.get(&self.identity.member_id)) {
@@ -119,7 +119,12 @@ impl Opened {
     fn members(&self) -> Result<BTreeMap<u64, entry::Peer>, Fault> {
         let cluster = self.state.cluster().clone();
         if cluster.member(self.identity.member_id).is_none() {
-            let applied = self.state.machine.read().applied().map(|applied| applied.index);
+            let applied = self
+                .state
+                .machine
+                .read()
+                .applied()
+                .map(|applied| applied.index);
             let newest = self.log.membership_after(applied);
             let newest = newest.map_err(|error| Fault::damaged("the log", error.to_string()))?;
             let nodes = newest.iter().flat_map(|membership| membership.nodes());
@@ -137,7 +142,7 @@ impl Opened {
     }
 
     /// Fails if the other members have a leader: continuing without them would create a second, diverging cluster.
-    pub async fn check_others(
+    pub(crate) async fn check_others(
         &self,
         connect: &Arc<dyn Connect>,
         timeout: Duration,
@@ -160,7 +165,7 @@ impl Opened {
     ///
     /// This entry reuses the last term, so another member may have a different entry with the same term and index. The
     /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
-    pub fn force_sole_member(&self) -> Result<(), Fault> {
+    pub(crate) fn force_sole_member(&self) -> Result<(), Fault> {
         let own = self.identity.member_id;
         let mut peer = self.members()?.remove(&own).ok_or_else(|| {
             Fault::WrongFiles(
@@ -232,7 +237,8 @@ fn align_log(
         successor::forget(disk, &dir.snap)?;
     }
     let members = entry::stored_membership(machine.membership());
-    let known = members.and_then(|stored| log.find_membership(&stored, applied.map(|log_id| log_id.index())));
+    let known = members
+        .and_then(|stored| log.find_membership(&stored, applied.map(|log_id| log_id.index())));
     known.map_err(|error| Fault::damaged("the log", error.to_string()))?;
     if let Some(applied) = applied {
         log.set_applied(applied.index());

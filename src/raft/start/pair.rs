@@ -19,7 +19,7 @@ use kv_storage::wal::PAIR;
 const BYTES: usize = 16 + 1 + 8 + 1;
 
 /// Rejects a log and an engine with different numbers. Writes the number where it is missing.
-pub fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
+pub(crate) fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let dirs = [&*dir.wal, &*dir.snap];
     let known = [read(disk, dirs[0])?, read(disk, dirs[1])?];
     let number = match known {

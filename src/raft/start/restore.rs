@@ -111,7 +111,7 @@ fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
 }
 
 /// A function that reads a snapshot. It passes all records to a callback, and returns their summary.
-pub type Source<'a> =
+pub(crate) type Source<'a> =
     dyn FnMut(&mut dyn FnMut(Batch) -> Result<(), Fault>) -> Result<Status, ReadError> + 'a;
 
 /// A restore that has passed its checks.
@@ -123,7 +123,8 @@ pub struct Planned {
 impl Planned {
     /// Creates the member from `snapshot`, whose `status` was read before. After a failure, everything that was
     /// created is removed.
-    pub fn run(&self, status: &Status, snapshot: &mut dyn Read) -> Result<(), ReadError> {
+    #[cfg(test)]
+    pub(crate) fn run(&self, status: &Status, snapshot: &mut dyn Read) -> Result<(), ReadError> {
         self.run_from(status, &mut |keep| snapshot::read(snapshot, keep))
     }
 

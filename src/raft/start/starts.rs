@@ -17,7 +17,7 @@ use kv_storage::wal::STARTS;
 
 /// Counts another start durably, and returns its number. The file is overwritten in place, because a full disk has no
 /// space for a new one.
-pub fn count(disk: &dyn Disk, wal: &Path) -> tables::Result<u64> {
+pub(crate) fn count(disk: &dyn Disk, wal: &Path) -> tables::Result<u64> {
     let path = wal.join(STARTS);
     let text = disk::read_text(disk, &path)?;
     // Trim the text, because an editor may have added a line break.
@@ -31,7 +31,7 @@ pub fn count(disk: &dyn Disk, wal: &Path) -> tables::Result<u64> {
 }
 
 /// Returns true if start number `own` comes from older data than the `published` start number.
-pub fn is_outdated(own: u64, published: u64) -> bool {
+pub(crate) fn is_outdated(own: u64, published: u64) -> bool {
     own != published && own >> 32 <= published >> 32
 }
 

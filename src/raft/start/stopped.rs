@@ -136,7 +136,9 @@ fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<
         let membership = payload.membership.as_ref().map(entry::membership_record);
         return Ok(machine.skip(context, membership.as_ref(), payload.incarnation));
     };
-    let values = machine.values(batch.proposals()).map(|values| values.load(view));
+    let values = machine
+        .values(batch.proposals())
+        .map(|values| values.load(view));
     Ok(machine.apply(context, batch.proposals(), values)?.writes)
 }
 

@@ -63,7 +63,7 @@ fn weight((entry, _): &Item) -> usize {
     proposals.max((encoded + decoded_bytes(entry)) / BYTES_PER_PROPOSAL)
 }
 
-pub struct Adapter {
+pub(crate) struct Adapter {
     applier: Arc<Applier>,
     installer: Arc<Installer>,
     /// The last entry that openraft knows to be applied.
@@ -75,7 +75,11 @@ pub struct Adapter {
 }
 
 impl Adapter {
-    pub fn new(applier: Arc<Applier>, installer: Arc<Installer>, opened: SnapshotMeta) -> Adapter {
+    pub(crate) fn new(
+        applier: Arc<Applier>,
+        installer: Arc<Installer>,
+        opened: SnapshotMeta,
+    ) -> Adapter {
         let last = applier.state.machine.read().applied();
         Adapter {
             last: last.as_ref().map(entry::log_id_from),
@@ -87,7 +91,7 @@ impl Adapter {
     }
 
     /// Returns a flag that the caller must set once openraft has finished its startup.
-    pub fn has_started(&self) -> Arc<AtomicBool> {
+    pub(crate) fn has_started(&self) -> Arc<AtomicBool> {
         self.has_started.clone()
     }
 
@@ -228,7 +232,7 @@ impl RaftStateMachine<Types> for Adapter {
 
 /// Builds a snapshot by flushing the engine up to the captured index. No data is copied: the snapshot only shows
 /// openraft how far the log may be purged.
-pub struct Builder {
+pub(crate) struct Builder {
     captured: Option<io::Result<Snapshot<Content>>>,
     tables: Arc<Tables>,
 }

@@ -56,27 +56,27 @@ use kv_state::machine::Unfilled;
 use kv_state::mvcc::Values;
 
 /// Applies entries to the state, and sends the results to their waiters.
-pub struct Applier {
-    pub identity: Identity,
-    pub state: Arc<State>,
-    pub log: Arc<Log>,
+pub(crate) struct Applier {
+    pub(crate) identity: Identity,
+    pub(crate) state: Arc<State>,
+    pub(crate) log: Arc<Log>,
     /// The local requests that wait for proposals which were submitted to openraft or forwarded to the leader.
-    pub waiters: Arc<Waiters>,
-    pub schedule: Arc<SnapshotSchedule>,
-    pub clock: Arc<dyn Clock>,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) schedule: Arc<SnapshotSchedule>,
+    pub(crate) clock: Arc<dyn Clock>,
     /// Gets a message for each proposal that exceeds the quota, with the response to send once the alarm is raised.
-    pub out_of_space: mpsc::UnboundedSender<Option<Answer>>,
+    pub(crate) out_of_space: mpsc::UnboundedSender<Option<Answer>>,
     /// A warning is logged for entries that take longer than this to apply.
-    pub warn_apply: Duration,
+    pub(crate) warn_apply: Duration,
     /// The last index at startup. Entries up to it may have been acknowledged by an earlier process.
-    pub replayed: u64,
+    pub(crate) replayed: u64,
     /// With `--force-new-cluster`, damage may reject even these entries.
-    pub is_forced: bool,
-    pub fatal: Fatal,
+    pub(crate) is_forced: bool,
+    pub(crate) fatal: Fatal,
 }
 
 /// The waiter of a proposal, and the result to send to it.
-pub type Answer = (Waiter, Result<Unfilled, Error>);
+pub(crate) type Answer = (Waiter, Result<Unfilled, Error>);
 
 /// The work that remains after entries were applied and the store's lock was released.
 #[derive(Default)]
@@ -93,7 +93,7 @@ struct Outcome {
 const MAX_RUN_TIME: Duration = Duration::from_millis(10);
 
 /// An entry, and the responder that notifies openraft when it is applied.
-pub type Item = EntryResponder<Types>;
+pub(crate) type Item = EntryResponder<Types>;
 
 /// The reason why the applier has paused before it applied all entries.
 pub(super) enum Pause {
@@ -109,7 +109,7 @@ pub(super) enum Pause {
 
 impl Applier {
     /// Applies an entry on the fast path, if it is the next one: see `sole_voter.rs`.
-    pub fn apply_now(&self, entry: Entry) {
+    pub(crate) fn apply_now(&self, entry: Entry) {
         let index = entry.log_id.index();
         if self.state.index() + 1 != index {
             return;
@@ -181,7 +181,9 @@ impl Applier {
             // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
-        responders.into_iter().for_each(|responder| responder.send(()));
+        responders
+            .into_iter()
+            .for_each(|responder| responder.send(()));
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
             state.recent_changes.notify();
@@ -377,7 +379,10 @@ impl Applier {
                 Some(_) => {}
             }
         }
-        for member in before.members().filter(|member| now.member(member.id).is_none()) {
+        for member in before
+            .members()
+            .filter(|member| now.member(member.id).is_none())
+        {
             info!(
                 "cluster-id" = cluster,
                 "local-member-id" = own,

@@ -72,14 +72,14 @@ const URGENT_PAUSE_PER_SLICE: u32 = 1;
 
 /// Where a member keeps its checkpoint.
 #[derive(Clone)]
-pub struct CheckpointConfig {
-    pub disk: Arc<dyn Disk>,
-    pub dir: PathBuf,
-    pub cluster_id: u64,
-    pub member_id: u64,
+pub(crate) struct CheckpointConfig {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
     /// No checkpoint is written for fewer new records than this, unless it releases tombstones. See
     /// [`Options::checkpoint_records`](crate::options::Options).
-    pub min_records: u64,
+    pub(crate) min_records: u64,
 }
 
 impl CheckpointConfig {
@@ -92,7 +92,7 @@ impl CheckpointConfig {
     }
 
     /// Restores the machine: from the checkpoint and the records after it, or else from every record.
-    pub fn restore(
+    pub(crate) fn restore(
         &self,
         tables: &Tables,
         options: &Options,
@@ -276,16 +276,16 @@ struct Unread {
 }
 
 /// The background task that writes checkpoints and verifies records.
-pub struct Checkpointer {
-    pub place: CheckpointConfig,
-    pub state: Arc<State>,
-    pub installer: Arc<Installer>,
-    pub fatal: Fatal,
-    pub stop: CancellationToken,
+pub(crate) struct Checkpointer {
+    pub(crate) place: CheckpointConfig,
+    pub(crate) state: Arc<State>,
+    pub(crate) installer: Arc<Installer>,
+    pub(crate) fatal: Fatal,
+    pub(crate) stop: CancellationToken,
 }
 
 impl Checkpointer {
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let checkpointer = Arc::new(self);
         let mut schedule = Schedule::new(checkpointer.place.min_records);
         let mut unread = checkpointer.unread();
@@ -321,7 +321,7 @@ impl Checkpointer {
     }
 
     /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let StoreStats { since, records, .. } = StoreStats::at(&self.machine().read().store);
         let min_records = self.place.min_records;
         let is_worth_it = since >= min_records && since * ALL_PER_NEW_AT_STOP >= records;

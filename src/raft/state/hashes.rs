@@ -21,11 +21,11 @@ const _: () = assert!(HASHES_PER_PONG <= HASHES_KEPT);
 /// The newest hashes, in order. The hash of the last applied entry is always included, because idle members all have
 /// that index in common.
 #[derive(Default)]
-pub struct StateHashes(Mutex<VecDeque<StateMark>>);
+pub(crate) struct StateHashes(Mutex<VecDeque<StateMark>>);
 
 impl StateHashes {
     /// Discards all hashes, and records the current hash of `machine`.
-    pub fn restart(&self, machine: &Machine) {
+    pub(crate) fn restart(&self, machine: &Machine) {
         self.0.lock().clear();
         if let Some(last) = machine.applied() {
             self.note(last.index, machine.state_hash());
@@ -33,7 +33,7 @@ impl StateHashes {
     }
 
     /// Records the hash after the entry at `index`.
-    pub fn note(&self, index: u64, hash: u64) {
+    pub(crate) fn note(&self, index: u64, hash: u64) {
         let mut marks = self.0.lock();
         debug_assert!(marks.back().is_none_or(|newest| newest.index < index));
         marks.pop_back_if(|last| !last.index.is_multiple_of(ENTRIES_PER_HASH));
@@ -44,14 +44,14 @@ impl StateHashes {
     }
 
     /// Returns the hashes to send to other members, oldest first.
-    pub fn newest(&self) -> Vec<StateMark> {
+    pub(crate) fn newest(&self) -> Vec<StateMark> {
         let marks = self.0.lock();
         let skip = marks.len().saturating_sub(HASHES_PER_PONG);
         marks.iter().skip(skip).copied().collect()
     }
 
     /// Returns the first local hash that differs from another member's hash for the same index.
-    pub fn difference(&self, theirs: &[StateMark]) -> Option<StateMark> {
+    pub(crate) fn difference(&self, theirs: &[StateMark]) -> Option<StateMark> {
         let marks = self.0.lock();
         let differs = |their: &StateMark| {
             let at = marks.partition_point(|own| own.index < their.index);

@@ -24,24 +24,24 @@ use kv_state::machine;
 use kv_storage::disk::DirLock;
 use kv_storage::successor;
 
-pub struct Installer {
-    pub applier: Arc<Applier>,
+pub(crate) struct Installer {
+    pub(crate) applier: Arc<Applier>,
     /// Creates the engine for an incoming snapshot.
-    pub space: Arc<Space>,
+    pub(crate) space: Arc<Space>,
     /// The lock of the data directory. This weak reference is dead once the member has stopped.
-    pub lock: Weak<DirLock>,
-    pub machine: machine::Options,
+    pub(crate) lock: Weak<DirLock>,
+    pub(crate) machine: machine::Options,
     /// See `Options::install_memory_bytes`.
-    pub memory_bytes: Option<usize>,
-    pub incoming: Incoming,
+    pub(crate) memory_bytes: Option<usize>,
+    pub(crate) incoming: Incoming,
     /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0. The lock is held
     /// while the marker file of a snapshot is written or removed.
-    pub ahead_of_log: Mutex<u64>,
+    pub(crate) ahead_of_log: Mutex<u64>,
 }
 
 impl Installer {
     /// Creates a second engine for the snapshot that member `from` sends. Blocks.
-    pub fn receive(&self, from: &str) -> Result<Receiver, Fault> {
+    pub(crate) fn receive(&self, from: &str) -> Result<Receiver, Fault> {
         let lock = self.lock.upgrade();
         let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
         let receiver = Receiver::begin(
@@ -60,7 +60,7 @@ impl Installer {
     ///
     /// Without a received state machine, only commits the new engine for the next start, and fails with
     /// [`Fault::NeedsRestart`]. The old state stays readable until then.
-    pub fn install(
+    pub(crate) fn install(
         &self,
         meta: &SnapshotMeta,
         received: Received,
@@ -132,7 +132,7 @@ impl Installer {
 
     /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From
     /// then on, a start that finds the log behind the engine knows that entries were lost.
-    pub fn follow_log(&self) -> Result<(), Fault> {
+    pub(crate) fn follow_log(&self) -> Result<(), Fault> {
         let mut ahead = self.ahead_of_log.lock();
         if *ahead > 0 && self.applier.log.durable() >= *ahead {
             successor::forget(&*self.space.disk, &self.space.dir)?;

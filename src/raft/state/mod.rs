@@ -1,16 +1,16 @@
 //! The state that results from applying the log on this member.
 
-pub mod adapter;
-pub mod apply;
-pub mod checkpoint;
-pub mod hashes;
-pub mod install;
-pub mod purger;
-pub mod recent_changes;
-pub mod schedule;
-pub mod snapshot;
-pub mod space;
-pub mod waiters;
+pub(crate) mod adapter;
+pub(crate) mod apply;
+pub(crate) mod checkpoint;
+pub(crate) mod hashes;
+pub(crate) mod install;
+pub(crate) mod purger;
+pub(crate) mod recent_changes;
+pub(crate) mod schedule;
+pub(crate) mod snapshot;
+pub(crate) mod space;
+pub(crate) mod waiters;
 
 use std::mem;
 use std::sync::Arc;
@@ -64,56 +64,56 @@ impl Applied {
 }
 
 /// The applied state. Apart from log entries and snapshots, only lease timers and compaction steps change it.
-pub struct State {
+pub(crate) struct State {
     member_id: u64,
-    pub machine: StoreLock,
+    pub(crate) machine: StoreLock,
     /// The members, alarms and versions of `machine`, for threads that must not wait for its lock.
     cluster: ArcSwap<Cluster>,
-    pub tables: Arc<Tables>,
-    pub recent_changes: RecentChanges,
+    pub(crate) tables: Arc<Tables>,
+    pub(crate) recent_changes: RecentChanges,
     /// Recent hashes of the state, which are compared with those of other members.
-    pub hashes: StateHashes,
-    pub applied: watch::Sender<Applied>,
+    pub(crate) hashes: StateHashes,
+    pub(crate) applied: watch::Sender<Applied>,
     /// Term of the last applied entry.
-    pub term: watch::Sender<u64>,
+    pub(crate) term: watch::Sender<u64>,
     /// The revision of the last compaction. It is also sent when there may be more records to delete.
-    pub compacted: watch::Sender<i64>,
+    pub(crate) compacted: watch::Sender<i64>,
     /// The version of the users and roles. It is updated before any later event becomes visible.
-    pub auth: watch::Sender<u64>,
+    pub(crate) auth: watch::Sender<u64>,
     is_learner: AtomicBool,
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
-    pub is_blocked: AtomicBool,
+    pub(crate) is_blocked: AtomicBool,
     /// The stored values that this process has loaded to apply entries, and the time that this has taken.
-    pub loaded: AtomicU64,
-    pub load_micros: AtomicU64,
+    pub(crate) loaded: AtomicU64,
+    pub(crate) load_micros: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
-    pub measured: AtomicU64,
+    pub(crate) measured: AtomicU64,
 }
 
 /// The lock around the state machine. It is never held across an `await`. A large deletion holds it for up to a second,
 /// so the consensus thread must not take it.
-pub struct StoreLock(RwLock<Machine>);
+pub(crate) struct StoreLock(RwLock<Machine>);
 
 impl StoreLock {
-    pub fn read(&self) -> RwLockReadGuard<'_, Machine> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Machine> {
         debug_assert!(!threads::is_consensus_thread(), "heartbeats would wait");
         self.0.read()
     }
 
-    pub fn write(&self) -> RwLockWriteGuard<'_, Machine> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Machine> {
         debug_assert!(!threads::is_consensus_thread(), "heartbeats would wait");
         self.0.write()
     }
 
-    pub fn try_read_for(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
+    pub(crate) fn try_read_for(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
         self.0.try_read_for(timeout)
     }
 }
 
 impl State {
     /// Wraps the state that was loaded at startup.
-    pub fn new(
+    pub(crate) fn new(
         member_id: u64,
         machine: Machine,
         tables: Arc<Tables>,
@@ -149,27 +149,27 @@ impl State {
     }
 
     /// Index of the last applied entry.
-    pub fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.applied.borrow().index
     }
 
     /// Returns true if this member is a learner, which rejects most client requests.
-    pub fn is_learner(&self) -> bool {
+    pub(crate) fn is_learner(&self) -> bool {
         self.is_learner.load(Ordering::Acquire)
     }
 
     /// The incarnation of the cluster, or 0 while it is not known.
-    pub fn incarnation(&self) -> u64 {
+    pub(crate) fn incarnation(&self) -> u64 {
         self.cluster.load().incarnation()
     }
 
     /// The members, alarms and versions as of the last applied entry. Never waits.
-    pub fn cluster(&self) -> Guard<Arc<Cluster>> {
+    pub(crate) fn cluster(&self) -> Guard<Arc<Cluster>> {
         self.cluster.load()
     }
 
     /// Returns the size that counts against the quota: the last measured size on disk, or the live bytes if larger.
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         let measured = self.measured.load(Ordering::Relaxed);
         measured.max(self.tables.live())
     }
@@ -177,7 +177,7 @@ impl State {
     /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent
     /// once the data has grown by three quarters of the quota that was free when the transfer began. `before` is the
     /// size of the data at that time.
-    pub fn urgent_compaction(&self, before: u64) -> Option<i64> {
+    pub(crate) fn urgent_compaction(&self, before: u64) -> Option<i64> {
         let (growth, size) = (self.tables.live().saturating_sub(before), self.size());
         let machine = self.machine.read();
         let is_urgent = machine.is_over_quota(growth / 3, size);
@@ -186,7 +186,7 @@ impl State {
 
     /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota
     /// does not depend on how well values compress. Blocks.
-    pub fn measure(&self) -> Result<(), Fault> {
+    pub(crate) fn measure(&self) -> Result<(), Fault> {
         let id = self.tables.id();
         let (disk, live) = self.tables.size()?;
         // Store the size only if no snapshot has replaced the tables: the old size must not raise an alarm for the new
@@ -199,7 +199,7 @@ impl State {
     }
 
     /// Measures the tables periodically, for the quota.
-    pub async fn keep_measured(self: Arc<Self>, fatal: Fatal) {
+    pub(crate) async fn keep_measured(self: Arc<Self>, fatal: Fatal) {
         let mut interval = tokio::time::interval(MEASURE_EVERY);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -217,7 +217,11 @@ impl State {
     /// The order matters. Permissions are published before the events (`extend_history`), because the watch hub checks
     /// permissions after it has read events. `applied` comes last, because a thread that waits for it then reads the
     /// rest.
-    pub fn publish<T>(&self, machine: &Machine, extend: impl FnOnce(&RecentChanges) -> T) -> T {
+    pub(crate) fn publish<T>(
+        &self,
+        machine: &Machine,
+        extend: impl FnOnce(&RecentChanges) -> T,
+    ) -> T {
         if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
             let is_learner = is_learner(&machine.cluster, self.member_id);
             self.is_learner.store(is_learner, Ordering::Release);

@@ -26,20 +26,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before a purge of the log is requested again from openraft.
 const PURGE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-pub struct Purger {
-    pub raft: Raft<Types, Adapter>,
-    pub log: Arc<Log>,
-    pub state: Arc<State>,
-    pub schedule: Arc<SnapshotSchedule>,
-    pub retention: Arc<Retention>,
-    pub peers: Arc<Peers>,
-    pub free_space: Arc<FreeSpace>,
-    pub clock: Arc<dyn Clock>,
+pub(crate) struct Purger {
+    pub(crate) raft: Raft<Types, Adapter>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) state: Arc<State>,
+    pub(crate) schedule: Arc<SnapshotSchedule>,
+    pub(crate) retention: Arc<Retention>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) free_space: Arc<FreeSpace>,
+    pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl Purger {
     /// Takes a snapshot whenever one is due, until openraft stops.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         while self.take_next().await.is_ok() {}
     }
 

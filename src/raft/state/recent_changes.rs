@@ -37,7 +37,7 @@ pub struct Change {
 
 impl Change {
     /// Estimates the memory that this change takes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let events = self.events.iter();
         events
             .map(|event| EVENT_BYTES + event.kv.key.len() + event.kv.value.len())
@@ -65,12 +65,12 @@ impl Drop for Link {
 }
 
 /// Changes that were evicted from the buffer. Dropping this value frees them.
-pub struct Evicted {
+pub(crate) struct Evicted {
     _links: Vec<Arc<Link>>,
 }
 
 /// The newest changes, in order.
-pub struct RecentChanges {
+pub(crate) struct RecentChanges {
     limit: usize,
     /// The changes in the buffer. Appending takes this lock; readers take it only to create a cursor.
     chain: Mutex<Chain>,
@@ -102,7 +102,7 @@ impl Chain {
 
 /// A position in the buffer. All changes up to this position have been read.
 #[derive(Clone)]
-pub struct Cursor(Weak<Link>);
+pub(crate) struct Cursor(Weak<Link>);
 
 /// The error for a reader that is too slow: the changes after its cursor were evicted from the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ pub struct Behind;
 impl RecentChanges {
     /// Creates an empty buffer that keeps about `limit` bytes of changes. `start` is a placeholder without events: it
     /// gives the revision and log index after which the buffer begins.
-    pub fn new(start: Change, limit: usize) -> RecentChanges {
+    pub(crate) fn new(start: Change, limit: usize) -> RecentChanges {
         RecentChanges {
             limit,
             chain: Mutex::new(Chain::new(start)),
@@ -121,7 +121,7 @@ impl RecentChanges {
 
     /// Discards all changes, and continues the buffer after the revision of `start`. Every existing cursor becomes
     /// invalid, so its reader must catch up from the store.
-    pub fn restart(&self, start: Change) {
+    pub(crate) fn restart(&self, start: Change) {
         let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
         // Drop the old links before waking the readers: only a dropped link shows a reader that it is behind.
         drop(old);
@@ -130,7 +130,7 @@ impl RecentChanges {
 
     /// Appends changes, oldest first. Readers can see them at once; [`RecentChanges::notify`] wakes waiting readers. Returns
     /// the evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
-    pub fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
+    pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
         let mut chain = self.chain.lock();
         for change in changes {
             let link = Arc::new(Link {
@@ -164,7 +164,7 @@ impl RecentChanges {
 
     /// Evicts all changes if they exceed the limit, and the newest was applied before `before`. Only later changes would
     /// otherwise free a large deletion, and a member whose memory is full accepts few.
-    pub fn evict_if_idle(&self, before: Uptime) {
+    pub(crate) fn evict_if_idle(&self, before: Uptime) {
         let mut chain = self.chain.lock();
         let newest = &chain.links.back().expect("a chain is never empty").change;
         if chain.bytes <= self.limit || newest.at >= before {
@@ -180,12 +180,12 @@ impl RecentChanges {
     }
 
     /// Wakes the waiting readers.
-    pub fn notify(&self) {
+    pub(crate) fn notify(&self) {
         self.more.notify_waiters();
     }
 
     /// Returns a cursor after the newest change.
-    pub fn tip(&self) -> Cursor {
+    pub(crate) fn tip(&self) -> Cursor {
         let chain = self.chain.lock();
         let tip = chain.links.back().expect("a chain is never empty");
         Cursor(Arc::downgrade(tip))
@@ -193,7 +193,7 @@ impl RecentChanges {
 
     /// Returns a cursor that reads the changes after `revision`. `None` if some of them were already evicted from the
     /// history.
-    pub fn after(&self, revision: i64) -> Option<Cursor> {
+    pub(crate) fn after(&self, revision: i64) -> Option<Cursor> {
         self.with_last(
             |change| change.revision <= revision,
             |link| Cursor(Arc::downgrade(link)),
@@ -201,7 +201,7 @@ impl RecentChanges {
     }
 
     /// Returns the last change for which `is_past` is true. `None` if that change was evicted.
-    pub fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
+    pub(crate) fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
         self.with_last(is_past, |link| link.change.clone())
     }
 
@@ -217,7 +217,11 @@ impl RecentChanges {
     }
 
     /// Reads up to `limit` changes after `cursor`, and advances it. Takes no lock.
-    pub fn read(&self, cursor: &mut Cursor, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
+    pub(crate) fn read(
+        &self,
+        cursor: &mut Cursor,
+        limit: usize,
+    ) -> Result<Vec<Arc<Change>>, Behind> {
         let mut position = cursor.0.upgrade().ok_or(Behind)?;
         let mut changes = Vec::new();
         while changes.len() < limit
@@ -231,10 +235,14 @@ impl RecentChanges {
     }
 
     /// Returns once there is a change after `cursor`, or the cursor is behind the buffer.
-    pub fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
+    pub(crate) fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
         let position = cursor.0.clone();
         async move {
-            let is_ready = || position.upgrade().is_none_or(|position| position.next.get().is_some());
+            let is_ready = || {
+                position
+                    .upgrade()
+                    .is_none_or(|position| position.next.get().is_some())
+            };
             loop {
                 let mut more = std::pin::pin!(self.more.notified());
                 more.as_mut().enable();

@@ -8,18 +8,18 @@ use tokio::sync::Notify;
 use crate::options::Options;
 
 /// Notifies `due` after a number of applied entries, or of appended log bytes, since the last snapshot.
-pub struct SnapshotSchedule {
+pub(crate) struct SnapshotSchedule {
     entries: u64,
     bytes: u64,
     last: AtomicU64,
     last_bytes: AtomicU64,
-    pub due: Notify,
+    pub(crate) due: Notify,
 }
 
 impl SnapshotSchedule {
     /// Initializes the schedule after a restart. The index of the last snapshot is estimated as the purged index plus
     /// the number of entries that the log retains for slow followers.
-    pub fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotSchedule {
+    pub(crate) fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotSchedule {
         let kept = options.snapshot_catchup_entries;
         let snapshot = purged.map_or(0, |purged| purged + kept);
         let bytes = options.tables.bytes as u64;

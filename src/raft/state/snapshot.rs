@@ -46,7 +46,7 @@ const SYNC_BYTES: u64 = 2 << 20;
 
 /// openraft's snapshot data: a snapshot from another member, or `None` for this member's own state. That is read only
 /// when the snapshot is sent.
-pub struct Content(pub Option<Box<Received>>);
+pub(crate) struct Content(pub Option<Box<Received>>);
 
 /// openraft drops a snapshot that it rejects on the consensus thread.
 impl Drop for Content {
@@ -59,7 +59,7 @@ impl Drop for Content {
 
 /// The newest incoming transfer. It replaces any earlier one, because a deposed leader abandons its transfer silently.
 #[derive(Default)]
-pub struct Incoming(Mutex<Newest>);
+pub(crate) struct Incoming(Mutex<Newest>);
 
 #[derive(Default)]
 struct Newest {
@@ -70,7 +70,7 @@ struct Newest {
 
 impl Incoming {
     /// Starts a new transfer. Returns its number, and the receiver of the previous transfer.
-    pub fn begin(&self) -> (u64, Option<Box<Receiver>>) {
+    pub(crate) fn begin(&self) -> (u64, Option<Box<Receiver>>) {
         let mut newest = self.0.lock();
         newest.number += 1;
         let before = newest.begun.take();
@@ -78,7 +78,7 @@ impl Incoming {
     }
 
     /// Takes the receiver of a transfer. `None` if another transfer has begun since.
-    pub fn take(&self, number: u64) -> Option<Box<Receiver>> {
+    pub(crate) fn take(&self, number: u64) -> Option<Box<Receiver>> {
         let mut newest = self.0.lock();
         let begun = match newest.number == number {
             true => newest.begun.take(),
@@ -88,7 +88,7 @@ impl Incoming {
     }
 
     /// Puts the receiver back for the next chunk, or drops it if another transfer has begun. Blocks.
-    pub fn keep(&self, number: u64, vote: Vote, receiver: Box<Receiver>) {
+    pub(crate) fn keep(&self, number: u64, vote: Vote, receiver: Box<Receiver>) {
         let mut newest = self.0.lock();
         if newest.number == number {
             newest.begun = Some((vote, receiver));
@@ -96,7 +96,7 @@ impl Incoming {
     }
 
     /// Takes the receiver if its sender's vote is lower than `own`, which means that the sender was deposed.
-    pub fn take_outdated(&self, own: Vote) -> Option<Box<Receiver>> {
+    pub(crate) fn take_outdated(&self, own: Vote) -> Option<Box<Receiver>> {
         let mut newest = self.0.lock();
         let begun = newest.begun.take_if(|(vote, _)| own > *vote);
         begun.map(|(_, receiver)| receiver)
@@ -104,7 +104,7 @@ impl Incoming {
 }
 
 /// The receiving side of a snapshot transfer.
-pub struct Receiver {
+pub(crate) struct Receiver {
     successor: Successor,
     space: Arc<Space>,
     options: machine::Options,
@@ -122,10 +122,10 @@ pub struct Receiver {
 }
 
 /// Counts a transfer in a gauge until it is dropped, also if the transfer is cancelled.
-pub struct ActiveTransfer(IntGauge);
+pub(crate) struct ActiveTransfer(IntGauge);
 
 impl ActiveTransfer {
-    pub fn new(gauge: IntGauge) -> ActiveTransfer {
+    pub(crate) fn new(gauge: IntGauge) -> ActiveTransfer {
         gauge.inc();
         ActiveTransfer(gauge)
     }
@@ -138,14 +138,14 @@ impl Drop for ActiveTransfer {
 }
 
 /// A snapshot that is complete and verified.
-pub struct Received {
+pub(crate) struct Received {
     /// `None` if the new state does not fit into memory next to the old one.
-    pub machine: Option<Machine>,
-    pub ready: Ready,
+    pub(crate) machine: Option<Machine>,
+    pub(crate) ready: Ready,
     /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
-    pub committed: CancellationToken,
+    pub(crate) committed: CancellationToken,
     /// The memory reserve and the directory lock. Dropped last, as in [`Receiver`].
-    pub guards: (SecondIndex<'static>, Arc<DirLock>),
+    pub(crate) guards: (SecondIndex<'static>, Arc<DirLock>),
 }
 
 /// Tables whose scans fail with [`Fault::NoResource`] while the process is larger than `memory_bytes`.
@@ -180,7 +180,7 @@ impl View for Limited<'_> {
 
 impl Receiver {
     /// Creates an engine for the snapshot that member `from` sends. Blocks.
-    pub fn begin(
+    pub(crate) fn begin(
         space: &Arc<Space>,
         options: machine::Options,
         memory_bytes: Option<usize>,
@@ -206,7 +206,7 @@ impl Receiver {
     }
 
     /// Writes the next chunk. Blocks.
-    pub fn push(&mut self, offset: u64, data: &[u8]) -> Result<(), Fault> {
+    pub(crate) fn push(&mut self, offset: u64, data: &[u8]) -> Result<(), Fault> {
         if offset != self.offset {
             let reason = format!("chunk at offset {offset}, expected offset {}", self.offset);
             return Err(Fault::damaged("received snapshot", reason));
@@ -231,7 +231,7 @@ impl Receiver {
     }
 
     /// Verifies the snapshot, and prepares it for installation. Blocks.
-    pub fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
+    pub(crate) fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
         let applied = self.import.header().and_then(|header| header.applied);
         let status = self.import.finish()?;
         let tables = self.successor.tables();
@@ -279,7 +279,7 @@ impl Receiver {
 }
 
 /// Returns openraft's snapshot metadata for the state.
-pub fn meta(machine: &Machine) -> io::Result<SnapshotMeta> {
+pub(crate) fn meta(machine: &Machine) -> io::Result<SnapshotMeta> {
     meta_at(machine.applied(), machine.membership())
 }
 

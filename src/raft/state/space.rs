@@ -32,30 +32,30 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 const MAX_LOST_ENGINES: u32 = 3;
 
 /// Creates the engines for incoming snapshots.
-pub struct Space {
-    pub engine: Kind,
-    pub disk: Arc<dyn Disk>,
-    pub dir: PathBuf,
+pub(crate) struct Space {
+    pub(crate) engine: Kind,
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
     /// False if the file system does not report its free space. Some always report 0.
-    pub is_space_known: bool,
-    pub clock: Arc<dyn Clock>,
-    pub fatal: Fatal,
+    pub(crate) is_space_known: bool,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) fatal: Fatal,
     /// The failures of earlier snapshot transfers. They need a lock, because one transfer may end while the next one
     /// begins.
-    pub failures: Mutex<Failures>,
-    pub writes: Writes,
+    pub(crate) failures: Mutex<Failures>,
+    pub(crate) writes: Writes,
 }
 
 /// Counts the disk writes for incoming snapshots, so that the stall checks detect a write that hangs.
 #[derive(Default)]
-pub struct Writes {
+pub(crate) struct Writes {
     begun: AtomicU64,
     ended: AtomicU64,
 }
 
 impl Writes {
     /// Runs `write`. Its size must not depend on the size of the snapshot, or a large snapshot would count as a stall.
-    pub fn track<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub(crate) fn track<T>(&self, write: impl FnOnce() -> T) -> T {
         self.begun.fetch_add(1, Ordering::Relaxed);
         let result = write();
         self.ended.fetch_add(1, Ordering::Relaxed);
@@ -63,7 +63,7 @@ impl Writes {
     }
 
     /// Returns whether a write is in progress, and how many writes have ended.
-    pub fn progress(&self) -> (bool, u64) {
+    pub(crate) fn progress(&self) -> (bool, u64) {
         let ended = self.ended.load(Ordering::Relaxed);
         (self.begun.load(Ordering::Relaxed) > ended, ended)
     }
@@ -71,7 +71,7 @@ impl Writes {
 
 /// The failures of earlier snapshot transfers.
 #[derive(Default)]
-pub struct Failures {
+pub(crate) struct Failures {
     /// Why the last transfer was aborted, and the earliest time for the next one.
     given_up: Option<(Fault, Uptime)>,
     /// The last delay between two snapshot transfers; zero after a complete transfer.
@@ -83,7 +83,7 @@ pub struct Failures {
 
 impl Space {
     /// Creates an engine for a transfer. Fails if disk space is low, or during the delay after an aborted transfer.
-    pub fn begin(&self) -> Result<Successor, Fault> {
+    pub(crate) fn begin(&self) -> Result<Successor, Fault> {
         let now = self.clock.uptime();
         if let Some((fault, until)) = &self.failures.lock().given_up
             && now < *until
@@ -96,7 +96,7 @@ impl Space {
     }
 
     /// Aborts the transfer if disk space is low. `bytes` is the amount received so far, for the error message.
-    pub fn check(&self, bytes: u64) -> Result<(), Fault> {
+    pub(crate) fn check(&self, bytes: u64) -> Result<(), Fault> {
         let free = match self.engine {
             Kind::Memory => None,
             _ => self
@@ -118,7 +118,7 @@ impl Space {
     }
 
     /// Aborts the transfer after a disk error in its engine.
-    pub fn lose(&self, fault: Fault) -> Fault {
+    pub(crate) fn lose(&self, fault: Fault) -> Fault {
         let fault = self.give_up(fault);
         let lost = {
             let mut failures = self.failures.lock();
@@ -132,7 +132,7 @@ impl Space {
     }
 
     /// Records that a snapshot transfer succeeded, so that the delay after the next aborted one is `FIRST_PAUSE` again.
-    pub fn reset_delay(&self) {
+    pub(crate) fn reset_delay(&self) {
         self.failures.lock().pause = Duration::ZERO;
     }
 

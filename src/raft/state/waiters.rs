@@ -15,7 +15,7 @@ use kv_runtime::sync::Mutex;
 /// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
 /// arrives only by applying the log.
 #[derive(Default)]
-pub struct Waiters {
+pub(crate) struct Waiters {
     /// The waiters, by proposal ID. The proposer inserts them, and the applier removes them.
     parked: Mutex<HashMap<u64, Parked>>,
     /// The number of waiters. It can be read without the lock, so that the applier skips the lock if there are none.
@@ -32,7 +32,7 @@ struct Parked {
 
 impl Waiters {
     /// Moves the waiters of `batch` here, before it is sent to the leader of `term`.
-    pub fn add(&self, batch: &Batch, term: u64) {
+    pub(crate) fn add(&self, batch: &Batch, term: u64) {
         let mut parked = self.parked.lock();
         parked.retain(|_, entry| !entry.waiter.is_closed());
         for (at, waiter) in batch.take_waiters().into_iter().enumerate() {
@@ -54,12 +54,12 @@ impl Waiters {
     }
 
     /// Removes the waiter of the proposal, if it has one on this member.
-    pub fn take(&self, proposal: &kvpb::Proposal) -> Option<Waiter> {
+    pub(crate) fn take(&self, proposal: &kvpb::Proposal) -> Option<Waiter> {
         self.take_if(proposal, |_| true)
     }
 
     /// Removes the waiter of a proposal that the leader of `term` has rejected, unless it was resent in another term.
-    pub fn take_refused(&self, proposal: &kvpb::Proposal, term: u64) -> Option<Waiter> {
+    pub(crate) fn take_refused(&self, proposal: &kvpb::Proposal, term: u64) -> Option<Waiter> {
         self.take_if(proposal, |entry| entry.term == term)
     }
 
@@ -90,7 +90,7 @@ impl Waiters {
 
     /// Removes the proposals of terms before `term`. Call it once an entry of `term` is applied here. Terms never
     /// decrease in the log, so these proposals will never be applied, and can be proposed again.
-    pub fn take_lost(&self, term: u64) -> Vec<(kvpb::Proposal, Waiter)> {
+    pub(crate) fn take_lost(&self, term: u64) -> Vec<(kvpb::Proposal, Waiter)> {
         if self.waiting.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
@@ -153,7 +153,10 @@ mod tests {
         assert!(waiting.take_lost(3).is_empty(), "its term has not ended");
         assert!(waiting.take(&proposal(6)).is_some());
         let lost = waiting.take_lost(4);
-        let ids: Vec<u64> = lost.iter().map(|(proposal, _)| entry::proposal_id(proposal)).collect();
+        let ids: Vec<u64> = lost
+            .iter()
+            .map(|(proposal, _)| entry::proposal_id(proposal))
+            .collect();
         assert_eq!(ids, [4, 5]);
     }
 

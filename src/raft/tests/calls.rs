@@ -830,7 +830,10 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
     let succeeded = kv_api::error::Succeeded::of(&refused.into()).expect("it has a revision");
-    assert_eq!(succeeded.0, node.query_local(|machine| machine.store.revision()));
+    assert_eq!(
+        succeeded.0,
+        node.query_local(|machine| machine.store.revision())
+    );
     assert!(update("newer", 1).await.is_ok(), "a small value fits");
     drop(others);
     assert!(update("newest", 100).await.is_ok());

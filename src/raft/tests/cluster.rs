@@ -83,7 +83,9 @@ async fn pair_with_a_cold_cache(
         until("the member leads", || leader.is_leader()).await;
     }
     let txn = Command::Txn(TxnRequest {
-        success: (0..3000).map(|number| put_op(&format!("k{number}"), "v")).collect(),
+        success: (0..3000)
+            .map(|number| put_op(&format!("k{number}"), "v"))
+            .collect(),
         ..Default::default()
     });
     let written = nodes[1 - cold].propose(txn, Caller::default()).await;

@@ -104,7 +104,9 @@ fn known(node: &Node, own: Identity) -> KnownMember {
     let members = node.machine().member_list().into_iter();
     KnownMember {
         own,
-        members: members.map(|member| (member.id, member.peer_ur_ls)).collect(),
+        members: members
+            .map(|member| (member.id, member.peer_ur_ls))
+            .collect(),
         has_run: node.cluster().has_started(own.member_id),
         removed: node.cluster().removed().collect(),
         dispensable: true,

@@ -69,7 +69,9 @@ async fn no_member_campaigns_during_a_leadership_transfer() {
         // A member without a leader considers a campaign in each round of pings.
         let rounds = async {
             loop {
-                nodes.iter().for_each(|node| node.peers().changed.notify_one());
+                nodes
+                    .iter()
+                    .for_each(|node| node.peers().changed.notify_one());
                 tokio::task::yield_now().await;
             }
         };

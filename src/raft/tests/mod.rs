@@ -396,7 +396,10 @@ async fn until_equal(nodes: &[Node]) {
             .all(|pair| applied(&pair[0]) == applied(&pair[1]))
     };
     until("all members have applied the same entries", is_equal).await;
-    let hashes: Vec<u64> = nodes.iter().map(|node| node.machine().state_hash()).collect();
+    let hashes: Vec<u64> = nodes
+        .iter()
+        .map(|node| node.machine().state_hash())
+        .collect();
     assert!(
         hashes.windows(2).all(|pair| pair[0] == pair[1]),
         "{hashes:?}"

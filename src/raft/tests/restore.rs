@@ -26,7 +26,9 @@ pub(super) fn export(node: &Node) -> Vec<u8> {
 /// Restores member `number` of three from a snapshot. Returns the options to start it with.
 fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     let url = |number| format!("http://m{number}:1");
-    let cluster: Vec<String> = (1..=3).map(|number| format!("m{number}={}", url(number))).collect();
+    let cluster: Vec<String> = (1..=3)
+        .map(|number| format!("m{number}={}", url(number)))
+        .collect();
     let mut options = scratch.options(Kind::Redb);
     options.data_dir.push(number.to_string());
     options.initial = Initial {
@@ -353,7 +355,8 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
             .ask(request_vote)
             .await
             .expect("the member is reachable");
-        let refused = matches!(&answer, Answer::Refusal(refusal) if refusal.reason.contains("peer address"));
+        let refused =
+            matches!(&answer, Answer::Refusal(refusal) if refusal.reason.contains("peer address"));
         assert!(refused, "{answer:?}");
     }
 
@@ -373,7 +376,8 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
         ..removal(&copy)
     });
     let answer = link.ask(removal).await.expect("the member is reachable");
-    let refused = matches!(&answer, Answer::Refusal(refusal) if refusal.error() == Some(ApiError::NoLeader));
+    let refused =
+        matches!(&answer, Answer::Refusal(refusal) if refusal.error() == Some(ApiError::NoLeader));
     assert!(refused, "{answer:?}");
     net.stop(copy).await;
 

@@ -182,7 +182,10 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
     leave_free(&disks[first], 0);
     let others = [&nodes[second], &nodes[third]];
-    until("another leader", || others.iter().any(|node| node.is_leader())).await;
+    until("another leader", || {
+        others.iter().any(|node| node.is_leader())
+    })
+    .await;
     put_at(others[1], "k", "v").await;
     assert!(alarms(others[1]).is_empty());
 

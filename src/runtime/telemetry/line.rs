@@ -55,15 +55,15 @@ impl fmt::Debug for Spliced {
 
 /// The rendered fields of one event: the message, and the others as `"key":value`.
 #[derive(Default)]
-pub struct Fields {
-    pub message: String,
+pub(crate) struct Fields {
+    pub(crate) message: String,
     /// If true, a space follows each comma and colon, as in etcdutl's log.
-    pub is_spaced: bool,
+    pub(crate) is_spaced: bool,
     rest: String,
 }
 
 impl Fields {
-    pub fn of(message: &str, values: &[(&str, String)]) -> Fields {
+    pub(crate) fn of(message: &str, values: &[(&str, String)]) -> Fields {
         let mut fields = Fields::default();
         fields.message.push_str(message);
         for (name, value) in values {
@@ -127,15 +127,15 @@ impl Visit for Fields {
     }
 }
 
-pub struct Line {
-    pub level: Level,
-    pub logger: Option<&'static str>,
-    pub caller: String,
-    pub fields: Fields,
+pub(crate) struct Line {
+    pub(crate) level: Level,
+    pub(crate) logger: Option<&'static str>,
+    pub(crate) caller: String,
+    pub(crate) fields: Fields,
 }
 
 impl Line {
-    pub fn render(&self, format: Format, when: &str) -> String {
+    pub(crate) fn render(&self, format: Format, when: &str) -> String {
         let (level, message, rest) = (self.level.name(), &self.fields.message, &self.fields.rest);
         match format {
             Format::Json => {
@@ -187,7 +187,7 @@ pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
 }
 
 /// Formats a timestamp with microseconds and the UTC offset, or `Z` for UTC.
-pub fn stamp(now: &jiff::ZonedDateTime) -> String {
+pub(crate) fn stamp(now: &jiff::ZonedDateTime) -> String {
     let clock = now.strftime("%Y-%m-%dT%H:%M:%S%.6f");
     if now.offset().is_zero() {
         format!("{clock}Z")
@@ -197,11 +197,11 @@ pub fn stamp(now: &jiff::ZonedDateTime) -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Formats a test log line at level `warn` with the fields `rest`.
-    pub fn line(rest: &str) -> Line {
+    pub(crate) fn line(rest: &str) -> Line {
         Line {
             level: Level::Warn,
             logger: None,

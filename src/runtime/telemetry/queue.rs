@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// Lines are dropped while this many bytes wait.
 const MAX_BYTES: usize = 1 << 20;
 
-pub struct Queue<T> {
+pub(crate) struct Queue<T> {
     state: Mutex<State<T>>,
     changed: Condvar,
 }
@@ -49,7 +49,7 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    pub fn push(&self, line: T, bytes: usize) {
+    pub(crate) fn push(&self, line: T, bytes: usize) {
         let (mut state, start) = (self.state.lock(), Instant::now());
         if state.bytes >= MAX_BYTES {
             state.dropped += 1;
@@ -69,13 +69,13 @@ impl<T> Queue<T> {
     }
 
     /// Waits until all lines are written, but at most for `limit`.
-    pub fn flush(&self, limit: Duration) {
+    pub(crate) fn flush(&self, limit: Duration) {
         self.changed
             .wait_while_for(&mut self.state.lock(), |state| state.bytes > 0, limit);
     }
 
     /// Waits for the next line, and passes it to `write`, with the number of lines that were dropped since the last one.
-    pub fn write_next(&self, write: impl FnOnce(T, u64)) {
+    pub(crate) fn write_next(&self, write: impl FnOnce(T, u64)) {
         let mut state = self.state.lock();
         self.changed
             .wait_while(&mut state, |state| state.lines.is_empty());

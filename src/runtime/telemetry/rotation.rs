@@ -61,7 +61,7 @@ pub struct Rotating {
 }
 
 impl Rotating {
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
+    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(Rotating {
             path: path.to_path_buf(),
@@ -72,7 +72,7 @@ impl Rotating {
     }
 
     /// Writes a line. Rotates first if it does not fit, so that a line is never split across files.
-    pub fn write(&mut self, line: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let length = line.len() as u64;
         if self.size > 0 && self.size + length > self.rotation.bytes() {
             self.rotate(jiff::Timestamp::now())?;

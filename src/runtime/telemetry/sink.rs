@@ -16,7 +16,7 @@ use super::rotation::Rotation;
 
 const JOURNAL: &str = "/run/systemd/journal/socket";
 
-pub enum Output {
+pub(crate) enum Output {
     Stderr,
     Stdout,
     File(File),
@@ -25,19 +25,19 @@ pub enum Output {
 }
 
 /// Renders the lines of the log.
-pub struct Sink {
-    pub format: Format,
-    pub repeats: Repeats,
+pub(crate) struct Sink {
+    pub(crate) format: Format,
+    pub(crate) repeats: Repeats,
 }
 
 /// A line as it is written.
-pub struct Rendered {
-    pub text: String,
+pub(crate) struct Rendered {
+    pub(crate) text: String,
     priority: u8,
     package: String,
 }
 
-pub fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Output> {
+pub(crate) fn open(name: &str, rotation: Option<Rotation>) -> io::Result<Output> {
     Ok(match name {
         "default" | "stderr" => Output::Stderr,
         "stdout" => Output::Stdout,
@@ -59,7 +59,7 @@ fn journal() -> io::Result<UnixDatagram> {
 
 impl Sink {
     /// Returns `None` if sampling omits the line.
-    pub fn render(&mut self, line: &Line) -> Option<Rendered> {
+    pub(crate) fn render(&mut self, line: &Line) -> Option<Rendered> {
         let now = jiff::ZonedDateTime::now();
         let second = now.timestamp().as_second();
         (line.level >= Level::Fatal || self.repeats.admit(second, line)).then(|| Rendered {
@@ -71,7 +71,7 @@ impl Sink {
 }
 
 impl Output {
-    pub fn write(&mut self, line: &Rendered) -> io::Result<()> {
+    pub(crate) fn write(&mut self, line: &Rendered) -> io::Result<()> {
         let text = line.text.as_bytes();
         match self {
             Output::Stderr => io::stderr().write_all(text),
@@ -106,7 +106,7 @@ fn send_to_journal(socket: &UnixDatagram, line: &Rendered) -> io::Result<()> {
 /// Counts each message within the current second, for sampling.
 ///
 /// The table has a fixed size. Messages whose hashes collide share a counter.
-pub struct Repeats {
+pub(crate) struct Repeats {
     slots: Vec<(i64, u32)>,
 }
 

@@ -1,6 +1,6 @@
 //! The body of an HTTP response: a complete text, a unary gRPC response, a gRPC stream, or any other stream.
 
-pub mod shared_bytes;
+pub(crate) mod shared_bytes;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use kv_net::memory::Kind;
 use kv_net::memory::SMALL_BYTES;
 use kv_net::rpc::head;
 
-pub enum Body {
+pub(crate) enum Body {
     Text(Option<Data>),
     Unary(Unary),
     Grpc(Box<CountedResponse>),
@@ -33,7 +33,7 @@ pub enum Body {
 }
 
 /// The frame that the response to a successful unary call sends next: the message, then the trailers.
-pub enum Unary {
+pub(crate) enum Unary {
     Message(Data),
     Trailers,
     Done,
@@ -53,20 +53,20 @@ impl Unary {
 }
 
 /// Returns the trailers of a successful gRPC call.
-pub fn trailers() -> Frame<Data> {
+pub(crate) fn trailers() -> Frame<Data> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(head::STATUS, HeaderValue::from_static("0"));
     Frame::trailers(trailers)
 }
 
 impl Body {
-    pub fn empty() -> Body {
+    pub(crate) fn empty() -> Body {
         Body::Text(None)
     }
 
     /// Charges the body to the memory budget of a connection until the client has read it. Not used for gRPC responses,
     /// which their calls charge. Frames below `SMALL_BYTES` are not charged.
-    pub fn charged(self, account: &Arc<Account>) -> Body {
+    pub(crate) fn charged(self, account: &Arc<Account>) -> Body {
         let account = account.clone();
         let charge = move |data: Data| match data.remaining() {
             ..SMALL_BYTES => data,
@@ -82,7 +82,7 @@ impl Body {
         }
     }
 
-    pub fn text(text: impl Into<Bytes>) -> Body {
+    pub(crate) fn text(text: impl Into<Bytes>) -> Body {
         let text = text.into();
         Body::Text(Some(text).filter(|text| !text.is_empty()).map(Data::from))
     }

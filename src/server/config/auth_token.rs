@@ -10,24 +10,24 @@ const BAD_OPTIONS: &str = "auth: invalid auth options";
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
-pub enum AuthToken {
+pub(crate) enum AuthToken {
     Off,
     Simple,
     Jwt(JwtOptions),
 }
 
 #[derive(Clone, Debug)]
-pub struct JwtOptions {
-    pub sign_method: String,
+pub(crate) struct JwtOptions {
+    pub(crate) sign_method: String,
     /// The paths of the key files. Empty if not given.
-    pub private_key: String,
-    pub public_key: String,
+    pub(crate) private_key: String,
+    pub(crate) public_key: String,
     /// The lifetime of a token. An error is reported only after the key files have been read.
-    pub ttl: Result<Duration, String>,
+    pub(crate) ttl: Result<Duration, String>,
 }
 
 impl AuthToken {
-    pub fn parse(text: &str) -> Result<AuthToken, String> {
+    pub(crate) fn parse(text: &str) -> Result<AuthToken, String> {
         let mut words = text.split(',');
         let kind = words.next().unwrap_or_default();
         let mut options = HashMap::new();

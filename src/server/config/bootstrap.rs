@@ -9,7 +9,7 @@ impl Config {
     /// Returns the initial members by name. For a new cluster, checks this member's entry against its peer URLs.
     ///
     /// `resolve` maps a host name to its IP address, so that two spellings of one address compare equal.
-    pub fn bootstrap_members(
+    pub(crate) fn bootstrap_members(
         &self,
         resolve: &dyn Fn(&str) -> Option<String>,
     ) -> Result<BTreeMap<String, Vec<Url>>, String> {
@@ -93,7 +93,7 @@ impl Config {
 }
 
 /// Returns the URL with its host name resolved. `localhost`, IP addresses and Unix sockets are unchanged.
-pub fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> String {
+pub(crate) fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> String {
     if url.can_be_bound() {
         return url.to_string();
     }

@@ -12,7 +12,7 @@ const MAX_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.
-pub fn combinations(typed: &FlagValues) -> Result<(), String> {
+pub(crate) fn combinations(typed: &FlagValues) -> Result<(), String> {
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;
@@ -112,7 +112,7 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
 }
 
 /// Returns the warnings that etcd logs for every server with default flags.
-pub fn default_warnings(typed: &FlagValues, voice: Voice) -> Vec<String> {
+pub(crate) fn default_warnings(typed: &FlagValues, voice: Voice) -> Vec<String> {
     texts_that_apply(&[
         (
             // Only the `etcd` program logs this warning: it is about Go's HTTP/2 server, and does not apply to kv.
@@ -126,7 +126,7 @@ pub fn default_warnings(typed: &FlagValues, voice: Voice) -> Vec<String> {
     ])
 }
 
-pub fn warnings(typed: &FlagValues) -> Vec<String> {
+pub(crate) fn warnings(typed: &FlagValues) -> Vec<String> {
     let mut warnings: Vec<String> = typed.renamed().collect();
     warnings.extend(texts_that_apply(&[
         (

@@ -505,7 +505,9 @@ snapshot-count: 10000
         assert_eq!(config.progress_interval.as_secs(), 5);
         assert!(config.gates.initial_corrupt_check);
         let warnings = crate::config::warnings(&typed);
-        let renamed = warnings.iter().filter(|warning| warning.contains("was renamed"));
+        let renamed = warnings
+            .iter()
+            .filter(|warning| warning.contains("was renamed"));
         assert_eq!(renamed.count(), 2);
     }
 

@@ -28,11 +28,11 @@ use kv_state::machine::command::Quota;
 use kv_storage::buffer;
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
-pub const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
+pub(crate) const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
 const DEFAULT_BCRYPT_COST: u32 = 10;
 
 /// Converts all flags. Conversions that can fail come first, in the same order as in etcd.
-pub fn convert(typed: &FlagValues) -> Result<Config, String> {
+pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
     let retention = Retention::read(typed)?;
     let traces = traces(typed)?;
     let gates = gates::read(typed)?;

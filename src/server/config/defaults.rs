@@ -4,12 +4,12 @@ use super::FlagValues;
 use crate::flags::Value;
 use kv_net::Url;
 
-pub const DEFAULT_NAME: &str = "default";
+pub(crate) const DEFAULT_NAME: &str = "default";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
 /// Derives defaults from other flags. This does not apply to a configuration file.
-pub fn derive_defaults(typed: &mut FlagValues) {
+pub(crate) fn derive_defaults(typed: &mut FlagValues) {
     if typed.is_explicit("listen-client-urls") && !typed.is_explicit("advertise-client-urls") {
         typed.replace("advertise-client-urls", Value::Urls(Vec::new()));
     }
@@ -30,7 +30,7 @@ pub fn derive_defaults(typed: &mut FlagValues) {
 
 /// If the server listens on `0.0.0.0`, replaces its default advertised URLs with `host`, this machine's address, and
 /// returns true. Also puts the member's name into the default `--initial-cluster`.
-pub fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bool {
+pub(crate) fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bool {
     let mut used = false;
     let pairs = [
         (

@@ -5,19 +5,19 @@ use crate::flags::GATES;
 
 /// The feature gates that change kv's behaviour. Each field is named after etcd's gate.
 #[derive(Clone, Debug)]
-pub struct Gates {
-    pub compact_hash_check: bool,
-    pub initial_corrupt_check: bool,
-    pub lease_checkpoint: bool,
-    pub set_member_local_addr: bool,
+pub(crate) struct Gates {
+    pub(crate) compact_hash_check: bool,
+    pub(crate) initial_corrupt_check: bool,
+    pub(crate) lease_checkpoint: bool,
+    pub(crate) set_member_local_addr: bool,
     /// True if the member reports that it is not serving during a defragmentation.
-    pub stop_grpc_service_on_defrag: bool,
+    pub(crate) stop_grpc_service_on_defrag: bool,
     /// The name, stage and state of all of etcd's gates, for the metrics.
-    pub reported: Vec<(&'static str, &'static str, bool)>,
+    pub(crate) reported: Vec<(&'static str, &'static str, bool)>,
 }
 
 /// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
-pub fn read(typed: &FlagValues) -> Result<Gates, String> {
+pub(crate) fn read(typed: &FlagValues) -> Result<Gates, String> {
     let given = |gate: &str| {
         let last_first = typed.list("feature-gates").iter().rev();
         let mut pairs = last_first.filter_map(|item| item.split_once('='));

@@ -25,7 +25,7 @@ use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
 
 /// A configuration error that prevents the server from starting.
-pub enum ConfigError {
+pub(crate) enum ConfigError {
     /// An unknown log level. etcd panics in this case.
     Level(String),
     /// The named environment variable sets a flag that is also on the command line.
@@ -36,14 +36,14 @@ pub enum ConfigError {
 }
 
 /// The final configuration, and the role in which the process starts.
-pub struct Configured {
-    pub config: Config,
+pub(crate) struct Configured {
+    pub(crate) config: Config,
     /// True if the process runs as a v2 proxy instead of a member.
-    pub is_proxy: bool,
+    pub(crate) is_proxy: bool,
 }
 
 /// Returns the environment variables of this process, except those that are not valid UTF-8.
-pub fn environment() -> Vec<(String, String)> {
+pub(crate) fn environment() -> Vec<(String, String)> {
     std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -55,13 +55,13 @@ fn early(reason: String) -> ConfigError {
     ConfigError::Flags(reason)
 }
 
-pub fn log_command_line() {
+pub(crate) fn log_command_line() {
     let words: Vec<String> = std::env::args().collect();
     info!(args = ?raw(words), "Running: ");
 }
 
 /// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
-pub fn configure(
+pub(crate) fn configure(
     voice: Voice,
     typed: FlagValues,
     environment: Vec<(String, String)>,

@@ -8,19 +8,19 @@ use super::FlagValues;
 use kv_base::text;
 
 #[derive(Clone, Debug)]
-pub struct Logged {
-    pub tick_advance: bool,
-    pub max_snapshots: u64,
-    pub feature_gates: String,
-    pub compaction_mode: String,
-    pub cipher_suites: String,
+pub(crate) struct Logged {
+    pub(crate) tick_advance: bool,
+    pub(crate) max_snapshots: u64,
+    pub(crate) feature_gates: String,
+    pub(crate) compaction_mode: String,
+    pub(crate) cipher_suites: String,
     /// The log fields for the `--discovery-*` flags, in the order of the startup log line. They are logged even if
     /// discovery is off.
-    pub discovery: Vec<(&'static str, Value)>,
+    pub(crate) discovery: Vec<(&'static str, Value)>,
 }
 
 impl Logged {
-    pub fn read(typed: &FlagValues) -> Logged {
+    pub(crate) fn read(typed: &FlagValues) -> Logged {
         let mut discovery: Vec<(&'static str, Value)> = Vec::new();
         for name in [
             "discovery-dial-timeout",

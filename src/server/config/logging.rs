@@ -6,7 +6,7 @@ use kv_runtime::telemetry::rotation::Rotation;
 
 /// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]
-pub enum LogRefusal {
+pub(crate) enum LogRefusal {
     #[error("unrecognized level: {0:?}")]
     Level(String),
     #[error("{0}")]
@@ -14,7 +14,7 @@ pub enum LogRefusal {
 }
 
 /// Converts the logging flags to options.
-pub fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
+pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
     let refuse = |reason: &str| Err(LogRefusal::Flags(reason.into()));
     match typed.text("logger") {
         // `capnslog` was the default logger in etcd 3.4.

@@ -28,27 +28,27 @@ pub mod config_file;
 mod convert;
 mod defaults;
 mod gates;
-pub mod load;
+pub(crate) mod load;
 mod logged;
 mod logging;
-pub mod proxy;
+pub(crate) mod proxy;
 mod retention;
-pub mod source;
+pub(crate) mod source;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use self::auth_token::AuthToken;
-pub use self::auth_token::JwtOptions;
-pub use self::bootstrap::resolved;
-pub use self::check::default_warnings;
-pub use self::check::warnings;
-pub use self::defaults::derive_defaults;
-pub use self::defaults::use_default_host;
-pub use self::logging::LogRefusal;
-pub use self::logging::logging;
-pub use self::retention::Retention;
+pub(crate) use self::auth_token::AuthToken;
+pub(crate) use self::auth_token::JwtOptions;
+pub(crate) use self::bootstrap::resolved;
+pub(crate) use self::check::default_warnings;
+pub(crate) use self::check::warnings;
+pub(crate) use self::defaults::derive_defaults;
+pub(crate) use self::defaults::use_default_host;
+pub(crate) use self::logging::LogRefusal;
+pub(crate) use self::logging::logging;
+pub(crate) use self::retention::Retention;
 
 use self::gates::Gates;
 use self::logged::Logged;
@@ -69,101 +69,101 @@ const GRPC_OVERHEAD: usize = 512 << 10;
 /// The validated configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub name: String,
-    pub data_dir: PathBuf,
+    pub(crate) name: String,
+    pub(crate) data_dir: PathBuf,
     /// True if `--data-dir` was not set, so that the default directory is used.
-    pub data_dir_defaulted: bool,
-    pub wal_dir: Option<PathBuf>,
+    pub(crate) data_dir_defaulted: bool,
+    pub(crate) wal_dir: Option<PathBuf>,
     /// The data and WAL directories from the flags, if etcd created them. kv then keeps its own files in
     /// subdirectories, which `data_dir` and `wal_dir` name.
-    pub etcd_dirs: Option<Dirs>,
-    pub listen_peer: Vec<Url>,
-    pub listen_client: Vec<Url>,
+    pub(crate) etcd_dirs: Option<Dirs>,
+    pub(crate) listen_peer: Vec<Url>,
+    pub(crate) listen_client: Vec<Url>,
     /// If not empty, HTTP is served at these URLs, and `listen_client` serves only gRPC.
-    pub listen_client_http: Vec<Url>,
-    pub listen_metrics: Vec<Url>,
-    pub advertise_peer: Vec<Url>,
-    pub advertise_client: Vec<Url>,
-    pub initial_cluster: InitialCluster,
+    pub(crate) listen_client_http: Vec<Url>,
+    pub(crate) listen_metrics: Vec<Url>,
+    pub(crate) advertise_peer: Vec<Url>,
+    pub(crate) advertise_client: Vec<Url>,
+    pub(crate) initial_cluster: InitialCluster,
     /// How to discover the initial members if `initial_cluster` does not list them.
-    pub discovery: Option<Source>,
-    pub existing: bool,
+    pub(crate) discovery: Option<Source>,
+    pub(crate) existing: bool,
     /// How long a member without its data waits for its disk to be mounted, before it copies the data from the cluster.
-    pub wait_for_disk: Duration,
-    pub force_new_cluster: bool,
-    pub strict_reconfig: bool,
-    pub max_learners: usize,
-    pub token: String,
-    pub heartbeat: Duration,
-    pub election: Duration,
-    pub pre_vote: bool,
-    pub snapshot_count: u64,
-    pub catchup_entries: u64,
-    pub max_wals: u64,
-    pub quota: Quota,
-    pub batch_interval: Duration,
-    pub max_txn_ops: usize,
-    pub max_request_bytes: usize,
-    pub max_concurrent_streams: u32,
-    pub keepalive_interval: Duration,
-    pub keepalive_timeout: Duration,
-    pub reuse_port: bool,
-    pub retention: Retention,
+    pub(crate) wait_for_disk: Duration,
+    pub(crate) force_new_cluster: bool,
+    pub(crate) strict_reconfig: bool,
+    pub(crate) max_learners: usize,
+    pub(crate) token: String,
+    pub(crate) heartbeat: Duration,
+    pub(crate) election: Duration,
+    pub(crate) pre_vote: bool,
+    pub(crate) snapshot_count: u64,
+    pub(crate) catchup_entries: u64,
+    pub(crate) max_wals: u64,
+    pub(crate) quota: Quota,
+    pub(crate) batch_interval: Duration,
+    pub(crate) max_txn_ops: usize,
+    pub(crate) max_request_bytes: usize,
+    pub(crate) max_concurrent_streams: u32,
+    pub(crate) keepalive_interval: Duration,
+    pub(crate) keepalive_timeout: Duration,
+    pub(crate) reuse_port: bool,
+    pub(crate) retention: Retention,
     /// How often the leader compares the members' data. Zero disables the check.
-    pub corrupt_check: Duration,
-    pub compact_hash_check: Duration,
+    pub(crate) corrupt_check: Duration,
+    pub(crate) compact_hash_check: Duration,
     /// How often to check whether a downgrade is complete. Zero disables the check.
-    pub downgrade_check: Duration,
+    pub(crate) downgrade_check: Duration,
     /// The value of `--keep-history`: compactions do not remove changes that are newer than this. Zero disables it.
-    pub keep_history: Duration,
+    pub(crate) keep_history: Duration,
     /// Maximum number of records per compaction batch, and the pause between batches. `None` if the flag was not set.
-    pub compaction_batch: Option<usize>,
-    pub compaction_pause: Option<Duration>,
-    pub progress_interval: Duration,
-    pub warn_unary: Duration,
-    pub warn_apply: Duration,
-    pub defrag_threshold: u64,
-    pub gates: Gates,
+    pub(crate) compaction_batch: Option<usize>,
+    pub(crate) compaction_pause: Option<Duration>,
+    pub(crate) progress_interval: Duration,
+    pub(crate) warn_unary: Duration,
+    pub(crate) warn_apply: Duration,
+    pub(crate) defrag_threshold: u64,
+    pub(crate) gates: Gates,
     /// The settings for distributed tracing. `None` if it is disabled.
-    pub traces: Option<traces::Settings>,
-    pub extensive_metrics: bool,
-    pub client_tls: tls::Options,
-    pub peer_tls: tls::Options,
-    pub auto_tls: bool,
-    pub peer_auto_tls: bool,
+    pub(crate) traces: Option<traces::Settings>,
+    pub(crate) extensive_metrics: bool,
+    pub(crate) client_tls: tls::Options,
+    pub(crate) peer_tls: tls::Options,
+    pub(crate) auto_tls: bool,
+    pub(crate) peer_auto_tls: bool,
     /// Years for which the certificates from `--auto-tls` and `--peer-auto-tls` are valid.
-    pub self_signed_years: u64,
+    pub(crate) self_signed_years: u64,
     /// The allowed TLS versions and cipher suites.
-    pub tls_policy: tls::Policy,
+    pub(crate) tls_policy: tls::Policy,
     /// True if the JSON gateway is served under `/v3/`.
-    pub enable_gateway: bool,
+    pub(crate) enable_gateway: bool,
     /// True if response headers include the leader's ID, as in etcd 3.8.
-    pub leader_in_headers: bool,
-    pub enable_v2: bool,
+    pub(crate) leader_in_headers: bool,
+    pub(crate) enable_v2: bool,
     /// True if `--enable-v2` is set explicitly. etcd serves the v2 API only then.
-    pub needs_v2: bool,
+    pub(crate) needs_v2: bool,
     /// Options for running as a v2 proxy instead of a member.
-    pub proxy: proxy::Options,
+    pub(crate) proxy: proxy::Options,
     /// True if this member also runs a discovery service, which creates discovery URLs.
-    pub serves_discovery: bool,
-    pub cors: Vec<String>,
-    pub host_whitelist: Vec<String>,
-    pub unsafe_no_fsync: bool,
+    pub(crate) serves_discovery: bool,
+    pub(crate) cors: Vec<String>,
+    pub(crate) host_whitelist: Vec<String>,
+    pub(crate) unsafe_no_fsync: bool,
     /// The value of `--auth-token`: the token type and its options.
-    pub auth_token: Result<AuthToken, String>,
-    pub auth_token_ttl: Duration,
-    pub bcrypt_cost: u32,
-    pub storage_engine: engine::Kind,
+    pub(crate) auth_token: Result<AuthToken, String>,
+    pub(crate) auth_token_ttl: Duration,
+    pub(crate) bcrypt_cost: u32,
+    pub(crate) storage_engine: engine::Kind,
     /// False with `--snapshot-format=kv`.
-    pub snapshots_for_etcd: bool,
+    pub(crate) snapshots_for_etcd: bool,
     /// `--memory-limit` in bytes. `None` means three quarters of the available memory.
-    pub memory_limit: Option<u64>,
+    pub(crate) memory_limit: Option<u64>,
     /// `--value-cache-bytes`. In the final configuration, it is at most a quarter of the memory limit.
-    pub cache_bytes: usize,
-    pub checkpoint_records: u64,
+    pub(crate) cache_bytes: usize,
+    pub(crate) checkpoint_records: u64,
     /// The number of threads that serve client connections. `None` means that it depends on the CPUs.
-    pub threads: Option<usize>,
-    pub logged: Logged,
+    pub(crate) threads: Option<usize>,
+    pub(crate) logged: Logged,
 }
 
 impl Config {
@@ -175,7 +175,7 @@ impl Config {
 
     /// Returns the source address for peer connections if `SetMemberLocalAddr` is on: the first advertised peer IP
     /// address that is not loopback or unspecified.
-    pub fn local_address(&self) -> Option<IpAddr> {
+    pub(crate) fn local_address(&self) -> Option<IpAddr> {
         let urls = self
             .advertise_peer
             .iter()
@@ -188,18 +188,18 @@ impl Config {
     }
 
     /// Returns the number of threads that serve client connections, at least 1. The default depends on this machine.
-    pub fn connection_threads(&self) -> usize {
+    pub(crate) fn connection_threads(&self) -> usize {
         self.threads
             .unwrap_or_else(threads::default_connection_threads)
     }
 
     /// How long a request may wait for the cluster.
-    pub fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
 
     /// Returns the size limit for a message from a client.
-    pub fn max_receive_bytes(&self) -> usize {
+    pub(crate) fn max_receive_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(GRPC_OVERHEAD)
     }
 }
@@ -209,7 +209,7 @@ pub mod tests {
     use super::super::flags;
     use super::*;
 
-    pub fn typed(line: &str) -> FlagValues {
+    pub(crate) fn typed(line: &str) -> FlagValues {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
         match flags::parse(&words) {
             Ok(flags::Request::Run(mut typed)) => {
@@ -221,7 +221,7 @@ pub mod tests {
         }
     }
 
-    pub fn config(line: &str) -> Config {
+    pub(crate) fn config(line: &str) -> Config {
         Config::check(&typed(line)).unwrap_or_else(|error| panic!("{line}: {error}"))
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The value of `--proxy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     Off,
     On,
     /// The proxy forwards reads and rejects writes.
@@ -13,14 +13,14 @@ pub enum Mode {
 
 /// The `--proxy*` flags.
 #[derive(Clone, Debug)]
-pub struct Options {
-    pub mode: Mode,
+pub(crate) struct Options {
+    pub(crate) mode: Mode,
     /// True if the process becomes a v2 proxy when discovery finds that the cluster already has all its members.
-    pub is_fallback: bool,
+    pub(crate) is_fallback: bool,
     /// How long the v2 proxy prefers other members after a request to a member has failed.
-    pub failure_wait: Duration,
-    pub refresh_interval: Duration,
-    pub dial_timeout: Duration,
+    pub(crate) failure_wait: Duration,
+    pub(crate) refresh_interval: Duration,
+    pub(crate) dial_timeout: Duration,
     /// Timeout of the v2 proxy for reading a member's response. Zero means no timeout.
-    pub read_timeout: Duration,
+    pub(crate) read_timeout: Duration,
 }

@@ -8,7 +8,7 @@ use kv_base::text::go;
 
 /// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
+pub(crate) enum Retention {
     Disabled,
     Period(Duration),
     Revisions(i64),
@@ -16,7 +16,7 @@ pub enum Retention {
 
 impl Retention {
     /// Parses `--auto-compaction-retention` according to `--auto-compaction-mode`.
-    pub fn read(typed: &FlagValues) -> Result<Retention, String> {
+    pub(crate) fn read(typed: &FlagValues) -> Result<Retention, String> {
         let given = typed.text("auto-compaction-retention");
         let periodic = match typed.text("auto-compaction-mode") {
             "periodic" => true,

@@ -9,7 +9,7 @@ use kv_net::tls;
 
 /// A discovery method and its settings.
 #[derive(Clone, Debug)]
-pub enum Source {
+pub(crate) enum Source {
     Domain(Domain),
     Service(Box<Service>),
     /// etcd reports an invalid URL only if discovery runs, which a member with data skips.
@@ -18,45 +18,45 @@ pub enum Source {
 
 /// DNS discovery: a domain with SRV records of the members.
 #[derive(Clone, Debug)]
-pub struct Domain {
-    pub name: String,
+pub(crate) struct Domain {
+    pub(crate) name: String,
     /// Suffix of the SRV service names. May be empty.
-    pub suffix: String,
+    pub(crate) suffix: String,
 }
 
 /// v3 discovery: another cluster where the new members register.
 #[derive(Clone, Debug)]
-pub struct Service {
-    pub endpoints: Vec<String>,
+pub(crate) struct Service {
+    pub(crate) endpoints: Vec<String>,
     /// The discovery token, which identifies the new cluster at the discovery service.
-    pub token: String,
-    pub dial_timeout: Duration,
-    pub request_timeout: Duration,
-    pub keepalive: Keepalive,
-    pub certificates: tls::Options,
+    pub(crate) token: String,
+    pub(crate) dial_timeout: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) keepalive: Keepalive,
+    pub(crate) certificates: tls::Options,
     /// True if connections to the discovery service use TLS even if no certificates are configured.
-    pub is_secure: bool,
+    pub(crate) is_secure: bool,
     /// The user name for the discovery cluster. May be empty.
-    pub user: String,
-    pub password: String,
+    pub(crate) user: String,
+    pub(crate) password: String,
 }
 
 /// v2 discovery: the URL of a directory where the members of one cluster register.
 #[derive(Clone, Debug)]
-pub struct Directory {
+pub(crate) struct Directory {
     /// The URL as entered, which is the token of the new cluster.
-    pub token: String,
+    pub(crate) token: String,
     /// The discovery service, or the HTTP proxy if there is one.
-    pub target: Target,
+    pub(crate) target: Target,
     /// The value of the Host header.
-    pub host: String,
+    pub(crate) host: String,
     /// The URL path of the directory. With an HTTP proxy, it is the absolute URL.
-    pub path: String,
+    pub(crate) path: String,
 }
 
 impl Directory {
     /// Parses `--discovery` and `--discovery-proxy`, which may be empty.
-    pub fn parse(url: &str, proxy: &str) -> Result<Directory, String> {
+    pub(crate) fn parse(url: &str, proxy: &str) -> Result<Directory, String> {
         let bad = || {
             format!(
                 "invalid --discovery {url:?}: expected a discovery URL, such as http://HOST:8087/TOKEN"

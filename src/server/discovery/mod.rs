@@ -30,7 +30,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(256);
 
 /// Why discovery failed permanently.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// Discovery found that the cluster already has all its members, without this one. Holds those members in the
     /// format of `--initial-cluster`.
     #[error("discovery: cluster is full")]
@@ -46,7 +46,7 @@ impl From<String> for Refusal {
 }
 
 impl Refusal {
-    pub fn into_fault(self) -> Fault {
+    pub(crate) fn into_fault(self) -> Fault {
         Fault::CannotJoin(self.to_string())
     }
 }
@@ -91,7 +91,7 @@ impl OwnEntry {
 
 /// Returns the configuration with the discovered `--initial-cluster`, or `None` if discovery is not configured.
 /// Registers this process only if `is_member` is true, which it is not for the v2 proxy.
-pub async fn complete(config: &Config, is_member: bool) -> Result<Option<Config>, Refusal> {
+pub(crate) async fn complete(config: &Config, is_member: bool) -> Result<Option<Config>, Refusal> {
     let Some(source) = &config.discovery else {
         return Ok(None);
     };

@@ -22,7 +22,7 @@ use kv_cli::help;
     bin_name = "kv discovery",
     disable_help_subcommand = true
 )]
-pub struct Discovery {
+pub(crate) struct Discovery {
     #[command(subcommand)]
     command: Command,
 }

@@ -11,7 +11,11 @@ use kv_runtime::blocking::blocking;
 
 /// Builds `--initial-cluster` from the SRV records of `domain`. If `is_member` is true, fails unless the records
 /// include this member.
-pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<String, String> {
+pub(crate) async fn find(
+    config: &Config,
+    domain: &Domain,
+    is_member: bool,
+) -> Result<String, String> {
     let suffix = match domain.suffix.as_str() {
         "" => String::new(),
         name => format!("-{name}"),

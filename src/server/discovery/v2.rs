@@ -24,13 +24,13 @@ use super::unregistered;
 /// Timeout for one request. It is short because failed requests are retried. A watch has a timeout of one minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Registry {
+pub(crate) struct Registry {
     dialer: Dialer,
     directory: Directory,
 }
 
 impl Registry {
-    pub fn new(directory: Directory) -> Registry {
+    pub(crate) fn new(directory: Directory) -> Registry {
         Registry {
             dialer: Dialer::default(),
             directory,
@@ -101,7 +101,7 @@ impl Registry {
     }
 
     /// Registers this member if `own` is given, and waits until the cluster is complete.
-    pub async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
+    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {

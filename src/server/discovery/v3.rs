@@ -16,7 +16,7 @@ use super::cluster_of;
 use super::read_size;
 use super::unregistered;
 
-pub struct Registry {
+pub(crate) struct Registry {
     client: Client,
     token: String,
 }
@@ -26,7 +26,7 @@ fn transient(error: kv_client::Error) -> Failure {
 }
 
 impl Registry {
-    pub async fn open(service: &Service) -> Result<Registry, String> {
+    pub(crate) async fn open(service: &Service) -> Result<Registry, String> {
         let (dialer, tls) = Dialer::of_user(service.certificates.clone())?;
         let given = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
         let client = Client::connect(kv_client::Config {
@@ -81,7 +81,7 @@ impl Registry {
     }
 
     /// Registers this member if `own` is given, and waits until the cluster is complete.
-    pub async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
+    pub(crate) async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {

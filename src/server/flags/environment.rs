@@ -15,7 +15,7 @@ fn variable(flag: &str) -> String {
 
 /// An `ETCD_*` variable that was used or ignored. It is reported in the log.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Note {
+pub(crate) enum Note {
     Used { name: String, value: String },
     Unknown(String),
     Unset,
@@ -23,27 +23,29 @@ pub enum Note {
 
 /// An error in the environment variables.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Conflict {
+pub(crate) enum Conflict {
     /// A flag is set both by its variable and on the command line.
     Shadowed(String),
     Invalid(String),
 }
 
 /// Returns true if `name` is the variable of a flag that is on the command line.
-pub fn is_shadowed(typed: &FlagValues, name: &str) -> bool {
+pub(crate) fn is_shadowed(typed: &FlagValues, name: &str) -> bool {
     let mut given = FLAGS.iter().filter(|flag| typed.is_explicit(flag.name));
     given.any(|flag| variable(flag.name) == name)
 }
 
 /// Sets flags from `ETCD_` variables. Setting both a flag and its variable is an error.
-pub fn read_environment(
+pub(crate) fn read_environment(
     typed: &mut FlagValues,
     environment: &[(String, String)],
 ) -> Result<Vec<Note>, Conflict> {
     let mut notes = Vec::new();
     let mut known = BTreeSet::new();
     let current = FLAGS.iter().map(|flag| (flag.name, FoundFlag::Flag(flag)));
-    let former = FORMER.iter().map(|former| (former.name, FoundFlag::Former(former)));
+    let former = FORMER
+        .iter()
+        .map(|former| (former.name, FoundFlag::Former(former)));
     for (name, flag) in current.chain(former).filter(|(_, flag)| flag.is_typed()) {
         let name = variable(name);
         let value = environment.iter().find(|(key, _)| *key == name);
@@ -57,7 +59,9 @@ pub fn read_environment(
             _ if value.is_empty() => {}
             // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command
             // line sets the flag that replaced it, ignore the variable without an error.
-            FoundFlag::Former(former) if former.flag().is_some_and(|flag| typed.is_explicit(flag)) => {
+            FoundFlag::Former(former)
+                if former.flag().is_some_and(|flag| typed.is_explicit(flag)) =>
+            {
                 notes.push(Note::Unknown(format!("{name}={value}")));
             }
             _ => {

@@ -6,7 +6,7 @@ use super::Kind;
 
 /// What replaces a flag of an earlier etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Now {
+pub(crate) enum Now {
     /// The flag was renamed, and has the same type.
     Flag(&'static str),
     /// The flag was replaced by this feature gate.
@@ -21,15 +21,15 @@ pub enum Now {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Former {
-    pub name: &'static str,
-    pub kind: Kind,
-    pub now: Now,
+pub(crate) struct Former {
+    pub(crate) name: &'static str,
+    pub(crate) kind: Kind,
+    pub(crate) now: Now,
 }
 
 impl Former {
     /// Returns the current flag that this former flag sets.
-    pub fn flag(&self) -> Option<&'static str> {
+    pub(crate) fn flag(&self) -> Option<&'static str> {
         match self.now {
             Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),
             // A flag of an earlier release that now sets a feature gate never conflicts with `--feature-gates`, because
@@ -39,7 +39,7 @@ impl Former {
     }
 
     /// Returns the warning for the operator.
-    pub fn advice(&self) -> String {
+    pub(crate) fn advice(&self) -> String {
         let now = match self.now {
             Now::Flag(flag) => format!("--{flag}"),
             Now::Gate(gate) => format!("--feature-gates={gate}=true"),
@@ -79,7 +79,7 @@ const fn gate(name: &'static str, now: &'static str) -> Former {
 use Kind::*;
 
 #[rustfmt::skip]
-pub const FORMER: &[Former] = &[
+pub(crate) const FORMER: &[Former] = &[
     flag("experimental-backend-bbolt-freelist-type", Text, "backend-bbolt-freelist-type"),
     flag("experimental-bootstrap-defrag-threshold-megabytes", Uint, "bootstrap-defrag-threshold-megabytes"),
     flag("experimental-compact-hash-check-time", Duration, "compact-hash-check-time"),

@@ -7,7 +7,7 @@ use super::table::GROUPS;
 use kv_cli::examples;
 
 /// Printed on standard error for `--help` and after a syntax error.
-pub const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 Usage:
 
   etcd [flags]
@@ -36,7 +36,7 @@ integer nanoseconds.
 ";
 
 /// Returns the output of `kv server --help`.
-pub fn own_help() -> String {
+pub(crate) fn own_help() -> String {
     let (flags, examples) = (help(), examples::section("kv server"));
     kv_cli::help::present(&format!(
         "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n\n{flags}{COMMON}{examples}"
@@ -44,7 +44,7 @@ pub fn own_help() -> String {
 }
 
 /// Returns the list of flags for `--help`.
-pub fn help() -> String {
+pub(crate) fn help() -> String {
     let mut out = String::new();
     for group in GROUPS {
         let _ = writeln!(out, "{group}:");

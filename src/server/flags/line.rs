@@ -76,7 +76,7 @@ fn suggestion(name: &str) -> String {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn words(line: &str) -> Vec<String> {
@@ -84,7 +84,7 @@ pub mod tests {
     }
 
     /// Parses a command line that must be valid.
-    pub fn run(line: &str) -> FlagValues {
+    pub(crate) fn run(line: &str) -> FlagValues {
         match parse(&words(line)) {
             Ok(Request::Run(typed)) => typed,
             other => panic!("{line}: {other:?}"),

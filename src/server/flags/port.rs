@@ -9,7 +9,7 @@ use super::Value;
 use super::parse;
 
 /// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
-pub fn parse_with_port(
+pub(crate) fn parse_with_port(
     args: &[String],
     environment: &[(String, String)],
 ) -> Result<Request, Refusal> {

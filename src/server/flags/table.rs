@@ -39,7 +39,7 @@ const TRACING: &str = "Distributed tracing";
 const FEATURES: &str = "Features";
 const STORAGE: &str = "Storage";
 const UNSAFE: &str = "Unsafe feature";
-pub const GROUPS: &[&str] = &[
+pub(crate) const GROUPS: &[&str] = &[
     MEMBER, CLUSTERING, SECURITY, AUTH, MONITORING, LOGGING, TRACING, FEATURES, STORAGE, UNSAFE,
 ];
 
@@ -231,7 +231,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// Feature gates: name, stage, and whether the gate is on by default.
-pub const GATES: &[(&str, &str, bool)] = &[
+pub(crate) const GATES: &[(&str, &str, bool)] = &[
     ("CompactHashCheck", "ALPHA", false),
     ("FastLeaseKeepAlive", "BETA", true),
     ("InitialCorruptCheck", "ALPHA", false),
@@ -244,24 +244,24 @@ pub const GATES: &[(&str, &str, bool)] = &[
 ];
 
 /// Gates of etcd 3.8. They are accepted but have no effect: each feature is either absent or always on here.
-pub const LATER_GATES: &[&str] = &["NonBlockingDefrag", "RaftAsyncStorageWrites"];
+pub(crate) const LATER_GATES: &[&str] = &["NonBlockingDefrag", "RaftAsyncStorageWrites"];
 
-pub fn find(name: &str) -> Option<&'static Flag> {
+pub(crate) fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
 impl Flag {
-    pub fn is_hidden(&self) -> bool {
+    pub(crate) fn is_hidden(&self) -> bool {
         matches!(self.support, Hidden | Ignored | InFiles)
     }
 
     /// Returns false for flags that are accepted, but never suggested as the correction of an unknown flag.
-    pub fn is_suggested(&self) -> bool {
+    pub(crate) fn is_suggested(&self) -> bool {
         !matches!(self.support, Ignored | InFiles)
     }
 }
 
 /// Returns the default value of a flag.
-pub fn default(name: &str) -> Option<Value> {
+pub(crate) fn default(name: &str) -> Option<Value> {
     find(name).and_then(|flag| parse_value(flag.kind, flag.default).ok())
 }

@@ -35,7 +35,7 @@ pub enum Kind {
 
 /// A parsed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Value {
+pub(crate) enum Value {
     Text(String),
     Bool(bool),
     Int(i64),
@@ -47,7 +47,7 @@ pub enum Value {
 }
 
 /// Parses a value of type `kind`. The error is the text that Go prints after the colon.
-pub fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
+pub(crate) fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
     use Kind::*;
     let list = |text: &str| -> Vec<String> {
         if text.is_empty() {

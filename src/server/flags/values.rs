@@ -17,13 +17,13 @@ use kv_net::Url;
 
 /// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]
-pub enum FoundFlag {
+pub(crate) enum FoundFlag {
     Flag(&'static Flag),
     Former(&'static Former),
 }
 
 impl FoundFlag {
-    pub fn find(name: &str) -> Option<FoundFlag> {
+    pub(crate) fn find(name: &str) -> Option<FoundFlag> {
         let former = || FORMER.iter().find(|former| former.name == name);
         find(name)
             .map(FoundFlag::Flag)
@@ -35,7 +35,7 @@ impl FoundFlag {
         !matches!(self, FoundFlag::Flag(flag) if flag.support == Support::InFiles)
     }
 
-    pub fn kind(self) -> Kind {
+    pub(crate) fn kind(self) -> Kind {
         match self {
             FoundFlag::Flag(flag) => flag.kind,
             FoundFlag::Former(former) => former.kind,
@@ -85,7 +85,7 @@ impl FlagValues {
     }
 
     /// Parses `given`, and sets a flag by its current or former name.
-    pub fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), String> {
+    pub(crate) fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), String> {
         let given = match known {
             FoundFlag::Flag(flag) if flag.support == Support::Ignored => "true",
             _ => given,
@@ -95,7 +95,7 @@ impl FlagValues {
     }
 
     /// Sets a flag to a parsed value, by its current or former name.
-    pub fn put_known(&mut self, known: FoundFlag, value: Value) {
+    pub(crate) fn put_known(&mut self, known: FoundFlag, value: Value) {
         let former = match known {
             FoundFlag::Flag(flag) => return self.put(flag, value),
             FoundFlag::Former(former) => former,
@@ -123,12 +123,12 @@ impl FlagValues {
     }
 
     /// Returns a warning for each former name that was used.
-    pub fn renamed(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn renamed(&self) -> impl Iterator<Item = String> {
         self.former.iter().map(|former| former.advice())
     }
 
     /// Replaces a value without marking it as given by the user.
-    pub fn replace(&mut self, name: &'static str, value: Value) {
+    pub(crate) fn replace(&mut self, name: &'static str, value: Value) {
         self.values.insert(name, value);
     }
 
@@ -155,14 +155,14 @@ impl FlagValues {
         }
     }
 
-    pub fn int(&self, name: &str) -> i64 {
+    pub(crate) fn int(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Int(number) => *number,
             other => panic!("--{name} is not an integer but {other:?}"),
         }
     }
 
-    pub fn uint(&self, name: &str) -> u64 {
+    pub(crate) fn uint(&self, name: &str) -> u64 {
         match self.value(name) {
             Value::Uint(number) => *number,
             other => panic!("--{name} is not a number but {other:?}"),
@@ -170,21 +170,21 @@ impl FlagValues {
     }
 
     /// Returns the value of a duration flag in nanoseconds.
-    pub fn duration(&self, name: &str) -> i64 {
+    pub(crate) fn duration(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Duration(nanos) => *nanos,
             other => panic!("--{name} is not a duration but {other:?}"),
         }
     }
 
-    pub fn urls(&self, name: &str) -> &[Url] {
+    pub(crate) fn urls(&self, name: &str) -> &[Url] {
         match self.value(name) {
             Value::Urls(urls) => urls,
             other => panic!("--{name} is not a list of URLs but {other:?}"),
         }
     }
 
-    pub fn list(&self, name: &str) -> &[String] {
+    pub(crate) fn list(&self, name: &str) -> &[String] {
         match self.value(name) {
             Value::List(items) => items,
             other => panic!("--{name} is not a list but {other:?}"),

@@ -37,7 +37,7 @@ async fn change(call: &mut Call, command: Command) -> Result<Option<ResponseHead
 /// request against the size limits for auth changes.
 macro_rules! changes {
     ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($binding:ident: $user:expr, $role:expr))?;)*) => {
-        $(pub async fn $name(call: &mut Call, request: $request) -> Result<$response> {
+        $(pub(crate) async fn $name(call: &mut Call, request: $request) -> Result<$response> {
             $(let $binding = &request;
             check_size(call, $user, $role, request.encoded_len())?;)?
             let header = change(call, Command::$command(request)).await?;
@@ -85,7 +85,7 @@ async fn hash(call: &Call, password: String) -> Result<String, Error> {
     Ok(BASE64_STANDARD.encode(hash))
 }
 
-pub async fn user_add(
+pub(crate) async fn user_add(
     call: &mut Call,
     mut request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse> {
@@ -99,7 +99,7 @@ pub async fn user_add(
     Ok(AuthUserAddResponse { header })
 }
 
-pub async fn user_change_password(
+pub(crate) async fn user_change_password(
     call: &mut Call,
     mut request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse> {
@@ -115,7 +115,7 @@ pub async fn user_change_password(
     Ok(AuthUserChangePasswordResponse { header })
 }
 
-pub async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
+pub(crate) async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
     let node = &call.member.node;
     let (enabled, auth_revision) = node
         .query(|machine| (machine.auth.is_enabled(), machine.auth.revision()))
@@ -127,7 +127,10 @@ pub async fn status(call: &Call, _: AuthStatusRequest) -> Result<AuthStatusRespo
     })
 }
 
-pub async fn user_get(call: &Call, request: AuthUserGetRequest) -> Result<AuthUserGetResponse> {
+pub(crate) async fn user_get(
+    call: &Call,
+    request: AuthUserGetRequest,
+) -> Result<AuthUserGetResponse> {
     let Call { member, who, .. } = call;
     let roles = member
         .node
@@ -137,14 +140,20 @@ pub async fn user_get(call: &Call, request: AuthUserGetRequest) -> Result<AuthUs
     Ok(AuthUserGetResponse { header, roles })
 }
 
-pub async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
+pub(crate) async fn user_list(call: &Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
     let Call { member, who, .. } = call;
-    let users = member.node.query(|machine| machine.user_list(who)).await??;
+    let users = member
+        .node
+        .query(|machine| machine.user_list(who))
+        .await??;
     let header = Some(member.header());
     Ok(AuthUserListResponse { header, users })
 }
 
-pub async fn role_get(call: &Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse> {
+pub(crate) async fn role_get(
+    call: &Call,
+    request: AuthRoleGetRequest,
+) -> Result<AuthRoleGetResponse> {
     let Call { member, who, .. } = call;
     let perm = member
         .node
@@ -154,15 +163,18 @@ pub async fn role_get(call: &Call, request: AuthRoleGetRequest) -> Result<AuthRo
     Ok(AuthRoleGetResponse { header, perm })
 }
 
-pub async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
+pub(crate) async fn role_list(call: &Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
     let Call { member, who, .. } = call;
-    let roles = member.node.query(|machine| machine.role_list(who)).await??;
+    let roles = member
+        .node
+        .query(|machine| machine.role_list(who))
+        .await??;
     let header = Some(member.header());
     Ok(AuthRoleListResponse { header, roles })
 }
 
 /// Checks a password, and responds with a token.
-pub async fn authenticate(
+pub(crate) async fn authenticate(
     call: &Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {

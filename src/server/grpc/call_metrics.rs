@@ -109,7 +109,7 @@ static COUNTERS: LazyLock<Vec<OnceLock<Counters>>> =
 
 /// Creates the counters of every method, so that they are exported before the first call. As in etcd, the counters of
 /// locks and elections are created only at their first call.
-pub fn register() {
+pub(crate) fn register() {
     let core =
         |method: &&Method| !matches!(method.service(), "v3lockpb.Lock" | "v3electionpb.Election");
     Method::ALL.iter().filter(core).for_each(|method| {
@@ -152,13 +152,13 @@ impl Prefixes {
 }
 
 /// Updates the metrics for one received gRPC message of `bytes` bytes.
-pub fn note_received(method: Method, bytes: usize) {
+pub(crate) fn note_received(method: Method, bytes: usize) {
     Counters::of(method).received.inc();
     metrics::GRPC_RECEIVED_BYTES.inc_by(bytes as u64);
 }
 
 /// Updates the metrics for one sent gRPC message of `bytes` bytes.
-pub fn note_sent(method: Method, bytes: usize) {
+pub(crate) fn note_sent(method: Method, bytes: usize) {
     Counters::of(method).sent.inc();
     metrics::GRPC_SENT_BYTES.inc_by(bytes as u64);
 }
@@ -171,7 +171,7 @@ const MAX_VERSIONS: usize = 100;
 static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 /// Validates and counts the `client-api-version` header.
-pub fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
+pub(crate) fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
     let given = match headers.get(head::API_VERSION) {
         Some(value) => {
             let text = std::str::from_utf8(value.as_bytes());
@@ -203,16 +203,21 @@ fn has_series(version: &str) -> bool {
 }
 
 /// The fields of etcd's log line "request stats".
-pub struct Sizes {
-    pub requests: i64,
-    pub request_bytes: usize,
-    pub responses: i64,
-    pub response_bytes: usize,
-    pub content: String,
+pub(crate) struct Sizes {
+    pub(crate) requests: i64,
+    pub(crate) request_bytes: usize,
+    pub(crate) responses: i64,
+    pub(crate) response_bytes: usize,
+    pub(crate) content: String,
 }
 
 /// Logs a call that was slow. At level debug, logs every call.
-pub fn log_stats(call: &Call, method: Method, start: Instant, sizes: impl FnOnce() -> Sizes) {
+pub(crate) fn log_stats(
+    call: &Call,
+    method: Method,
+    start: Instant,
+    sizes: impl FnOnce() -> Sizes,
+) {
     let took = start.elapsed();
     let is_slow = took > call.member.config.warn_unary;
     if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
@@ -242,7 +247,7 @@ pub fn log_stats(call: &Call, method: Method, start: Instant, sizes: impl FnOnce
 const LOGGED_KEY_BYTES: usize = 1 << 10;
 
 /// A key range in the text form of Go's protobuf. Long keys are cut off.
-pub fn describe(key: &[u8], end: &[u8]) -> String {
+pub(crate) fn describe(key: &[u8], end: &[u8]) -> String {
     let [key, end] = [key, end].map(|bytes| &bytes[..bytes.len().min(LOGGED_KEY_BYTES)]);
     let key = format!("key:\"{}\" ", key.escape_ascii());
     match end {
@@ -252,7 +257,12 @@ pub fn describe(key: &[u8], end: &[u8]) -> String {
 }
 
 /// Records the duration of a range request. `count` is `None` if the request failed.
-pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count: Option<i64>) {
+pub(crate) fn note_range(
+    member: &Member,
+    request: &RangeRequest,
+    took: Duration,
+    count: Option<i64>,
+) {
     let success = if count.is_some() { "true" } else { "false" };
     metrics::RANGE_DURATION
         .with_label_values(&[success])
@@ -271,7 +281,7 @@ pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count
 }
 
 /// Records the metrics of one call. If it is dropped before the call ends, the call counts as cancelled.
-pub struct CallMetrics {
+pub(crate) struct CallMetrics {
     method: Method,
     start: Instant,
     extensive: bool,
@@ -281,7 +291,11 @@ pub struct CallMetrics {
 }
 
 impl CallMetrics {
-    pub fn start(method: Method, extensive: bool, span: Option<Box<OpenSpan>>) -> CallMetrics {
+    pub(crate) fn start(
+        method: Method,
+        extensive: bool,
+        span: Option<Box<OpenSpan>>,
+    ) -> CallMetrics {
         Counters::of(method).started.inc();
         CallMetrics {
             method,
@@ -292,7 +306,7 @@ impl CallMetrics {
         }
     }
 
-    pub fn end(&mut self, code: Code) {
+    pub(crate) fn end(&mut self, code: Code) {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
@@ -333,20 +347,20 @@ impl Drop for CallMetrics {
 
 /// A future that completes when the server must end a response stream early. Its output is the gRPC status for the
 /// client.
-pub type EarlyEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
+pub(crate) type EarlyEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// The body of a streaming gRPC response: its messages, then its trailers.
-pub type Messages = UnsyncBoxBody<Data, Status>;
+pub(crate) type Messages = UnsyncBoxBody<Data, Status>;
 
 /// A request body that counts the received messages.
-pub struct Received {
+pub(crate) struct Received {
     inner: UnsyncBoxBody<Bytes, Status>,
     method: Method,
     prefixes: Prefixes,
 }
 
 impl Received {
-    pub fn new<B>(inner: B, method: Method) -> Received
+    pub(crate) fn new<B>(inner: B, method: Method) -> Received
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -381,7 +395,7 @@ impl http_body::Body for Received {
 }
 
 /// A response body that counts the sent messages and records the end of the call.
-pub struct CountedResponse {
+pub(crate) struct CountedResponse {
     /// The wrapped response body. `None` once the trailers are sent.
     inner: Option<Messages>,
     call: CallMetrics,
@@ -406,11 +420,11 @@ impl CountedResponse {
         }
     }
 
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.inner.is_none()
     }
 
-    pub fn poll_frame(
+    pub(crate) fn poll_frame(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Data>, Status>>> {

@@ -12,10 +12,10 @@ use kv_net::rpc::message;
 use kv_state::cluster;
 
 /// Maximum size of a request that adds a member.
-pub const MAX_CHANGE_BYTES: usize = 64 << 10;
+pub(crate) const MAX_CHANGE_BYTES: usize = 64 << 10;
 
 /// Validates a new member. As in etcd, this happens before authentication, so the size of the request is limited.
-pub fn check_add(message: &[u8]) -> Result<()> {
+pub(crate) fn check_add(message: &[u8]) -> Result<()> {
     if message.len() > MAX_CHANGE_BYTES {
         return Err(ApiError::RequestTooLarge.into());
     }
@@ -59,7 +59,7 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
 }
 
 /// Adds a member. The request must have passed [`check_add`].
-pub async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
+pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     trim(&mut request.peer_ur_ls);
     let seconds = call.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);
@@ -71,13 +71,19 @@ pub async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAdd
     })
 }
 
-pub async fn remove(call: &Call, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
+pub(crate) async fn remove(
+    call: &Call,
+    request: MemberRemoveRequest,
+) -> Result<MemberRemoveResponse> {
     let members = change(call, Change::Remove(request), 0).await?;
     let header = Some(call.member.header_at(0));
     Ok(MemberRemoveResponse { header, members })
 }
 
-pub async fn update(call: &Call, mut request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
+pub(crate) async fn update(
+    call: &Call,
+    mut request: MemberUpdateRequest,
+) -> Result<MemberUpdateResponse> {
     trim(&mut request.peer_ur_ls);
     if let Err(invalid) = check_urls(&request.peer_ur_ls) {
         let node = &call.member.node;
@@ -89,7 +95,7 @@ pub async fn update(call: &Call, mut request: MemberUpdateRequest) -> Result<Mem
     Ok(MemberUpdateResponse { header, members })
 }
 
-pub async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListResponse> {
+pub(crate) async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListResponse> {
     let node = &call.member.node;
     if request.linearizable {
         node.read_index().await?;
@@ -99,10 +105,14 @@ pub async fn list(call: &Call, request: MemberListRequest) -> Result<MemberListR
     Ok(MemberListResponse { header, members })
 }
 
-pub async fn promote(call: &Call, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
+pub(crate) async fn promote(
+    call: &Call,
+    request: MemberPromoteRequest,
+) -> Result<MemberPromoteResponse> {
     let members = change(call, Change::Promote(request), 0).await;
     let failures = &metrics::LEARNER_PROMOTE_FAILURES;
-    let members = members.inspect_err(|status| failures.with_label_values(&[status.message()]).inc())?;
+    let members =
+        members.inspect_err(|status| failures.with_label_values(&[status.message()]).inc())?;
     metrics::LEARNER_PROMOTE_SUCCESSES.inc();
     let header = Some(call.member.header_at(0));
     Ok(MemberPromoteResponse { header, members })

@@ -11,7 +11,10 @@ use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
 use kv_api::kvpb::DowngradeInfoSetRequest;
 use kv_state::machine::Command;
 
-pub async fn downgrade(call: &mut Call, request: DowngradeRequest) -> Result<DowngradeResponse> {
+pub(crate) async fn downgrade(
+    call: &mut Call,
+    request: DowngradeRequest,
+) -> Result<DowngradeResponse> {
     let state = call.member.node.query(|machine| {
         let cluster = &machine.cluster;
         (cluster.version().to_string(), cluster.downgrade().enabled)

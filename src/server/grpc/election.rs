@@ -20,7 +20,7 @@ use kv_client::concurrency::delete_if;
 use kv_client::concurrency::put_if;
 
 /// Waits until the client is the leader.
-pub async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse> {
+pub(crate) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse> {
     let CampaignRequest { name, lease, value } = request;
     let acquired = acquire(call, name.clone(), lease, value).await?;
     let leader = LeaderKey {
@@ -36,7 +36,7 @@ pub async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignR
 }
 
 /// Updates the value of the election's leader key, if the caller still holds that key.
-pub async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<ProclaimResponse> {
+pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<ProclaimResponse> {
     let client = LocalClient::new(call);
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
     let put = PutRequest {
@@ -56,7 +56,7 @@ pub async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<ProclaimR
     }
 }
 
-pub async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse> {
+pub(crate) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse> {
     let client = LocalClient::new(call);
     let found = client.range(concurrency::first(&request.name)).await?;
     match found.kvs.is_empty() {
@@ -66,7 +66,7 @@ pub async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderRespons
 }
 
 /// Gives up the leadership. Also succeeds if the client has lost it already.
-pub async fn resign(call: &Call, request: ResignRequest) -> Result<ResignResponse> {
+pub(crate) async fn resign(call: &Call, request: ResignRequest) -> Result<ResignResponse> {
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
     let delete = delete_if(&leader.key, TargetUnion::CreateRevision(leader.rev));
     let header = LocalClient::new(call).txn(delete).await?.header;
@@ -74,7 +74,7 @@ pub async fn resign(call: &Call, request: ResignRequest) -> Result<ResignRespons
 }
 
 /// Sends each new leader and each new value. As in etcd, an error ends the stream without a status.
-pub fn observe(call: Call, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
+pub(crate) fn observe(call: Call, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
     let observer = Observer::of(LocalClient::streaming(&call), &request.name);
     stream::unfold((call, observer), |(call, mut observer)| async move {
         let found = observer.next().await.ok()?;

@@ -29,20 +29,23 @@ fn state(call: &Call, service: &str) -> HealthCheckResponse {
     HealthCheckResponse { status }
 }
 
-pub async fn check(call: &Call, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
+pub(crate) async fn check(call: &Call, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
     match request.service.is_empty() {
         true => Ok(state(call, "")),
         false => Err(Unlisted::UnknownService.into()),
     }
 }
 
-pub async fn list(call: &Call, _: HealthListRequest) -> Result<HealthListResponse> {
+pub(crate) async fn list(call: &Call, _: HealthListRequest) -> Result<HealthListResponse> {
     let statuses = HashMap::from([(String::new(), state(call, ""))]);
     Ok(HealthListResponse { statuses })
 }
 
 /// Sends the serving status, and then each change of it, until the member stops.
-pub fn watch(call: Call, request: HealthCheckRequest) -> impl Stream<Item = Result<Encoded>> {
+pub(crate) fn watch(
+    call: Call,
+    request: HealthCheckRequest,
+) -> impl Stream<Item = Result<Encoded>> {
     // The health service treats all non-empty service names as unknown. Keep "?" instead of the requested name, which
     // may be long.
     let service = if request.service.is_empty() { "" } else { "?" };

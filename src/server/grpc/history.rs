@@ -7,7 +7,7 @@ use kv_api::kvpb::OriginsResponse;
 use kv_api::kvpb::RevisionAtRequest;
 use kv_api::kvpb::RevisionAtResponse;
 
-pub async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
+pub(crate) async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
     let (member, client) = (&call.member, &call.remote.memory);
     let found = member.node.origins(&call.who, &request.changes, client);
     let (origins, revision) = found.await?;
@@ -15,7 +15,10 @@ pub async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResp
     Ok(OriginsResponse { header, origins })
 }
 
-pub async fn revision_at(call: &Call, request: RevisionAtRequest) -> Result<RevisionAtResponse> {
+pub(crate) async fn revision_at(
+    call: &Call,
+    request: RevisionAtRequest,
+) -> Result<RevisionAtResponse> {
     let member = &call.member;
     let moment = member
         .node
@@ -45,8 +48,8 @@ mod tests {
             let (permits, who) = (&node.limits().origins, Who::Anonymous);
             let _kept = permits.acquire_shared(&busy.memory).await;
             let held = permits.acquire_shared(&busy.memory).await;
-            let mut calls =
-                [&busy, &busy, &other].map(|remote| Box::pin(node.origins(&who, &[], &remote.memory)));
+            let mut calls = [&busy, &busy, &other]
+                .map(|remote| Box::pin(node.origins(&who, &[], &remote.memory)));
             for pending in &mut calls {
                 assert!(pending.as_mut().now_or_never().is_none());
             }

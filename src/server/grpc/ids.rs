@@ -5,26 +5,26 @@ use std::sync::atomic::Ordering;
 
 /// Generates IDs from two bytes of the member ID, five bytes of the start time, and a one-byte counter. The counter
 /// overflows into the time.
-pub struct Ids {
+pub(crate) struct Ids {
     member: u64,
     next: AtomicU64,
 }
 
 impl Ids {
-    pub fn new(member_id: u64, wall_ms: i64) -> Ids {
+    pub(crate) fn new(member_id: u64, wall_ms: i64) -> Ids {
         Ids {
             member: (member_id & 0xffff) << 48,
             next: AtomicU64::new((wall_ms as u64 & 0xff_ffff_ffff) << 8),
         }
     }
 
-    pub fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         let count = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         self.member | (count & 0xffff_ffff_ffff)
     }
 
     /// Returns a positive ID, as leases require.
-    pub fn next_positive(&self) -> i64 {
+    pub(crate) fn next_positive(&self) -> i64 {
         loop {
             let id = self.next() as i64 & i64::MAX;
             if id != 0 {

@@ -38,7 +38,7 @@ const MAX_TXN_PARTS: usize = 65_536;
 
 /// Rejects a transaction that would take long to decode. A size limit is not enough: half a million operations compress
 /// to 2 KB. Returns the memory that decoding adds.
-pub fn check_count(call: &Call, txn: &[u8]) -> Result<usize> {
+pub(crate) fn check_count(call: &Call, txn: &[u8]) -> Result<usize> {
     // `--max-txn-ops` applies separately to the comparisons and to each of the two branches.
     let listed = call.member.config.max_txn_ops.saturating_mul(3);
     Ok(decoded_bytes(listed.max(MAX_TXN_PARTS), txn).ok_or(ApiError::TooManyOps)?)
@@ -46,7 +46,7 @@ pub fn check_count(call: &Call, txn: &[u8]) -> Result<usize> {
 
 /// Validates the request of an unauthorised client: as in etcd, an invalid request is reported before a missing
 /// permission.
-pub fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
+pub(crate) fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
     match method {
         Method::Range => mvcc::check_range(&decode(message)?)?,
         Method::RangeStream => mvcc::check_stream(&decode(message)?)?,
@@ -59,7 +59,7 @@ pub fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
 }
 
 /// Returns the encoded response, because a `RangeResponse` with many keys would take more memory.
-pub async fn range(call: &mut Call, request: RangeRequest) -> Result<Encoded> {
+pub(crate) async fn range(call: &mut Call, request: RangeRequest) -> Result<Encoded> {
     let start = Instant::now();
     let found = read(call, &request).await?;
     let (header, count) = (call.member.header_at(found.revision()), found.count());
@@ -88,7 +88,7 @@ async fn read(call: &mut Call, request: &RangeRequest) -> Result<Found, Error> {
         .await
 }
 
-pub async fn range_stream(
+pub(crate) async fn range_stream(
     mut call: Call,
     request: RangeRequest,
 ) -> Result<impl Stream<Item = Result<(Encoded, Charge)>>> {
@@ -117,7 +117,7 @@ pub async fn range_stream(
     Ok(chunks.right_stream())
 }
 
-pub async fn put(call: &mut Call, request: PutRequest) -> Result<PutResponse> {
+pub(crate) async fn put(call: &mut Call, request: PutRequest) -> Result<PutResponse> {
     let start = Instant::now();
     let (cost, command) = (mvcc::put_cost(&request), || Command::Put(request.clone()));
     call.check_space(cost, command).await?;
@@ -134,7 +134,7 @@ pub async fn put(call: &mut Call, request: PutRequest) -> Result<PutResponse> {
     Ok(response)
 }
 
-pub async fn delete_range(
+pub(crate) async fn delete_range(
     call: &mut Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
@@ -153,7 +153,7 @@ pub async fn delete_range(
     Ok(response)
 }
 
-pub async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnResponse> {
+pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnResponse> {
     let start = Instant::now();
     let (cost, command) = (mvcc::txn::cost(&request), || Command::Txn(request.clone()));
     call.check_space(cost, command).await?;
@@ -178,7 +178,7 @@ pub async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnResponse> {
 
 /// Compacts the history. If the request sets `physical`, responds only when the old revisions are deleted from the
 /// storage engine.
-pub async fn compact(
+pub(crate) async fn compact(
     call: &mut Call,
     mut request: CompactionRequest,
 ) -> Result<CompactionResponse> {
@@ -186,7 +186,9 @@ pub async fn compact(
     if !member.config.keep_history.is_zero() {
         // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
-        let check = member.node.query(|machine| machine.check_access(&call.who, &command));
+        let check = member
+            .node
+            .query(|machine| machine.check_access(&call.who, &command));
         check.await??;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
@@ -201,7 +203,9 @@ pub async fn compact(
         Ok(_) => Some(request.revision),
         // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
         // records are deleted.
-        Err(Error::Api(ApiError::Compacted)) => Some(node.query_local(|machine| machine.store.compacted())),
+        Err(Error::Api(ApiError::Compacted)) => {
+            Some(node.query_local(|machine| machine.store.compacted()))
+        }
         Err(_) => None,
     };
     if let Some(revision) = revision.filter(|_| request.physical) {

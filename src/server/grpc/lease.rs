@@ -41,12 +41,15 @@ const MAX_RENEWALS: usize = 64;
 const LISTED_INLINE: usize = 10_000;
 
 /// Maximum number of lease lists that are built at once, even for cancelled calls. Each list copies all lease IDs.
-pub const MAX_LISTS: usize = 2;
+pub(crate) const MAX_LISTS: usize = 2;
 
 /// Memory per lease while a lease list is built and encoded.
 const LISTED_BYTES: usize = 32;
 
-pub async fn grant(call: &mut Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+pub(crate) async fn grant(
+    call: &mut Call,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse> {
     let mut id = match request.id {
         0 => call.member.services.lease_ids.next_positive(),
         id => id,
@@ -65,12 +68,15 @@ pub async fn grant(call: &mut Call, request: LeaseGrantRequest) -> Result<LeaseG
     }
 }
 
-pub async fn revoke(call: &mut Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
+pub(crate) async fn revoke(
+    call: &mut Call,
+    request: LeaseRevokeRequest,
+) -> Result<LeaseRevokeResponse> {
     let reply = call.submit(Command::LeaseRevoke(request)).await?;
     Ok(expect_reply!(reply, LeaseRevoke))
 }
 
-pub async fn time_to_live(
+pub(crate) async fn time_to_live(
     call: &mut Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
@@ -88,7 +94,7 @@ pub async fn time_to_live(
     Ok(node.query_local(|machine| machine.check_lease_keys(&call.who, response))?)
 }
 
-pub async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
+pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
     let Call {
         member,
         who,
@@ -120,7 +126,7 @@ pub async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesR
 }
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
-pub fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
+pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
     let (account, turns) = (call.remote.memory.clone(), call.remote.turns.clone());
     let renewals = Arc::new(Renewals {
         call,
@@ -176,7 +182,9 @@ impl Renewals {
             // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
             // uses this epoch or a newer one.
             let epoch = member.node.query_local(|machine| machine.auth.epoch());
-            member.allow(|machine| machine.check_renewal(&who, id)).await?;
+            member
+                .allow(|machine| machine.check_renewal(&who, id))
+                .await?;
             match member
                 .node
                 .renew_for(id, Some(epoch), &who, &self.call.remote.memory)
@@ -279,7 +287,8 @@ mod tests {
             let mut call = single_member::call(&server);
             let granted = grant(&mut call, LeaseGrantRequest { id: 7, ttl: 100 }).await;
             granted.expect("granted");
-            let attach = |key: &[u8]| node.change_local(|machine| machine.lessor.attach(key, LeaseId(7)));
+            let attach =
+                |key: &[u8]| node.change_local(|machine| machine.lessor.attach(key, LeaseId(7)));
             attach(b"k");
             let [account] = accounts(100 << 20);
             let mut all_memory = account.charge(Kind::Responses);

@@ -8,7 +8,7 @@ use crate::call::Call;
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::v3lockpb::*;
 
-pub async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse> {
+pub(crate) async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse> {
     let acquired = acquire(call, request.name, request.lease, Vec::new()).await?;
     Ok(LockResponse {
         header: acquired.header,
@@ -16,7 +16,7 @@ pub async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse> {
     })
 }
 
-pub async fn unlock(call: &mut Call, request: UnlockRequest) -> Result<UnlockResponse> {
+pub(crate) async fn unlock(call: &mut Call, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest {
         key: request.key,
         ..DeleteRangeRequest::default()

@@ -90,7 +90,7 @@ const BATCH_BYTES: usize = 32 << 10;
 
 /// The state of the lock and election keys that calls on this member use, indexed by the hash of the key.
 #[derive(Default)]
-pub struct Keys {
+pub(crate) struct Keys {
     hasher: RandomState,
     states: HashMap<u64, KeyState>,
     /// The number of keys that were in use at the last sweep. The next sweep waits until the map has twice that size.
@@ -156,20 +156,20 @@ impl Keys {
 }
 
 /// A lock that a client has acquired.
-pub struct Acquired {
-    pub key: Vec<u8>,
+pub(crate) struct Acquired {
+    pub(crate) key: Vec<u8>,
     /// The create revision of the client's key in the lock queue.
-    pub revision: i64,
-    pub lease: i64,
+    pub(crate) revision: i64,
+    pub(crate) lease: i64,
     /// The header of the response that created the lock's key.
-    pub queued: Option<ResponseHeader>,
+    pub(crate) queued: Option<ResponseHeader>,
     /// The header of the last response that was received while acquiring the lock.
-    pub header: Option<ResponseHeader>,
+    pub(crate) header: Option<ResponseHeader>,
 }
 
 /// Waits until the client is first in the queue `name`. If `lease` is 0, grants a new lease. A cancelled call removes
 /// its key from the queue.
-pub async fn acquire(
+pub(crate) async fn acquire(
     call: &Call,
     name: Vec<u8>,
     lease: i64,
@@ -264,7 +264,8 @@ impl Attempt<'_> {
         // A call that will be denied must not count: it would keep the key of another user's cancelled call.
         let call = &self.client.call;
         let who = call.who.clone().without_expiry();
-        let allowed = |machine: &Machine| machine.auth.check_keys(&who, Access::Write, &self.key, &[]);
+        let allowed =
+            |machine: &Machine| machine.auth.check_keys(&who, Access::Write, &self.key, &[]);
         let checked = call.member.allow(allowed).await;
         checked.map_err(|error| without_code(error.into()))?;
         self.keys().at(&self.key).calls += 1;
@@ -412,7 +413,7 @@ impl Attempt<'_> {
 
 /// Calls the services of this member as the user of a call.
 #[derive(Clone)]
-pub struct LocalClient {
+pub(crate) struct LocalClient {
     call: Arc<Call>,
     /// The account for unread events. `None` if the member reads them at once: the client's other unread events must
     /// not delay a lock.
@@ -420,7 +421,7 @@ pub struct LocalClient {
 }
 
 impl LocalClient {
-    pub fn new(call: &Call) -> LocalClient {
+    pub(crate) fn new(call: &Call) -> LocalClient {
         LocalClient {
             call: Arc::new(call.fork()),
             events: None,
@@ -428,7 +429,7 @@ impl LocalClient {
     }
 
     /// Like [`LocalClient::new`], for a call that takes events only as fast as its client reads them.
-    pub fn streaming(call: &Call) -> LocalClient {
+    pub(crate) fn streaming(call: &Call) -> LocalClient {
         LocalClient {
             events: Some(call.remote.memory.clone()),
             ..LocalClient::new(call)
@@ -436,7 +437,7 @@ impl LocalClient {
     }
 
     /// Returns the lease ID `id`. If `id` is 0, grants a new lease and returns its ID.
-    pub async fn lease(&self, id: i64) -> Result<i64, Status> {
+    pub(crate) async fn lease(&self, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
         }
@@ -447,7 +448,7 @@ impl LocalClient {
 
 /// Removes the gRPC code from an error, as etcd's lock and election services do. They call etcd's client library, which
 /// keeps only the text.
-pub fn without_code(status: Status) -> Status {
+pub(crate) fn without_code(status: Status) -> Status {
     if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
         return status;
     }
@@ -511,7 +512,7 @@ impl Calls for LocalClient {
 }
 
 /// A watch that the member itself reads, on behalf of a client's lock or election call.
-pub struct LocalWatch {
+pub(crate) struct LocalWatch {
     _requests: Requests,
     responses: Responses,
     account: Arc<Account>,
@@ -545,7 +546,9 @@ impl LocalWatch {
             // Locks and elections need only a deletion, or else the newest value. Decoding all events of a large
             // revision takes 10 ms, and thousands of observers can get it at once.
             let events = frame.events.as_slice();
-            let deletion = events.iter().find(|event| Event::is_encoded_deletion(event));
+            let deletion = events
+                .iter()
+                .find(|event| Event::is_encoded_deletion(event));
             let needed = deletion.or(events.last()).cloned();
             frame.events = needed.map_or(frame::Events::None, frame::Events::One);
         }

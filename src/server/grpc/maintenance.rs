@@ -39,11 +39,11 @@ const HASH_PAGE: Budget = Budget {
 
 /// At most this many calls wait for the storage engine on a blocking thread. A defragmentation can take minutes, and
 /// applying a log entry may need a free blocking thread meanwhile.
-pub const MAX_ENGINE_WAITS: usize = 8;
+pub(crate) const MAX_ENGINE_WAITS: usize = 8;
 
 /// Runs `work`, which waits for the storage engine, on a blocking thread. A cancelled call keeps its permit until
 /// `work` ends.
-pub async fn wait_for_engine(
+pub(crate) async fn wait_for_engine(
     call: &Call,
     work: fn(&Tables) -> tables::Result<()>,
 ) -> Result<(), Error> {
@@ -55,7 +55,7 @@ pub async fn wait_for_engine(
 }
 
 /// Waits until the records that the compaction at `revision` removes are deleted from the storage engine.
-pub async fn wait_for_compaction(call: &Call, revision: i64) -> Result<(), Error> {
+pub(crate) async fn wait_for_compaction(call: &Call, revision: i64) -> Result<(), Error> {
     // Flush first. On a full disk the flush returns an error, but the wait would never end.
     wait_for_engine(call, Tables::flush).await?;
     let mut reclaimed = call.member.reclaimed.clone();
@@ -64,7 +64,7 @@ pub async fn wait_for_compaction(call: &Call, revision: i64) -> Result<(), Error
     wait_for_engine(call, Tables::flush).await
 }
 
-pub async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmResponse> {
+pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmResponse> {
     let Ok(action) = AlarmAction::try_from(request.action) else {
         call.member
             .allow(|machine| machine.auth.check_root(&call.who))
@@ -92,7 +92,7 @@ pub async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmRespon
     Ok(response)
 }
 
-pub async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
+pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
     let node = &call.member.node;
     let status = node.status();
     let (db_size, live) = call.member.sizes(&call.remote.memory).await?;
@@ -114,7 +114,7 @@ pub async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
     })
 }
 
-pub async fn defragment(call: &Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
+pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
     let (member, node) = (&call.member, &call.member.node);
     // A defragmentation cannot free the records that a running compaction has not deleted yet.
     let compacted = node.query_local(|machine| machine.store.compacted());
@@ -147,7 +147,7 @@ pub async fn defragment(call: &Call, _: DefragmentRequest) -> Result<DefragmentR
 }
 
 /// Hashes all tables except the two with metadata, which changes with every applied entry or is local to the member.
-pub async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
+pub(crate) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
     const TABLES: [(Table, &[u8]); 7] = [
         (Table::Alarms, b"alarm"),
         (Table::Users, b"authUsers"),
@@ -201,7 +201,7 @@ async fn hash_permit(call: &Call) -> Result<Permit> {
     Ok(Some(Arc::new(permit)))
 }
 
-pub async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse> {
+pub(crate) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse> {
     let permit = hash_permit(call).await?;
     let (hash, current) = call.member.hash_kv(request.revision, &permit).await?;
     Ok(HashKvResponse {
@@ -212,7 +212,10 @@ pub async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvRespon
     })
 }
 
-pub async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<MoveLeaderResponse> {
+pub(crate) async fn move_leader(
+    call: &Call,
+    request: MoveLeaderRequest,
+) -> Result<MoveLeaderResponse> {
     let member = &call.member;
     if !member.node.is_leader() {
         return Err(ApiError::NotLeader.into());
@@ -224,7 +227,7 @@ pub async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<Move
     Ok(MoveLeaderResponse { header })
 }
 
-pub async fn follow(call: &mut Call, request: FollowRequest) -> Result<FollowResponse> {
+pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<FollowResponse> {
     // An Adopt request without a migration step only tests whether the server is kv. Propose no log entry for it:
     // members of an older version could not apply that entry.
     if let Some(step) = &request.step {

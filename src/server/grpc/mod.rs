@@ -4,13 +4,13 @@
 //! Each service is a file of plain functions.
 
 mod auth;
-pub mod call_metrics;
+pub(crate) mod call_metrics;
 mod cluster;
 mod downgrade;
 mod election;
 mod health;
 mod history;
-pub mod ids;
+pub(crate) mod ids;
 mod kv;
 mod lease;
 mod lock;
@@ -85,7 +85,7 @@ macro_rules! expect_reply {
 use expect_reply;
 
 /// The state that services keep between calls.
-pub struct Services {
+pub(crate) struct Services {
     lease_ids: Ids,
     lease_lists: Permits,
     snapshot_steps: Permits,
@@ -98,7 +98,7 @@ pub struct Services {
 }
 
 impl Services {
-    pub fn new(node: &Node) -> Services {
+    pub(crate) fn new(node: &Node) -> Services {
         Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lease_lists: Permits::new(lease::MAX_LISTS),
@@ -111,15 +111,19 @@ impl Services {
 }
 
 /// Serves the gRPC calls of a member, also for the JSON gateway.
-pub struct Grpc(Arc<Member>);
+pub(crate) struct Grpc(Arc<Member>);
 
 impl Grpc {
-    pub fn new(member: Arc<Member>) -> Grpc {
+    pub(crate) fn new(member: Arc<Member>) -> Grpc {
         call_metrics::register();
         Grpc(member)
     }
 
-    pub async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+    pub(crate) async fn call(
+        &self,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Response<Body> {
         let timeout = match head::check(&request) {
             Ok(timeout) => timeout,
             Err(refusal) => return refusal.map(|()| Body::empty()),
@@ -143,7 +147,7 @@ impl Grpc {
     }
 
     /// Answers a unary call with one frame, and the charge for its memory.
-    pub async fn unary<B>(
+    pub(crate) async fn unary<B>(
         &self,
         method: Method,
         headers: HeaderMap,
@@ -396,7 +400,9 @@ async fn until<T>(
 
 /// Returns true if the client wants an immediate error while there is no leader. Only the first `hasleader` counts.
 fn needs_leader(headers: &HeaderMap) -> bool {
-    headers.get(head::HAS_LEADER).is_some_and(|value| value == "true")
+    headers
+        .get(head::HAS_LEADER)
+        .is_some_and(|value| value == "true")
 }
 
 fn unimplemented(method: Method) -> Status {

@@ -48,10 +48,10 @@ const IDLE_CHECKS: u32 = 10;
 
 /// Maximum number of snapshots that are read at once, even for cancelled calls. Each takes a thread, and its first step
 /// copies all leases.
-pub const MAX_STEPS: usize = 2;
+pub(crate) const MAX_STEPS: usize = 2;
 
 /// Waits until the memory for sending a snapshot is reserved.
-pub async fn reserve(call: &mut Call) -> Result<()> {
+pub(crate) async fn reserve(call: &mut Call) -> Result<()> {
     let leases = call.member.node.query_local(|machine| machine.lessor.len());
     Ok(call
         .memory
@@ -60,7 +60,7 @@ pub async fn reserve(call: &mut Call) -> Result<()> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     Kv,
     /// etcd's format with the storage version, as etcd 3.7 sends it. etcd 3.6 does not start on it.
     CurrentEtcd,
@@ -70,7 +70,7 @@ pub enum Format {
 
 impl Format {
     /// Returns the format that a client asks for. Otherwise, `--snapshot-format` and the client's version decide.
-    pub fn of(call: &Call, headers: &HeaderMap) -> Format {
+    pub(crate) fn of(call: &Call, headers: &HeaderMap) -> Format {
         let is_current = headers
             .get(head::API_VERSION)
             .is_some_and(|version| version == CLUSTER_VERSION);
@@ -83,7 +83,7 @@ impl Format {
     }
 }
 
-pub async fn snapshot(
+pub(crate) async fn snapshot(
     mut call: Call,
     _: SnapshotRequest,
     format: Format,

@@ -56,7 +56,7 @@ const REQUEST_COPIES: usize = 2;
 
 impl Grpc {
     /// Answers a call that is not unary.
-    pub async fn stream<B>(
+    pub(crate) async fn stream<B>(
         &self,
         method: Method,
         headers: HeaderMap,

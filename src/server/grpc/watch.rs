@@ -61,7 +61,7 @@ const SMALL_REQUEST_BYTES: usize = 4 << 10;
 /// A watch request (or the stream's end, or an error), this member's state when it arrived, and its memory charge.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
-pub async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
+pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (call.member.clone(), call.remote.memory.clone());
     let opened = member.node.arrival();
     let (requests, responses) = member
@@ -103,7 +103,10 @@ impl http_body::Body for Sent {
 /// Encodes responses, and records the duration in the metric for their kind: events, progress notifications, or
 /// replies to requests.
 fn timed(responses: Vec<Frame>) -> Data {
-    let events: usize = responses.iter().map(|frame| frame.events.as_slice().len()).sum();
+    let events: usize = responses
+        .iter()
+        .map(|frame| frame.events.as_slice().len())
+        .sum();
     let control = responses.iter().any(|frame| !frame.control.is_empty());
     let start = Instant::now();
     let data = messages(responses);

@@ -31,14 +31,14 @@ const READY: &[&str] = &[
 
 /// The checks that a path selects: all of `/livez` or `/readyz`, or `only` one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Root<'a> {
+pub(crate) struct Root<'a> {
     kind: &'static str,
     checks: &'static [&'static str],
     only: Option<&'a str>,
 }
 
 impl Root<'_> {
-    pub fn of(path: &str) -> Option<Root<'_>> {
+    pub(crate) fn of(path: &str) -> Option<Root<'_>> {
         let (kind, checks, rest) = if let Some(rest) = path.strip_prefix("/livez") {
             ("livez", LIVE, rest)
         } else {
@@ -53,7 +53,7 @@ impl Root<'_> {
 }
 
 /// Runs the selected checks. `member` is `None` during startup.
-pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Response<Body> {
+pub(crate) async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Response<Body> {
     let excluded: Vec<&str> = parameters(query, "exclude")
         .filter(|_| root.only.is_none())
         .collect();
@@ -169,7 +169,7 @@ fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
 }
 
 /// Serves `/health`.
-pub async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
+pub(crate) async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
     let reason = unhealthy_reason(member, query).await;
     let Some(reason) = reason else {
         metrics::HEALTH_SUCCESS.inc();

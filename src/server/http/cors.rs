@@ -5,25 +5,29 @@ use http::HeaderMap;
 use http::HeaderValue;
 use http::header;
 
-pub fn without_port(host: &str) -> &str {
+pub(crate) fn without_port(host: &str) -> &str {
     match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),
     }
 }
 
-pub fn host_allowed(listed: &[String], host: &str) -> bool {
+pub(crate) fn host_allowed(listed: &[String], host: &str) -> bool {
     listed.is_empty() || listed.iter().any(|name| name == "*" || name == host)
 }
 
 /// Returns true if `--cors` allows this origin.
-pub fn origin_allowed(listed: &[String], origin: Option<&HeaderValue>) -> bool {
+pub(crate) fn origin_allowed(listed: &[String], origin: Option<&HeaderValue>) -> bool {
     let any = listed.is_empty() || listed.iter().any(|item| item == "*");
     any || origin.is_some_and(|origin| listed.iter().any(|item| *origin == item.as_str()))
 }
 
 /// Adds the CORS headers to a response, if the origin is allowed.
-pub fn allow_origin(listed: &[String], origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
+pub(crate) fn allow_origin(
+    listed: &[String],
+    origin: Option<&HeaderValue>,
+    headers: &mut HeaderMap,
+) {
     if !origin_allowed(listed, origin) {
         return;
     }

@@ -2,10 +2,10 @@
 //! peer addresses. Responses match those of Go's `net/http` byte for byte.
 
 mod checks;
-pub mod cors;
+pub(crate) mod cors;
 mod gateway;
 mod monitoring;
-pub mod peer;
+pub(crate) mod peer;
 mod v2;
 
 use std::borrow::Cow;
@@ -24,8 +24,8 @@ use hyper::ext::ReasonPhrase;
 
 use self::checks::Root;
 use self::gateway::Gateway;
-pub use self::v2::MAX_FORM_BYTES;
-pub use self::v2::is_v2_root;
+pub(crate) use self::v2::MAX_FORM_BYTES;
+pub(crate) use self::v2::is_v2_root;
 use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;
@@ -48,21 +48,21 @@ const METRICS_BYTES: usize = 256 << 10;
 
 /// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Surface {
+pub(crate) enum Surface {
     Client,
     Metrics,
     Peer,
 }
 
-pub struct Http {
+pub(crate) struct Http {
     member: Arc<Member>,
     surface: Surface,
     gateway: Option<Arc<Gateway>>,
 }
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
-pub const EXPOSITION: HeaderValue =
+pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub(crate) const EXPOSITION: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
 const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 
@@ -76,7 +76,7 @@ impl Service for Http {
 }
 
 impl Http {
-    pub fn new(member: Arc<Member>, surface: Surface) -> Http {
+    pub(crate) fn new(member: Arc<Member>, surface: Surface) -> Http {
         Http {
             member,
             surface,
@@ -85,7 +85,7 @@ impl Http {
     }
 
     /// Creates the service for client addresses. Its JSON gateway passes calls to `grpc`.
-    pub fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
+    pub(crate) fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
         let gateway = Arc::new(Gateway::new(member.clone(), grpc));
         let gateway = Some(gateway).filter(|_| member.config.enable_gateway);
         Http {
@@ -95,7 +95,7 @@ impl Http {
         }
     }
 
-    pub async fn answer(
+    pub(crate) async fn answer(
         &self,
         request: Request<RequestBody>,
         remote: Arc<Remote>,
@@ -150,7 +150,13 @@ impl Http {
             .is_some_and(|name| !name.is_empty());
         let is_call =
             self.gateway.is_some() && (path.starts_with("/v3/") || path.starts_with("/v3beta/"));
-        if !is_named || !is_call || !self.member.node.query_local(|machine| machine.auth.is_enabled()) {
+        if !is_named
+            || !is_call
+            || !self
+                .member
+                .node
+                .query_local(|machine| machine.auth.is_enabled())
+        {
             return None;
         }
         let text = "CommonName of client sending a request against gateway will be ignored and not used as expected";
@@ -276,12 +282,12 @@ fn head_bytes<B>(request: &Request<B>) -> usize {
 }
 
 /// Returns true for metrics and health checks ([`pages`]). Their handlers never block on the store's lock or a disk.
-pub fn is_probe(path: &str) -> bool {
+pub(crate) fn is_probe(path: &str) -> bool {
     matches!(path, "/metrics" | "/health") || Root::of(path).is_some()
 }
 
 /// Serves metrics and health checks, on metrics and client addresses. `member` is `None` during startup.
-pub async fn pages(
+pub(crate) async fn pages(
     member: Option<&Arc<Member>>,
     request: &Request<RequestBody>,
     path: &str,
@@ -320,13 +326,13 @@ fn version(member: &Member) -> Response<Body> {
     answer(StatusCode::OK, JSON, text)
 }
 
-pub fn empty(status: StatusCode) -> Response<Body> {
+pub(crate) fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
 }
 
-pub fn answer(
+pub(crate) fn answer(
     status: StatusCode,
     kind: HeaderValue,
     text: impl Into<bytes::Bytes>,
@@ -338,7 +344,7 @@ pub fn answer(
 }
 
 /// Like Go's `http.Error`: the body is the text and a newline.
-pub fn error(status: StatusCode, text: &str) -> Response<Body> {
+pub(crate) fn error(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = answer(status, TEXT, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(NOSNIFF, nosniff);

@@ -61,7 +61,7 @@ async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) 
     blocking(render).await
 }
 
-pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
+pub(crate) async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let is_zipped = headers
         .get_all(header::ACCEPT_ENCODING)

@@ -63,7 +63,7 @@ const MAX_BODY: usize = 64 << 10;
 static ENTRANCE: Entrance = Entrance::new(64);
 
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
-pub async fn serve(
+pub(crate) async fn serve(
     member: Arc<Member>,
     request: Request<RequestBody>,
     remote: Arc<Remote>,
@@ -179,7 +179,9 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
 async fn downgrade(member: &Member) -> Response<Body> {
     let response = match member.node.read_index().await {
         Ok(()) => {
-            let enabled = member.node.query_local(|machine| machine.cluster.downgrade().enabled);
+            let enabled = member
+                .node
+                .query_local(|machine| machine.cluster.downgrade().enabled);
             let kind = HeaderValue::from_static("text/plain");
             answer(StatusCode::OK, kind, enabled.to_string())
         }
@@ -188,13 +190,13 @@ async fn downgrade(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), response)
 }
 
-pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> {
+pub(crate) fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> {
     let value = request.headers().get(name)?.to_str().ok()?;
     u64::from_str_radix(value, 16).ok()
 }
 
 /// Returns the identity and the peer URLs of the sender, if it is a member of a running cluster.
-pub fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
+pub(crate) fn sender(request: &Request<RequestBody>) -> Option<(Identity, Vec<Url>)> {
     let urls = request
         .headers()
         .get(peer_dialer::PEER_URLS)?
@@ -260,7 +262,7 @@ fn accept_peer(
 
 /// Upgrades a peer's HTTP connection and runs `serve` on it. Rejects a request that is addressed to another member,
 /// unless the sender `is_removed`.
-pub fn wire<S>(
+pub(crate) fn wire<S>(
     own: Identity,
     mut request: Request<RequestBody>,
     peer_connections: &Tracker,

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::collections::HashMap;
 
 /// The group of a stream's address, and a number that identifies its connection.
-pub type Client = (usize, usize);
+pub(crate) type Client = (usize, usize);
 
 #[derive(Default)]
-pub struct Backlog {
+pub(crate) struct Backlog {
     queues: HashMap<u64, Queue>,
     /// The streams that can receive history now, as pairs of revision and stream ID. The revision is the lowest one
     /// that a watcher of the stream needs, and determines the order.
@@ -51,31 +51,31 @@ impl Queue {
 
 impl Backlog {
     /// Adds an unsynced watcher to its stream's queue. Returns false if the watcher is already queued.
-    pub fn insert(&mut self, client: Client, stream: u64, next: i64, id: usize) -> bool {
+    pub(crate) fn insert(&mut self, client: Client, stream: u64, next: i64, id: usize) -> bool {
         self.change(stream, |queue| {
             queue.client = client;
             queue.watchers.insert((next, id))
         })
     }
 
-    pub fn remove(&mut self, stream: u64, next: i64, id: usize) {
+    pub(crate) fn remove(&mut self, stream: u64, next: i64, id: usize) {
         self.change(stream, |queue| queue.watchers.remove(&(next, id)));
     }
 
     /// Stops sending history to a stream until it is resumed. The caller must ensure that the stream's response queue
     /// notifies the hub when it has drained.
-    pub fn park(&mut self, stream: u64) {
+    pub(crate) fn park(&mut self, stream: u64) {
         let now = self.slices;
         self.change(stream, |queue| (queue.is_parked, queue.since) = (true, now));
     }
 
-    pub fn resume(&mut self, stream: u64) {
+    pub(crate) fn resume(&mut self, stream: u64) {
         self.change(stream, |queue| queue.is_parked = false);
     }
 
     /// Selects the stream for the next slice. Returns the lowest revision that it needs, and its ID. Skips streams that
     /// wait for their response queue to drain.
-    pub fn select(&mut self) -> Option<(i64, u64)> {
+    pub(crate) fn select(&mut self) -> Option<(i64, u64)> {
         let lowest = *self.ready.first()?;
         self.slices += 1;
         self.start = match self.slices % 2 {
@@ -103,7 +103,7 @@ impl Backlog {
 
     /// Removes and returns the unsynced watcher with the lowest next revision that is at least the selected one, and
     /// before `to`.
-    pub fn pop(&mut self, to: i64) -> Option<(i64, usize)> {
+    pub(crate) fn pop(&mut self, to: i64) -> Option<(i64, usize)> {
         let first = self.ready.range(self.start..).next();
         let (_, stream) = *first.filter(|(next, _)| *next < to)?;
         let now = self.slices;
@@ -142,7 +142,7 @@ impl Backlog {
         std::iter::from_fn(|| self.pop(to)).take(most).collect()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queues.is_empty() && self.ready.is_empty() && self.waiting.is_empty()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_api::KeyRange;
 use kv_state::mvcc::Event;
 
-pub struct ByKey<'a> {
+pub(crate) struct ByKey<'a> {
     events: &'a [Arc<Event>],
     /// The positions of the events, ordered by key.
     order: Vec<usize>,
@@ -13,14 +13,14 @@ pub struct ByKey<'a> {
 
 impl<'a> ByKey<'a> {
     /// Takes linear time for a deletion, because that lists its keys in ascending order.
-    pub fn new(events: &'a [Arc<Event>]) -> ByKey<'a> {
+    pub(crate) fn new(events: &'a [Arc<Event>]) -> ByKey<'a> {
         let mut order = Vec::from_iter(0..events.len());
         order.sort_by_key(|at| &events[*at].kv.key);
         ByKey { events, order }
     }
 
     /// Returns the positions of the events whose keys are in `range`, in ascending order.
-    pub fn find(&self, range: &KeyRange) -> Vec<usize> {
+    pub(crate) fn find(&self, range: &KeyRange) -> Vec<usize> {
         let key = |at: &usize| &self.events[*at].kv.key[..];
         let rest = &self.order[self.order.partition_point(|at| *key(at) < range.start[..])..];
         let mut found = rest[..rest.partition_point(|at| range.contains(key(at)))].to_vec();

@@ -8,13 +8,13 @@ use super::frame::Events;
 use kv_state::mvcc::Event;
 
 /// This many events are encoded or freed in about 2 ms.
-pub const EVENTS_PER_STEP: usize = 16_384;
+pub(crate) const EVENTS_PER_STEP: usize = 16_384;
 
 /// Encodes an event with the previous value of its key, if that is available.
-pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
+pub(crate) type Previous<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
 
 /// Events and their encodings, which are built on first use.
-pub struct Encoded<'a, 'b> {
+pub(crate) struct Encoded<'a, 'b> {
     events: &'a [Arc<Event>],
     /// The events, each encoded with the previous value of its key, in the order of `events`. Empty until a watcher
     /// with `prev_kv` needs them.
@@ -23,7 +23,7 @@ pub struct Encoded<'a, 'b> {
 }
 
 impl<'a, 'b> Encoded<'a, 'b> {
-    pub fn new(events: &'a [Arc<Event>], previous: &'a mut Previous<'b>) -> Encoded<'a, 'b> {
+    pub(crate) fn new(events: &'a [Arc<Event>], previous: &'a mut Previous<'b>) -> Encoded<'a, 'b> {
         Encoded {
             events,
             with_previous: Vec::new(),
@@ -31,7 +31,7 @@ impl<'a, 'b> Encoded<'a, 'b> {
         }
     }
 
-    pub fn take(&mut self, wanted: &[usize], prev_kv: bool) -> Events {
+    pub(crate) fn take(&mut self, wanted: &[usize], prev_kv: bool) -> Events {
         match wanted {
             [at] => Events::One(self.one(*at, prev_kv)),
             _ => Events::new(wanted.iter().map(|at| self.one(*at, prev_kv)).collect()),
@@ -39,7 +39,7 @@ impl<'a, 'b> Encoded<'a, 'b> {
     }
 
     /// Like [`Encoded::take`], but lets other tasks run after each [`EVENTS_PER_STEP`].
-    pub async fn take_in_steps(&mut self, wanted: &[usize], prev_kv: bool) -> Events {
+    pub(crate) async fn take_in_steps(&mut self, wanted: &[usize], prev_kv: bool) -> Events {
         let mut events = Vec::with_capacity(wanted.len());
         for step in wanted.chunks(EVENTS_PER_STEP) {
             events.extend(step.iter().map(|at| self.one(*at, prev_kv)));

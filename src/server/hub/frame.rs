@@ -17,27 +17,27 @@ const FRAGMENT: &[u8] = &[7 << 3, 1];
 
 /// A `WatchResponse` in pieces that are shared with other responses.
 #[derive(Clone, Debug)]
-pub struct Frame {
+pub(crate) struct Frame {
     /// The encoded `header` field.
-    pub header: Bytes,
-    pub watch_id: i64,
+    pub(crate) header: Bytes,
+    pub(crate) watch_id: i64,
     /// The encoded fields of a response without events, such as `created` and `canceled`.
-    pub control: Bytes,
-    pub fragment: bool,
+    pub(crate) control: Bytes,
+    pub(crate) fragment: bool,
     /// The encoded `events` fields.
-    pub events: Events,
+    pub(crate) events: Events,
 }
 
 /// The encoded events of a response. Most responses have one event, which is stored without a `Vec`.
 #[derive(Clone, Debug)]
-pub enum Events {
+pub(crate) enum Events {
     None,
     One(Bytes),
     Many(Vec<Bytes>),
 }
 
 impl Events {
-    pub fn new(mut events: Vec<Bytes>) -> Events {
+    pub(crate) fn new(mut events: Vec<Bytes>) -> Events {
         match events.len() {
             0 => Events::None,
             1 => events.pop().map_or(Events::None, Events::One),
@@ -45,7 +45,7 @@ impl Events {
         }
     }
 
-    pub fn as_slice(&self) -> &[Bytes] {
+    pub(crate) fn as_slice(&self) -> &[Bytes] {
         match self {
             Events::None => &[],
             Events::One(event) => std::slice::from_ref(event),
@@ -53,13 +53,13 @@ impl Events {
         }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.as_slice().iter().map(Bytes::len).sum()
     }
 }
 
 /// Encodes a header as the field of a response.
-pub fn header(header: &ResponseHeader) -> Bytes {
+pub(crate) fn header(header: &ResponseHeader) -> Bytes {
     let length = header.encoded_len();
     let mut out = Vec::with_capacity(2 + length);
     out.push(HEADER_TAG);
@@ -70,7 +70,7 @@ pub fn header(header: &ResponseHeader) -> Bytes {
 
 impl Frame {
     /// A response without events. `response` has all fields except the header and the watch ID.
-    pub fn control(header: Bytes, watch_id: i64, response: &WatchResponse) -> Frame {
+    pub(crate) fn control(header: Bytes, watch_id: i64, response: &WatchResponse) -> Frame {
         Frame {
             header,
             watch_id,
@@ -80,7 +80,7 @@ impl Frame {
         }
     }
 
-    pub fn events(header: Bytes, watch_id: i64, events: Events) -> Frame {
+    pub(crate) fn events(header: Bytes, watch_id: i64, events: Events) -> Frame {
         Frame {
             header,
             watch_id,
@@ -91,7 +91,7 @@ impl Frame {
     }
 
     /// Returns the size of the encoded response in bytes.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         let id = match self.watch_id {
             0 => 0,
             id => 1 + encoded_len_varint(id as u64),
@@ -103,7 +103,7 @@ impl Frame {
     /// Splits a response into fragments smaller than `limit`. The last one is not marked as a fragment.
     ///
     /// A larger event gets a fragment of its own.
-    pub fn split(self, limit: usize) -> Vec<Frame> {
+    pub(crate) fn split(self, limit: usize) -> Vec<Frame> {
         let Events::Many(events) = &self.events else {
             return vec![self];
         };
@@ -136,7 +136,7 @@ impl Frame {
         pieces
     }
 
-    pub fn encode(self, out: &mut Joined) {
+    pub(crate) fn encode(self, out: &mut Joined) {
         let small = out.small();
         small.put_slice(&self.header);
         if self.watch_id != 0 {

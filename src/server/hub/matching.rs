@@ -1,6 +1,6 @@
 //! Finds the watchers of a key. Single keys are in a hash map, ranges in interval trees.
 //!
-//! `core.rs` decides whether a watcher is synced.
+//! `core/mod.rs` decides whether a watcher is synced.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use kv_state::mvcc::EventType;
 ///
 /// A watcher that receives nothing never fills its outbox. So no back-pressure would limit the time spent on it.
 #[derive(Default)]
-pub struct Synced {
+pub(crate) struct Synced {
     /// The started watchers, indexed by [`filter_index`].
     started: [Matching; 4],
     /// The watchers that start at a future revision, ordered by that revision.
@@ -27,19 +27,19 @@ fn filter_index(puts: bool, deletes: bool) -> usize {
 }
 
 impl Synced {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.started.iter().map(Matching::len).sum::<usize>() + self.future.len()
     }
 
     /// Adds a watcher. It starts at once if it needs `revision` or an earlier one. Returns false if it was listed.
-    pub fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
+    pub(crate) fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
         match watcher.next > revision {
             true => self.future.insert((watcher.next, id)),
             false => self.started_like(watcher).add(id, watcher.range.clone()),
         }
     }
 
-    pub fn remove(&mut self, id: usize, watcher: &Watcher) {
+    pub(crate) fn remove(&mut self, id: usize, watcher: &Watcher) {
         self.future.remove(&(watcher.next, id));
         self.started_like(watcher).remove(id);
     }
@@ -51,20 +51,23 @@ impl Synced {
     }
 
     /// Removes and returns a watcher that has not started, but needs `revision` or an earlier one.
-    pub fn pop_due(&mut self, revision: i64) -> Option<usize> {
+    pub(crate) fn pop_due(&mut self, revision: i64) -> Option<usize> {
         self.future.first().filter(|(next, _)| *next <= revision)?;
         self.future.pop_first().map(|(_, id)| id)
     }
 
     /// Returns all watchers, in no particular order.
-    pub fn ids(&self) -> Vec<usize> {
-        let started = self.started.iter().flat_map(|started| started.watching.keys());
+    pub(crate) fn ids(&self) -> Vec<usize> {
+        let started = self
+            .started
+            .iter()
+            .flat_map(|started| started.watching.keys());
         let future = self.future.iter().map(|(_, id)| id);
         started.chain(future).copied().collect()
     }
 
     /// Visits every started watcher that accepts `event` once.
-    pub fn matching(&self, event: &Event, mut visit: impl FnMut(usize)) {
+    pub(crate) fn matching(&self, event: &Event, mut visit: impl FnMut(usize)) {
         let is_put = matches!(event.kind, EventType::Put);
         for index in [filter_index(true, true), filter_index(is_put, !is_put)] {
             self.started[index].matching(&event.kv.key, &mut visit);
@@ -83,12 +86,12 @@ struct Matching {
 }
 
 impl Matching {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.watching.len()
     }
 
     /// Adds a watcher. Returns false, and changes nothing, if the id is taken.
-    pub fn add(&mut self, id: usize, range: KeyRange) -> bool {
+    pub(crate) fn add(&mut self, id: usize, range: KeyRange) -> bool {
         if self.watching.contains_key(&id) {
             return false;
         }
@@ -102,7 +105,7 @@ impl Matching {
     }
 
     /// Removes a watcher and returns its range.
-    pub fn remove(&mut self, id: usize) -> Option<KeyRange> {
+    pub(crate) fn remove(&mut self, id: usize) -> Option<KeyRange> {
         let range = self.watching.remove(&id)?;
         match single(&range) {
             Some(key) => {
@@ -123,7 +126,7 @@ impl Matching {
     }
 
     /// Visits every watcher of `key` once.
-    pub fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
+    pub(crate) fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().copied().for_each(&mut visit);
         }
@@ -441,7 +444,11 @@ mod tests {
         for id in 1..1000 {
             watchers.add(id, KeyRange::new(format!("k{id:03}").as_bytes(), b"l"));
         }
-        let copied: usize = watchers.ranges.values().map(|intervals| copied(&intervals.root)).sum();
+        let copied: usize = watchers
+            .ranges
+            .values()
+            .map(|intervals| copied(&intervals.root))
+            .sum();
         assert_eq!(copied, 100_000 + 999);
         assert_eq!(hits(&watchers, b"m"), [0]);
         assert_eq!(hits(&watchers, b"k500").len(), 501);

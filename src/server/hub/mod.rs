@@ -8,7 +8,7 @@ mod backlog;
 mod by_key;
 mod core;
 mod encoded;
-pub mod frame;
+pub(crate) mod frame;
 mod matching;
 mod outbox;
 mod previous;
@@ -39,7 +39,7 @@ use self::frame::Frame;
 use self::outbox::Drained;
 use self::outbox::Outbox;
 use self::previous::Previous;
-pub use self::watcher::range;
+pub(crate) use self::watcher::range;
 use kv_api::KeyRange;
 use kv_api::error::ApiError;
 use kv_api::error::reason;
@@ -76,7 +76,7 @@ const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 
 /// The longest time for which a large change is kept for unsynced watchers.
-pub const KEPT_TIME: Duration = Duration::from_secs(30);
+pub(crate) const KEPT_TIME: Duration = Duration::from_secs(30);
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
@@ -98,7 +98,7 @@ struct CreateRequest {
 
 /// A handle to the watch hub, used to open watch streams.
 #[derive(Clone)]
-pub struct Hub {
+pub(crate) struct Hub {
     commands: mpsc::Sender<Command>,
     closed: mpsc::UnboundedSender<u64>,
     drained: Arc<Drained>,
@@ -106,7 +106,7 @@ pub struct Hub {
 }
 
 /// The state of the hub's task.
-pub struct HubTask {
+pub(crate) struct HubTask {
     node: Node,
     core: Core,
     tail: Tail,
@@ -129,7 +129,11 @@ pub struct HubTask {
 
 impl Hub {
     /// Creates a hub that follows `node` from its current revision on.
-    pub fn new(node: &Node, fragment_bytes: usize, leader_in_headers: bool) -> (Hub, HubTask) {
+    pub(crate) fn new(
+        node: &Node,
+        fragment_bytes: usize,
+        leader_in_headers: bool,
+    ) -> (Hub, HubTask) {
         let (commands, received) = mpsc::channel(QUEUED_COMMANDS);
         // This channel is unbounded, because a stream sends its ID from `Drop`, which cannot wait. Each stream sends
         // only once.
@@ -167,7 +171,7 @@ impl Hub {
     }
 
     /// Opens a stream. Its unread events are charged to `client`, and its watches to `watches`.
-    pub async fn open(
+    pub(crate) async fn open(
         &self,
         client: Option<Arc<Account>>,
         watches: Arc<Account>,
@@ -196,7 +200,7 @@ impl Hub {
 }
 
 /// The handle through which one stream sends its requests to the hub.
-pub struct Requests {
+pub(crate) struct Requests {
     stream: u64,
     outbox: Arc<Outbox>,
     commands: mpsc::Sender<Command>,
@@ -211,7 +215,7 @@ impl Requests {
 
     /// Creates a watch for `who`, or sends the reason for its rejection. A watch without a start revision reports all
     /// writes after revision `now`, even if the hub handles the request late.
-    pub async fn create(
+    pub(crate) async fn create(
         &self,
         request: WatchCreateRequest,
         who: Result<Who, ApiError>,
@@ -234,36 +238,36 @@ impl Requests {
         self.send(Command::Create(self.stream, asked)).await
     }
 
-    pub async fn cancel(&self, watch_id: i64) -> Result<(), Status> {
+    pub(crate) async fn cancel(&self, watch_id: i64) -> Result<(), Status> {
         self.send(Command::Cancel(self.stream, watch_id)).await
     }
 
-    pub async fn progress(&self) -> Result<(), Status> {
+    pub(crate) async fn progress(&self) -> Result<(), Status> {
         self.send(Command::Progress(self.stream)).await
     }
 
-    pub async fn tick(&self) -> Result<(), Status> {
+    pub(crate) async fn tick(&self) -> Result<(), Status> {
         self.send(Command::Tick(self.stream)).await
     }
 
     /// Waits until the outbox has capacity for another response.
-    pub async fn has_capacity(&self) {
+    pub(crate) async fn has_capacity(&self) {
         std::future::poll_fn(|cx| self.outbox.poll_capacity(cx)).await;
     }
 
     /// Ends the stream with `status`, after the queued responses.
-    pub fn fail(&self, status: Status) {
+    pub(crate) fn fail(&self, status: Status) {
         self.outbox.end(status);
     }
 
     /// Waits until the stream's [`Responses`] handle is dropped.
-    pub async fn ended(&self) {
+    pub(crate) async fn ended(&self) {
         self.ended.cancelled().await;
     }
 }
 
 /// The responses of one stream. Dropping it ends all of its watches.
-pub struct Responses {
+pub(crate) struct Responses {
     outbox: Arc<Outbox>,
     stream: u64,
     closed: mpsc::UnboundedSender<u64>,
@@ -272,7 +276,7 @@ pub struct Responses {
 
 impl Responses {
     /// Takes the next queued watch response, and further ones while their total size is at most `bytes`.
-    pub fn poll(
+    pub(crate) fn poll(
         &self,
         cx: &mut Context<'_>,
         bytes: usize,
@@ -291,7 +295,7 @@ impl Drop for Responses {
 
 impl HubTask {
     /// Runs until `stop`, or until the store cannot be read.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
+    pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let busy = self.step_and_read_back().await?;
@@ -466,7 +470,8 @@ impl HubTask {
         // Lock the store separately for each watcher's permission check, because there may be a million watchers. If
         // permissions change meanwhile, all watchers are checked again before the next event.
         let may = |who: &Who, range: &KeyRange| {
-            self.node.query_local(|machine| machine.watch(who, range).map(drop))
+            self.node
+                .query_local(|machine| machine.watch(who, range).map(drop))
         };
         self.core.recheck_permissions(may).await;
     }
@@ -610,7 +615,8 @@ impl HubTask {
                     None => next.min(previous.to),
                     Some(&revision) if revision > from => revision,
                     Some(_) => {
-                        self.core.hold_back(&events, from, |event| previous.bytes(event));
+                        self.core
+                            .hold_back(&events, from, |event| previous.bytes(event));
                         from + 1
                     }
                 };

@@ -46,16 +46,16 @@ const CHARGE_STEP_BYTES: usize = 4 << 10;
 const FEW_EVENTS: usize = 128;
 /// A response with fewer bytes of events than this is small. The smallest slice of history usually fits, with its
 /// previous values.
-pub const SMALL_RESPONSE_BYTES: usize = 256 << 10;
+pub(crate) const SMALL_RESPONSE_BYTES: usize = 256 << 10;
 /// How often streams that wait for the memory budget are checked again.
-pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Only this many of them are checked at once, which takes about 3 ms. The next ones follow after a pause.
 const RETRY_BATCH: usize = 1024;
 const RETRY_BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// The watch streams whose response queues were full and have drained, so that the hub can send them events again.
 #[derive(Default)]
-pub struct Drained {
+pub(crate) struct Drained {
     /// The IDs of the watch streams whose response queues have drained. Each queue adds its stream's ID, and the hub
     /// takes all IDs at once.
     streams: Mutex<Streams>,
@@ -74,7 +74,7 @@ struct Streams {
 }
 
 impl Drained {
-    pub fn take(&self) -> Vec<u64> {
+    pub(crate) fn take(&self) -> Vec<u64> {
         let streams = &mut *self.streams.lock();
         if streams.retry.take_if(|at| *at <= Instant::now()).is_some() {
             if streams.due.is_empty() {
@@ -93,7 +93,7 @@ impl Drained {
 
     /// Waits until an outbox has drained, or until streams that wait for memory must be checked again. Only the hub
     /// adds such streams, so none is added during this wait.
-    pub async fn wait(&self) {
+    pub(crate) async fn wait(&self) {
         let retry = self.streams.lock().retry;
         match retry {
             Some(at) => drop(tokio::time::timeout_at(at, self.notify.notified()).await),
@@ -153,20 +153,20 @@ impl Queue {
     }
 }
 
-pub struct Outbox {
-    pub stream: u64,
+pub(crate) struct Outbox {
+    pub(crate) stream: u64,
     /// The queued responses of one watch stream. The hub pushes them, and the stream pops them.
     queue: Mutex<Queue>,
     drained: Arc<Drained>,
     /// The account that is charged for the queued responses.
     events: Arc<Account>,
     /// The account that is charged for the stream's watches.
-    pub watches: Arc<Account>,
+    pub(crate) watches: Arc<Account>,
 }
 
 impl Outbox {
     /// `client` is the account of the connection that reads the stream, or `None` if the member itself reads it.
-    pub fn new(stream: u64, drained: Arc<Drained>, client: Option<Arc<Account>>) -> Outbox {
+    pub(crate) fn new(stream: u64, drained: Arc<Drained>, client: Option<Arc<Account>>) -> Outbox {
         let events = client.unwrap_or_default();
         let queue = Queue {
             frames: VecDeque::new(),
@@ -188,11 +188,11 @@ impl Outbox {
         }
     }
 
-    pub fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         (self.events.group(), Arc::as_ptr(&self.events).addr())
     }
 
-    pub fn push(&self, frame: Frame) {
+    pub(crate) fn push(&self, frame: Frame) {
         let mut queue = self.queue.lock();
         let bytes = frame.size() + FRAME_OVERHEAD;
         queue.bytes += bytes;
@@ -206,18 +206,18 @@ impl Outbox {
 
     /// Returns true if another response may be queued. If the queue is full, the hub is notified once it is almost
     /// empty.
-    pub fn has_capacity(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         !self.is_exhausted() && self.check(Queue::has_capacity)
     }
 
     /// Returns true if the client may use more of the budget for events.
-    pub fn has_memory(&self) -> bool {
+    pub(crate) fn has_memory(&self) -> bool {
         self.events.has_capacity(Kind::Events) || self.events.is_crowded_out(Kind::Events)
     }
 
     /// Returns the events from `encode` if they may be queued. A client that is short of memory gets only a single
     /// event, or a few small ones.
-    pub fn admit(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
+    pub(crate) fn admit(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
         let events = self.has_capacity().then(encode)?;
         let count = events.as_slice().len();
         let is_small = count == 1 || count <= FEW_EVENTS && events.bytes() < SMALL_RESPONSE_BYTES;
@@ -226,7 +226,7 @@ impl Outbox {
 
     /// Returns the events from `encode` if they may be queued and are small. If they are not small, the stream gets no
     /// more history until there is memory, so that the hub does not load them again and again.
-    pub fn admit_small(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
+    pub(crate) fn admit_small(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
         let events = self.has_capacity().then(encode)?;
         // One large event must not block a client that reads, as long as its address holds little memory.
         let last = events
@@ -239,19 +239,19 @@ impl Outbox {
     }
 
     /// Returns true if the budget for events is used up, and the client has unread ones.
-    pub fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.events.is_exhausted(Kind::Events) && !self.events.is_crowded_out(Kind::Events)
     }
 
     /// Returns true if a client without a login has many unread responses. These are only rejections, and must not take
     /// the budget for the events of other clients.
-    pub fn has_unread_rejections(&self) -> bool {
+    pub(crate) fn has_unread_rejections(&self) -> bool {
         self.events.lacks_user() && self.events.used(Kind::Events) > LIGHT_BYTES
     }
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
     /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
-    pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
         if queue.is_light() || queue.has_capacity() && self.has_memory() {
             return Poll::Ready(());
@@ -262,7 +262,7 @@ impl Outbox {
 
     /// Returns true if the queue is almost empty, and the client has budget for events or has read its earlier ones.
     /// Otherwise the hub is notified later.
-    pub fn is_light(&self) -> bool {
+    pub(crate) fn is_light(&self) -> bool {
         if self.has_memory() {
             self.queue.lock().needs_memory = false;
         } else if self.events.used(Kind::Events) > LIGHT_BYTES || self.queue.lock().needs_memory {
@@ -280,7 +280,7 @@ impl Outbox {
     }
 
     /// Ends the stream with `status` after the queued responses.
-    pub fn end(&self, status: Status) {
+    pub(crate) fn end(&self, status: Status) {
         let mut queue = self.queue.lock();
         queue.end = End::With(status);
         if let Some(reader) = queue.reader.take() {
@@ -289,7 +289,7 @@ impl Outbox {
     }
 
     /// Takes the next response, and further ones while their total size is at most `bytes`.
-    pub fn poll(
+    pub(crate) fn poll(
         &self,
         cx: &mut Context<'_>,
         bytes: usize,

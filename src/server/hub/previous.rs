@@ -34,22 +34,22 @@ const SYNCED_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the maximum bytes of previous values in one revision, if `events` remain to be sent. They may be copied once, and
 /// must fit into the largest response.
-pub fn free_bytes(events: usize) -> usize {
+pub(crate) fn free_bytes(events: usize) -> usize {
     (process_memory::spare().saturating_sub(events * EVENT_BYTES) / 2).min(2 << 30)
 }
 
 /// Events that are encoded together with the previous values of their keys.
-pub struct Previous {
+pub(crate) struct Previous {
     /// The key is the memory address of the event.
     encoded: HashMap<usize, Bytes, FixedState>,
     /// The first revision that was left out, or `i64::MAX`.
-    pub to: i64,
+    pub(crate) to: i64,
     /// The revisions that lack some previous values, because these exceed their limit, took too long or are damaged.
-    pub incomplete: Vec<i64>,
-    pub is_damaged: bool,
+    pub(crate) incomplete: Vec<i64>,
+    pub(crate) is_damaged: bool,
 }
 
-pub type Loading = BoxFuture<'static, Result<Option<Previous>, Fault>>;
+pub(crate) type Loading = BoxFuture<'static, Result<Option<Previous>, Fault>>;
 
 fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
@@ -67,7 +67,7 @@ impl Previous {
 
     /// Like [`Previous::load`], for the synced watchers, which all wait for it. A load that times out is kept in `late`.
     /// No other one begins until it ends, because each would take another thread.
-    pub async fn load_soon(
+    pub(crate) async fn load_soon(
         node: Node,
         events: Vec<Arc<Event>>,
         max_bytes: usize,
@@ -94,7 +94,7 @@ impl Previous {
     /// A revision cannot be split. Once its previous values are no longer small, `revision_bytes` is called with the
     /// number of remaining events. Beyond its result, the revision is [incomplete](Previous::incomplete).
     /// So are all further revisions once it has read from the disk for `max_time`.
-    pub async fn load(
+    pub(crate) async fn load(
         node: Node,
         events: Vec<Arc<Event>>,
         max_bytes: usize,
@@ -130,13 +130,13 @@ impl Previous {
     }
 
     /// The size of the event with its previous value, if that is loaded.
-    pub fn bytes(&self, event: &Event) -> Option<usize> {
+    pub(crate) fn bytes(&self, event: &Event) -> Option<usize> {
         self.encoded.get(&address(event)).map(Bytes::len)
     }
 
     /// Encodes an event with the previous value of its key. That is omitted if the key is new, or if the value is
     /// compacted, damaged or was not loaded.
-    pub fn encode(&self, event: &Event) -> Bytes {
+    pub(crate) fn encode(&self, event: &Event) -> Bytes {
         let encoded = self.encoded.get(&address(event)).cloned();
         encoded.unwrap_or_else(|| event.encoded())
     }
@@ -215,7 +215,8 @@ impl Loader {
             self.omit();
             return None;
         }
-        self.node.query_local(|machine| machine.store.find_previous(event))
+        self.node
+            .query_local(|machine| machine.store.find_previous(event))
     }
 
     fn omit(&mut self) {

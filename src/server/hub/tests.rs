@@ -205,7 +205,13 @@ async fn damaged_revision_cancels_only_watchers_that_need_it() {
         {}
         let responses = responses(&stream).filter(|response| !response.created);
         let received: Vec<_> = responses
-            .map(|response| (response.watch_id, response.compact_revision, response.events.len()))
+            .map(|response| {
+                (
+                    response.watch_id,
+                    response.compact_revision,
+                    response.events.len(),
+                )
+            })
             .collect();
         assert_eq!(received, [(0, 3, 0), (1, 0, 2)]);
     })
@@ -374,7 +380,13 @@ async fn previous_values_are_loaded_in_slices() {
         };
         let previous_values = |stream: &Responses| -> Vec<usize> {
             let responses = responses(stream).filter(|response| !response.created);
-            let count = |response: WatchResponse| response.events.iter().flat_map(|event| &event.prev_kv).count();
+            let count = |response: WatchResponse| {
+                response
+                    .events
+                    .iter()
+                    .flat_map(|event| &event.prev_kv)
+                    .count()
+            };
             responses.map(count).collect()
         };
         let synced = watch(&mut task).await;
@@ -436,7 +448,9 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
         while events < LEASES as usize {
             assert!(task.read_back().await.expect("the store is readable"));
             // This panics if the slice has sent nothing.
-            events += responses(&stream).map(|response| response.events.len()).sum::<usize>();
+            events += responses(&stream)
+                .map(|response| response.events.len())
+                .sum::<usize>();
             task.step().await.expect("the store is readable");
         }
         assert_eq!(events, LEASES as usize);

@@ -1,6 +1,6 @@
 //! One watcher: its key range, its filters and its position.
 //!
-//! `next` is the first revision that the watcher has not received. `core.rs` uses it to tell if the watcher is synced.
+//! `next` is the first revision that the watcher has not received. `core/mod.rs` uses it to tell if the watcher is synced.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use kv_state::mvcc::EventType;
 
 /// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub(crate) enum State {
     /// The watcher is synced: it is in `Core::matching`, and receives each new change.
     Synced,
     /// The watcher has missed a revision that was already dispatched. It waits in `Core::behind` for history.
@@ -32,32 +32,32 @@ pub enum State {
     Dead,
 }
 
-pub struct Watcher {
+pub(crate) struct Watcher {
     /// The response queue of the watcher's stream.
-    pub outbox: Arc<Outbox>,
-    pub watch_id: i64,
-    pub range: KeyRange,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) watch_id: i64,
+    pub(crate) range: KeyRange,
     /// The user whose permissions apply; `None` stands for `Who::Anonymous`.
-    pub who: Option<Arc<Who>>,
+    pub(crate) who: Option<Arc<Who>>,
     /// The store's revision when the request arrived, or the start revision if that is later. Progress notifications
     /// never report a lower revision.
-    pub start: i64,
-    pub next: i64,
-    pub state: State,
+    pub(crate) start: i64,
+    pub(crate) next: i64,
+    pub(crate) state: State,
     /// For an unsynced watcher, the index of the queue in `Core::behind` in which it waits for history.
-    pub queue: usize,
-    pub puts: bool,
-    pub deletes: bool,
-    pub prev_kv: bool,
+    pub(crate) queue: usize,
+    pub(crate) puts: bool,
+    pub(crate) deletes: bool,
+    pub(crate) prev_kv: bool,
     fragment: bool,
-    pub progress: bool,
+    pub(crate) progress: bool,
     /// True if the watcher has received events since the last tick of the progress timer.
-    pub busy: bool,
+    pub(crate) busy: bool,
     _charge: Charge,
 }
 
 /// The key range of a watch request. An empty key stands for the lowest key.
-pub fn range(request: &WatchCreateRequest) -> KeyRange {
+pub(crate) fn range(request: &WatchCreateRequest) -> KeyRange {
     let key: &[u8] = match &request.key[..] {
         [] => b"\0",
         key => key,
@@ -66,7 +66,7 @@ pub fn range(request: &WatchCreateRequest) -> KeyRange {
 }
 
 impl Watcher {
-    pub fn new(
+    pub(crate) fn new(
         outbox: Arc<Outbox>,
         watch_id: i64,
         request: &WatchCreateRequest,
@@ -97,12 +97,12 @@ impl Watcher {
         }
     }
 
-    pub fn wants(&self, event: &Event) -> bool {
+    pub(crate) fn wants(&self, event: &Event) -> bool {
         self.accepts(event.kind) && event.revision() >= self.next
     }
 
     /// Returns true if the watcher's filters let this kind of event pass.
-    pub fn accepts(&self, kind: EventType) -> bool {
+    pub(crate) fn accepts(&self, kind: EventType) -> bool {
         match kind {
             EventType::Put => self.puts,
             EventType::Delete => self.deletes,
@@ -110,11 +110,11 @@ impl Watcher {
     }
 
     /// Returns true if the watcher has received all events up to `tip`, and does not start in the future.
-    pub fn is_synced(&self, tip: i64) -> bool {
+    pub(crate) fn is_synced(&self, tip: i64) -> bool {
         self.state == State::Synced && self.start <= tip
     }
 
-    pub fn deliver(&mut self, header: &Bytes, events: Events, limit: usize) {
+    pub(crate) fn deliver(&mut self, header: &Bytes, events: Events, limit: usize) {
         self.busy = true;
         metrics::EVENTS.inc_by(events.as_slice().len() as u64);
         let whole = Frame::events(header.clone(), self.watch_id, events);

@@ -35,7 +35,7 @@ const MAX_CACHED: usize = 4096;
 /// the blocking threads that load values.
 const MAX_SIGNATURES: usize = 4;
 
-pub struct Jwt {
+pub(crate) struct Jwt {
     keys: Keys,
     ttl: Duration,
     /// The cache of tokens with a valid signature, and their claims.
@@ -95,7 +95,7 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 
 impl Jwt {
     /// Reads the key files.
-    pub fn open(options: JwtOptions) -> Result<Jwt, String> {
+    pub(crate) fn open(options: JwtOptions) -> Result<Jwt, String> {
         let read = |name: &str, path: &str| match path {
             "" => Ok(Vec::new()),
             _ => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
@@ -124,7 +124,7 @@ impl Jwt {
 
     /// Runs `work`, which creates or verifies a signature, on a blocking thread. The work counts against the limit on
     /// concurrent signatures until it ends, even if the call is cancelled.
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         self: &Arc<Jwt>,
         client: &Account,
         work: impl FnOnce(&Jwt) -> T + Send + 'static,
@@ -138,7 +138,7 @@ impl Jwt {
     }
 
     /// Creates a token for a user at an auth revision.
-    pub fn sign(&self, name: &str, revision: u64, wall_ms: i64) -> Result<String, Error> {
+    pub(crate) fn sign(&self, name: &str, revision: u64, wall_ms: i64) -> Result<String, Error> {
         let end = wall_ms / 1000 + self.ttl.as_secs() as i64;
         let claims = json!({ "exp": end, "revision": revision, "username": name });
         self.seal(&claims)
@@ -166,12 +166,12 @@ impl Jwt {
     }
 
     /// Returns true if the token is cached, so that [`Jwt::bearer`] need not verify its signature.
-    pub fn has_seen(&self, token: &str) -> bool {
+    pub(crate) fn has_seen(&self, token: &str) -> bool {
         self.seen.lock().contains_key(token)
     }
 
     /// Returns the user of a valid token.
-    pub fn bearer(&self, token: &str, wall_ms: i64) -> Option<Who> {
+    pub(crate) fn bearer(&self, token: &str, wall_ms: i64) -> Option<Who> {
         let now = (wall_ms / 1000) as f64;
         let known = self.seen.lock().get(token).cloned();
         let claims = match known {

@@ -1,7 +1,7 @@
 //! Authentication: passwords, and the tokens that identify users afterwards.
 
 mod jwt;
-pub mod passwords;
+pub(crate) mod passwords;
 mod signing;
 
 use std::sync::Arc;
@@ -22,14 +22,14 @@ pub(super) enum Tokens {
 }
 
 /// The authentication settings and caches of a member.
-pub struct Logins {
+pub(crate) struct Logins {
     pub(super) tokens: Tokens,
-    pub passwords: Passwords,
+    pub(crate) passwords: Passwords,
 }
 
 impl Logins {
     /// Reads the key files of `--auth-token`. Fails if the flag is invalid.
-    pub fn open(config: &Config) -> Result<Logins, String> {
+    pub(crate) fn open(config: &Config) -> Result<Logins, String> {
         let tokens = match config.auth_token.clone()? {
             AuthToken::Off => Tokens::Off,
             AuthToken::Simple => Tokens::Simple,

@@ -40,7 +40,7 @@ const NICENESS: i32 = 5;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-pub struct Passwords {
+pub(crate) struct Passwords {
     cost: u32,
     /// The job queue of the bcrypt threads. The threads start when the first password is hashed or checked.
     queue: OnceLock<SyncSender<Job>>,
@@ -105,7 +105,7 @@ impl ValidPasswords {
 }
 
 impl Passwords {
-    pub fn new(cost: u32) -> Passwords {
+    pub(crate) fn new(cost: u32) -> Passwords {
         Passwords {
             cost,
             queue: OnceLock::new(),
@@ -115,7 +115,7 @@ impl Passwords {
     }
 
     /// Hashes a password in the format of Go's bcrypt.
-    pub async fn hash(&self, client: &Account, password: String) -> Result<String, Error> {
+    pub(crate) async fn hash(&self, client: &Account, password: String) -> Result<String, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(Unlisted::PasswordTooLong.into());
         }
@@ -132,7 +132,7 @@ impl Passwords {
     }
 
     /// Returns true if `password` matches `secret`.
-    pub async fn check(
+    pub(crate) async fn check(
         &self,
         client: &Account,
         password: String,
@@ -197,7 +197,7 @@ impl ValidPasswords {
 }
 
 /// Cuts off the end of a long password, which bcrypt ignores. Old releases of etcd let users set such passwords.
-pub fn significant(password: String) -> String {
+pub(crate) fn significant(password: String) -> String {
     password[..password.ceil_char_boundary(MAX_PASSWORD_BYTES)].into()
 }
 
@@ -241,7 +241,7 @@ fn start() -> SyncSender<Job> {
 }
 
 /// Cryptographically secure random bytes.
-pub fn random<const N: usize>() -> [u8; N] {
+pub(crate) fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let source = rustls::crypto::aws_lc_rs::default_provider().secure_random;
     source

@@ -114,8 +114,8 @@ enum Public {
 }
 
 /// The keys for one JWT signing method.
-pub struct Keys {
-    pub method: &'static str,
+pub(crate) struct Keys {
+    pub(crate) method: &'static str,
     /// The private key. `None` if this member only verifies signatures.
     private: Option<Private>,
     public: Public,
@@ -124,7 +124,7 @@ pub struct Keys {
 impl Keys {
     /// Parses the contents of two key files, of which one may be empty: the public key can be derived from the private
     /// one. `public` may also be a certificate.
-    pub fn read(method: &str, private: &[u8], public: &[u8]) -> Result<Keys, String> {
+    pub(crate) fn read(method: &str, private: &[u8], public: &[u8]) -> Result<Keys, String> {
         let known = METHODS.iter().find(|(name, _)| *name == method);
         let (name, method) = *known.ok_or("auth: invalid auth signature method")?;
         if private.is_empty() && (public.is_empty() || matches!(method, Method::Secret(_))) {
@@ -148,7 +148,7 @@ impl Keys {
     }
 
     /// Returns `None` if there is no private key.
-    pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let random = SystemRandom::new();
         Some(match self.private.as_ref()? {
             Private::Secret(key) => hmac::sign(key, message).as_ref().to_vec(),
@@ -163,7 +163,7 @@ impl Keys {
         })
     }
 
-    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.public {
             Public::Secret(key) => hmac::verify(key, message, signature).is_ok(),
             Public::Key(key) => key.verify_sig(message, signature).is_ok(),
@@ -236,7 +236,7 @@ fn public_der(text: &[u8]) -> Result<Vec<u8>, String> {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use aws_lc_rs::encoding::AsDer;
     use aws_lc_rs::encoding::EcPrivateKeyRfc5915Der;
@@ -244,7 +244,7 @@ pub mod tests {
     use base64::prelude::BASE64_STANDARD;
 
     /// Keys for every method: its name, a private key and the public one.
-    pub fn pairs() -> Vec<(&'static str, String, String)> {
+    pub(crate) fn pairs() -> Vec<(&'static str, String, String)> {
         let rsa = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).expect("a key");
         let kind = |name: &str| match name {
             "ES256" => &rcgen::PKCS_ECDSA_P256_SHA256,

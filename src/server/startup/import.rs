@@ -10,7 +10,7 @@ use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
 
 /// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
-pub fn with_own_dirs(config: Config) -> Config {
+pub(crate) fn with_own_dirs(config: Config) -> Config {
     let given = Dirs {
         data: config.data_dir.clone(),
         wal: config.wal_dir.clone(),
@@ -32,11 +32,12 @@ pub fn with_own_dirs(config: Config) -> Config {
 }
 
 /// Imports etcd's files at the first start. At later starts, checks that etcd has not run since.
-pub async fn run(config: &Config) -> Result<(), Fault> {
+pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
     let Some(dirs) = config.etcd_dirs.clone() else {
         return Ok(());
     };
-    let [election, heartbeat] = [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
+    let [election, heartbeat] =
+        [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {
         engine: config.storage_engine,
         rules: Rules {

@@ -52,7 +52,7 @@ struct MemberList {
 }
 
 /// The addresses of the other members in `--initial-cluster`.
-pub fn others(config: &Config) -> Vec<Url> {
+pub(crate) fn others(config: &Config) -> Vec<Url> {
     // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
     // reports the error.
     let Ok(members) = config.initial_cluster.members() else {
@@ -63,7 +63,7 @@ pub fn others(config: &Config) -> Vec<Url> {
 }
 
 /// Fetches the member list from `other`, and finds the member that has this member's peer URLs.
-pub async fn find_by_address(
+pub(crate) async fn find_by_address(
     config: &Config,
     dialer: &Dialer,
     other: &Url,
@@ -127,7 +127,7 @@ fn resolve_all(urls: &[String], resolve: Resolve) -> BTreeSet<String> {
 ///
 /// A new member is found by its name, and `--initial-cluster` must list exactly the members of the cluster, as in etcd. A
 /// member that has run before has lost its data, and may have an outdated list. It is found by its address.
-pub async fn find_by_name(
+pub(crate) async fn find_by_name(
     config: &Config,
     dialer: &Dialer,
     members: &Members,

@@ -27,7 +27,7 @@ type Id = (u64, u64);
 
 /// The directories with the data and the log of a member, as they were when the process started.
 #[derive(Clone)]
-pub struct Directories {
+pub(crate) struct Directories {
     data_dir: PathBuf,
     wal_dir: Option<PathBuf>,
     /// Path and ID of each directory, or of its nearest existing ancestor. Only a mount changes these IDs.
@@ -35,7 +35,7 @@ pub struct Directories {
 }
 
 impl Directories {
-    pub fn of(config: &Config) -> Directories {
+    pub(crate) fn of(config: &Config) -> Directories {
         let (data_dir, wal_dir) = (config.data_dir.clone(), config.wal_dir.clone());
         let paths = [Some(data_dir.join("member")), wal_dir.clone()];
         let ids = paths.iter().flatten().filter_map(|path| {
@@ -52,7 +52,7 @@ impl Directories {
 
     /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files
     /// would be mixed with that data. Returns only if the restart fails.
-    pub async fn restart_if_covered(&self) -> Fault {
+    pub(crate) async fn restart_if_covered(&self) -> Fault {
         // The kernel reports a priority event on `mountinfo` whenever the mounts change.
         let mounts = File::open("/proc/self/mountinfo");
         #[expect(deprecated, reason = "sound, because the file owns its descriptor")]
@@ -80,7 +80,7 @@ impl Directories {
 
     /// Returns true if a disk was mounted over the data or log directory since the process started, and that disk
     /// contains data.
-    pub fn are_covered(&self) -> bool {
+    pub(crate) fn are_covered(&self) -> bool {
         let is_blank = || {
             let (data, wal) = dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
             kv_raft::is_blank(&RealDisk, &data, wal.as_deref())

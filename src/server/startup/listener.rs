@@ -28,17 +28,17 @@ use kv_runtime::task::Tracker;
 use kv_runtime::threads::Threads;
 
 /// The peer URLs of the running members that have connected during startup.
-pub type Callers = Arc<Mutex<BTreeSet<Url>>>;
+pub(crate) type Callers = Arc<Mutex<BTreeSet<Url>>>;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
-pub struct StartupListener {
+pub(crate) struct StartupListener {
     tasks: Tasks,
 }
 
 impl StartupListener {
     /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
     /// Adds the peer URLs of these members to `callers`.
-    pub fn for_peers(
+    pub(crate) fn for_peers(
         newcomer: &Arc<Newcomer>,
         callers: &Callers,
         sockets: &[Bound],
@@ -53,7 +53,10 @@ impl StartupListener {
     }
 
     /// Serves health probes. Without a response, a supervisor would consider the process hung and kill it.
-    pub fn for_probes(sockets: &[Bound], settings: &Settings) -> io::Result<StartupListener> {
+    pub(crate) fn for_probes(
+        sockets: &[Bound],
+        settings: &Settings,
+    ) -> io::Result<StartupListener> {
         StartupListener::open(Probes, sockets, settings)
     }
 
@@ -77,7 +80,7 @@ impl StartupListener {
     }
 
     /// Stops accepting connections. New connections wait in the socket's backlog until the member accepts them.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         let tasks = self.tasks.clone();
         drop(self);
         tasks.finish().await;

@@ -13,7 +13,7 @@ use kv_base::text;
 use kv_net::Url;
 use kv_runtime::telemetry::fields;
 
-pub fn log(config: &Config, initialized: bool) {
+pub(crate) fn log(config: &Config, initialized: bool) {
     let mut all = identity_fields(config, initialized);
     all.extend(cluster_fields(config));
     all.extend(limit_fields(config));

@@ -3,14 +3,14 @@
 //! Addresses are bound first, so that a port in use is reported before any file is changed. Clients are served last,
 //! after the member is published to the cluster.
 
-pub mod import;
-pub mod join;
-pub mod late_disk;
-pub mod listener;
-pub mod log_line;
-pub mod peer_dialer;
-pub mod repair;
-pub mod running;
+pub(crate) mod import;
+pub(crate) mod join;
+pub(crate) mod late_disk;
+pub(crate) mod listener;
+pub(crate) mod log_line;
+pub(crate) mod peer_dialer;
+pub(crate) mod repair;
+pub(crate) mod running;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
-pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
+pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
     let Configured { config, is_proxy } = configured;
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
     // The startup already accepts connections, and can take minutes.

@@ -27,18 +27,18 @@ use kv_raft::Lane;
 use kv_raft::Wire;
 
 /// The path of the upgrade request.
-pub const PATH: &str = "/raft/wire";
+pub(crate) const PATH: &str = "/raft/wire";
 
 /// The value of the `Upgrade` header.
-pub const PROTOCOL: HeaderValue = HeaderValue::from_static("kv-peer");
+pub(crate) const PROTOCOL: HeaderValue = HeaderValue::from_static("kv-peer");
 
-pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
-pub const FROM: HeaderName = HeaderName::from_static("x-server-from");
-pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
+pub(crate) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+pub(crate) const FROM: HeaderName = HeaderName::from_static("x-server-from");
+pub(crate) const TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// The sender's peer URLs, separated by commas. A greeting lacks them, because its sender may belong to no cluster yet.
-pub const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
+pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 /// In the response of `/members`: the IDs of the removed members, separated by commas.
-pub const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
+pub(crate) const REMOVED: HeaderName = HeaderName::from_static("x-kv-removed");
 
 /// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -48,27 +48,27 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A recipient ID that matches any member.
-pub const ANY_MEMBER: u64 = 0;
+pub(crate) const ANY_MEMBER: u64 = 0;
 
 /// The error text for a peer from another cluster.
-pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
+pub(crate) const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
 /// Returns the cluster ID in the headers of a peer's response.
-pub fn cluster_id(page: &Page) -> Option<u64> {
+pub(crate) fn cluster_id(page: &Page) -> Option<u64> {
     let id = page.headers.get(CLUSTER_ID)?;
     u64::from_str_radix(id.to_str().ok()?, 16).ok()
 }
 
 /// Opens connections to members at their last known peer URLs.
 #[derive(Clone, Default)]
-pub struct PeerDialer {
+pub(crate) struct PeerDialer {
     dialer: Dialer,
     /// Peer URLs by member ID, shared by all clones. `learn` writes them, and `open` reads them.
     known: Arc<Mutex<HashMap<u64, Vec<String>>>>,
 }
 
 impl PeerDialer {
-    pub fn new(dialer: Dialer) -> PeerDialer {
+    pub(crate) fn new(dialer: Dialer) -> PeerDialer {
         PeerDialer {
             dialer: dialer.connecting_within(CONNECT_LIMIT),
             known: Arc::default(),

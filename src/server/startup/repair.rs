@@ -60,7 +60,7 @@ struct Member {
 /// True once a thread has reported damaged data, so that other threads do not report it again.
 static DAMAGE_REPORTED: AtomicBool = AtomicBool::new(false);
 
-pub fn of(config: &Config) -> Repair {
+pub(crate) fn of(config: &Config) -> Repair {
     Repair::new(
         Arc::new(RealDisk),
         &config.data_dir,
@@ -69,7 +69,7 @@ pub fn of(config: &Config) -> Repair {
 }
 
 /// Enables automatic repair. Call it once, before anything is read from the `directories`.
-pub fn prepare(config: &Config, directories: &Directories) {
+pub(crate) fn prepare(config: &Config, directories: &Directories) {
     if !config.force_new_cluster {
         MEMBER.get_or_init(|| Member {
             files: of(config),
@@ -81,7 +81,7 @@ pub fn prepare(config: &Config, directories: &Directories) {
 }
 
 /// Returns the URLs of the members that could replace this member's data: the `listed` ones, and those of [`save_peers`].
-pub fn others(listed: &[Url], data_dir: &Path) -> Vec<Url> {
+pub(crate) fn others(listed: &[Url], data_dir: &Path) -> Vec<Url> {
     let (member, ..) = kv_raft::member_dirs(data_dir, None);
     let text = std::fs::read_to_string(member.join(PEERS)).unwrap_or_default();
     let saved = text.lines().flat_map(Url::parse);
@@ -90,7 +90,7 @@ pub fn others(listed: &[Url], data_dir: &Path) -> Vec<Url> {
 
 /// Keeps the URLs of the other members in a file. A repair needs them when the data is unreadable, and the flags of the
 /// first member of a cluster, or of a discovered one, do not list them.
-pub async fn save_peers(node: Node, data_dir: PathBuf) {
+pub(crate) async fn save_peers(node: Node, data_dir: PathBuf) {
     let (member, ..) = kv_raft::member_dirs(&data_dir, None);
     let mut saved = None;
     loop {
@@ -114,7 +114,11 @@ pub async fn save_peers(node: Node, data_dir: PathBuf) {
 }
 
 /// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
-pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<KnownMember, String> {
+pub(crate) async fn find(
+    config: &Config,
+    dialer: &Dialer,
+    others: &[Url],
+) -> Result<KnownMember, String> {
     let asks = others
         .iter()
         .map(|url| Box::pin(join::find_by_address(config, dialer, url)));
@@ -123,7 +127,7 @@ pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<Kn
 
 /// Called when the cluster has removed this member. If a new member with the same address has replaced it, the process
 /// restarts and joins as that new member.
-pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
+pub(crate) async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     let Some(member) = MEMBER.get() else {
         return;
     };
@@ -140,7 +144,7 @@ pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
 
 /// Restarts the process if `fault` asks for it, if the disk is full, or if the data is damaged or outdated. Bad data is
 /// first noted in the data directory. Returns if a restart cannot help.
-pub fn restart_after(fault: &Fault) {
+pub(crate) fn restart_after(fault: &Fault) {
     if matches!(fault, Fault::NeedsRestart(_)) {
         return restart();
     }
@@ -175,7 +179,7 @@ pub fn restart_after(fault: &Fault) {
 }
 
 /// Waits while a disk of this member is full: startup needs space to apply log entries again.
-pub async fn wait_for_space(config: &Config) {
+pub(crate) async fn wait_for_space(config: &Config) {
     if std::env::var_os(WAIT_FOR_SPACE).is_some() {
         // Limit the restart rate. Startup can fail again despite free space, for lack of inodes or because of a quota.
         tokio::time::sleep(SPACE_POLL).await;
@@ -205,7 +209,7 @@ pub async fn wait_for_space(config: &Config) {
 }
 
 /// Replaces this process by a new one with the same command line. Returns only if that fails.
-pub fn restart() {
+pub(crate) fn restart() {
     replace_process(false);
 }
 

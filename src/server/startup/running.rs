@@ -59,14 +59,14 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The TLS configuration and the login settings, which authenticate clients and peers.
-pub struct Security {
-    pub tls: Tls,
-    pub logins: Logins,
+pub(crate) struct Security {
+    pub(crate) tls: Tls,
+    pub(crate) logins: Logins,
 }
 
 /// A member with its listeners and background tasks. Dropping it aborts them.
 pub struct Running {
-    pub member: Arc<Member>,
+    pub(crate) member: Arc<Member>,
     clients: Tasks,
     background: Tasks,
     peers: Tasks,
@@ -75,7 +75,7 @@ pub struct Running {
 
 impl Running {
     /// Starts everything that needs no quorum: most background tasks, and the peer and metrics listeners.
-    pub fn new(
+    pub(crate) fn new(
         config: Config,
         node: Node,
         security: Security,
@@ -151,7 +151,7 @@ impl Running {
         self.background.spawn_graceful("quorum", quorum);
     }
 
-    pub fn settings(&self, http1: bool, http2: bool) -> Settings {
+    pub(crate) fn settings(&self, http1: bool, http2: bool) -> Settings {
         settings(&self.member.config, http1, http2)
     }
 
@@ -196,7 +196,7 @@ impl Running {
     }
 
     /// Serves clients once the member is ready. Returns only when a task fails.
-    pub async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
+    pub(crate) async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
         let memory = monitor::watch_memory(self.member.node.clone(), self.background.stop.clone());
         self.background.spawn_graceful("memory", memory);
         if let Err(fault) = self.prepare().await {
@@ -209,7 +209,7 @@ impl Running {
     /// Waits until this member is published and can vote, then starts lease expiry. Fails if a task fails meanwhile.
     ///
     /// The vote matters for a rolling replacement, which stops the next member as soon as this member serves clients.
-    pub async fn prepare(&self) -> Result<(), Fault> {
+    pub(crate) async fn prepare(&self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
             corruption::check_at_start(&member).await?;
@@ -232,7 +232,7 @@ impl Running {
     }
 
     /// Returns when a task of the member has failed.
-    pub async fn failed(&self) -> Fault {
+    pub(crate) async fn failed(&self) -> Fault {
         self.member.node.supervisor().failed().await
     }
 
@@ -298,7 +298,7 @@ impl Running {
 
     /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer
     /// listeners.
-    pub async fn stop(self) {
+    pub(crate) async fn stop(self) {
         let (config, node) = (&self.member.config, &self.member.node);
         let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
         let dir = config.data_dir.display().to_string();

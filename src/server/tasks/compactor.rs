@@ -52,7 +52,7 @@ const SPACE_RETRY: Duration = Duration::from_secs(1);
 ///
 /// The revision is sampled ten times per period, or per hour if that is shorter. The oldest sample in the window is the
 /// revision of one period ago.
-pub struct Periodic {
+pub(crate) struct Periodic {
     period: Duration,
     window: VecDeque<i64>,
     last_revision: i64,
@@ -62,7 +62,7 @@ pub struct Periodic {
 }
 
 impl Periodic {
-    pub fn new(period: Duration, now: Uptime) -> Periodic {
+    pub(crate) fn new(period: Duration, now: Uptime) -> Periodic {
         Periodic {
             period,
             window: VecDeque::new(),
@@ -73,7 +73,7 @@ impl Periodic {
     }
 
     /// Time between two samples of the store's revision.
-    pub fn interval(&self) -> Duration {
+    pub(crate) fn interval(&self) -> Duration {
         (self.period.min(HOUR) / 10).max(Duration::from_millis(1))
     }
 
@@ -82,7 +82,7 @@ impl Periodic {
         usize::try_from(samples).unwrap_or(usize::MAX - 1) + 1
     }
 
-    pub fn sample(&mut self, revision: i64) {
+    pub(crate) fn sample(&mut self, revision: i64) {
         self.window.push_back(revision);
         if self.window.len() > self.window_size() {
             self.window.pop_front();
@@ -91,7 +91,7 @@ impl Periodic {
 
     /// Returns the revision to compact at, if a compaction is due. Call it one sampling interval after the store's
     /// revision was last sampled.
-    pub fn due(&mut self, now: Uptime) -> Option<i64> {
+    pub(crate) fn due(&mut self, now: Uptime) -> Option<i64> {
         let revision = *self.window.front()?;
         if revision == self.last_revision || now.saturating_sub(self.last_success) < self.wait {
             return None;
@@ -100,34 +100,34 @@ impl Periodic {
         Some(revision)
     }
 
-    pub fn done(&mut self, revision: i64, now: Uptime) {
+    pub(crate) fn done(&mut self, revision: i64, now: Uptime) {
         (self.last_revision, self.last_success) = (revision, now);
     }
 }
 
 /// The schedule of auto compaction in revision mode: every five minutes, compact all but the last `keep` revisions.
-pub struct Revisions {
+pub(crate) struct Revisions {
     keep: i64,
     last: i64,
 }
 
 impl Revisions {
-    pub fn new(keep: i64) -> Revisions {
+    pub(crate) fn new(keep: i64) -> Revisions {
         Revisions { keep, last: 0 }
     }
 
-    pub fn due(&self, current: i64) -> Option<i64> {
+    pub(crate) fn due(&self, current: i64) -> Option<i64> {
         let revision = current.saturating_sub(self.keep);
         (revision > 0 && revision != self.last).then_some(revision)
     }
 
-    pub fn done(&mut self, revision: i64) {
+    pub(crate) fn done(&mut self, revision: i64) {
         self.last = revision;
     }
 }
 
 /// Runs auto compaction with the configured retention until `stop`.
-pub async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let work = async {
         match member.config.retention {
             Retention::Disabled => std::future::pending().await,
@@ -222,7 +222,7 @@ fn revision(member: &Member) -> i64 {
 }
 
 /// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.
-pub async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
+pub(crate) async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
     let Some(revision) = keep_history::limit(member, revision).await? else {
         return Ok(());
     };
@@ -239,7 +239,7 @@ pub async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
 /// Limits how fast compacted records are deleted. They are deleted in batches ("slices"). By default, a batch has no
 /// extra size limit, and there is no pause between batches.
 #[derive(Clone, Copy)]
-pub struct ReclaimLimits {
+pub(crate) struct ReclaimLimits {
     /// Maximum number of compacted records that are deleted in one batch.
     records: usize,
     /// The pause between two batches of deletions of compacted records.
@@ -247,7 +247,7 @@ pub struct ReclaimLimits {
 }
 
 impl ReclaimLimits {
-    pub fn of(config: &Config) -> ReclaimLimits {
+    pub(crate) fn of(config: &Config) -> ReclaimLimits {
         ReclaimLimits {
             records: config.compaction_batch.unwrap_or(usize::MAX),
             pause: config.compaction_pause.unwrap_or_default(),
@@ -256,7 +256,7 @@ impl ReclaimLimits {
 }
 
 /// Deletes compacted records until `stop`. Publishes the revision of the last finished compaction in `reclaimed`.
-pub async fn reclaim(
+pub(crate) async fn reclaim(
     node: Node,
     limits: ReclaimLimits,
     reclaimed: watch::Sender<i64>,
@@ -516,7 +516,8 @@ mod tests {
             };
             let revision = compact().await;
             compact().await;
-            let result = node.query_local(|machine| machine.store.hash_kv(&**node.tables(), revision));
+            let result =
+                node.query_local(|machine| machine.store.hash_kv(&**node.tables(), revision));
             assert!(result.is_ok(), "{result:?}");
         })
         .await;

@@ -48,7 +48,9 @@ async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<P
     let own = member.identity().member_id;
     let (peers, any_live) = member.node.query_local(|machine| {
         let others = machine.cluster.members().filter(|peer| peer.id != own);
-        let peers: Vec<_> = others.map(|peer| (peer.id, peer.peer_ur_ls.clone())).collect();
+        let peers: Vec<_> = others
+            .map(|peer| (peer.id, peer.peer_ur_ls.clone()))
+            .collect();
         (peers, machine.store.any_live(revision))
     });
     if !any_live {
@@ -91,7 +93,7 @@ async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<Pee
 }
 
 /// With the feature gate InitialCorruptCheck, fails if this member's data differs from another member's.
-pub async fn check_at_start(member: &Member) -> Result<(), Fault> {
+pub(crate) async fn check_at_start(member: &Member) -> Result<(), Fault> {
     if !member.config.gates.initial_corrupt_check {
         return Ok(());
     }
@@ -132,7 +134,7 @@ fn contradicts(reported: PeerHash, own: HashKv) -> bool {
 
 /// On the leader, compares the members' hashes every `--corrupt-check-time`, until `stop`. With the feature gate
 /// CompactHashCheck, also compares their compaction hashes.
-pub async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let now = async {
         loop {
             due(&member, member.config.corrupt_check).await;

@@ -27,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// Returns the revision to compact at instead of `requested`, so that the changes of the `--keep-history` period
 /// remain. Returns `None` if nothing can be compacted yet.
-pub async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error> {
+pub(crate) async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error> {
     let (node, period) = (&member.node, member.config.keep_history);
     if period.is_zero() {
         return Ok(Some(requested));
@@ -69,7 +69,7 @@ pub async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error
 
 /// Continues a compaction that `--keep-history` has postponed: ten times per `--keep-history` period, and at once if
 /// the store is short of space or memory. Never returns.
-pub async fn continue_postponed(member: &Member) {
+pub(crate) async fn continue_postponed(member: &Member) {
     let period = member.config.keep_history;
     if period.is_zero() {
         return std::future::pending().await;

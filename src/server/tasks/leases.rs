@@ -37,7 +37,7 @@ const LARGE_BYTES: usize = 64 << 20;
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
 /// Revokes expired leases and deletes expired v2 keys while this member is the leader, until `stop`.
-pub async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let checkpoints = member.config.gates.lease_checkpoint;
     let mut leadership = member.node.leadership();
     let mut large_from = Uptime::default();

@@ -1,10 +1,10 @@
 //! The background tasks of a member.
 
-pub mod compactor;
-pub mod corruption;
-pub mod keep_history;
-pub mod leases;
-pub mod monitor;
-pub mod quorum;
-pub mod resource_usage;
-pub mod version;
+pub(crate) mod compactor;
+pub(crate) mod corruption;
+pub(crate) mod keep_history;
+pub(crate) mod leases;
+pub(crate) mod monitor;
+pub(crate) mod quorum;
+pub(crate) mod resource_usage;
+pub(crate) mod version;

@@ -37,7 +37,7 @@ const BURST_BYTES: usize = 32 << 20;
 
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
-pub async fn publish(member: &Member) {
+pub(crate) async fn publish(member: &Member) {
     if version::known(member).await.is_err() {
         return;
     }
@@ -93,7 +93,7 @@ async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
 }
 
 /// Sets the gauges that do not change while the member runs.
-pub fn describe(member: &Member) {
+pub(crate) fn describe(member: &Member) {
     let id = format!("{:x}", member.identity().member_id);
     metrics::VERSION.with_label_values(&[VERSION]).set(1);
     let own = env!("CARGO_PKG_VERSION");
@@ -117,7 +117,7 @@ pub fn describe(member: &Member) {
 }
 
 /// Logs a warning while 80% or more of the file descriptors are in use, until `stop`.
-pub async fn watch_files(stop: CancellationToken) {
+pub(crate) async fn watch_files(stop: CancellationToken) {
     loop {
         let (open, limit) = resource_usage::files();
         metrics::FD_USED.set(open as i64);
@@ -137,14 +137,14 @@ pub async fn watch_files(stop: CancellationToken) {
 }
 
 /// Enforces `--memory-limit`, until `stop`.
-pub async fn watch_memory(node: Node, stop: CancellationToken) {
+pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
     let reserve = async {
         loop {
             let before = node.clock().uptime().0.saturating_sub(KEPT_TIME);
             node.evict_idle_history(Uptime(before));
-            let (expiry, promotion) =
-                node.query_local(|machine| (machine.expiry_bytes(), machine.lessor.promotion_bytes()));
+            let (expiry, promotion) = node
+                .query_local(|machine| (machine.expiry_bytes(), machine.lessor.promotion_bytes()));
             let limit = memory::BUDGET.limit();
             let (expiry, index) = (
                 expiry.min(limit / 5),
@@ -173,7 +173,7 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
 }
 
 /// Defragments the storage at startup if that frees at least the configured threshold.
-pub async fn defragment_at_start(member: &Arc<Member>) {
+pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
     let threshold = member.config.defrag_threshold;
     if threshold == 0 {
         return;

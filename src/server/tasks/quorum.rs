@@ -23,7 +23,7 @@ const FIRST_WARNING_DELAY: Duration = Duration::from_secs(3);
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Checks for a leader until `stop`.
-pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn watch(member: Arc<Member>, stop: CancellationToken) {
     let mut leaderless = Leaderless::default();
     loop {
         let start = Instant::now();

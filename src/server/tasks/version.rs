@@ -25,11 +25,11 @@ const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const UNKNOWN_VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A major and a minor version number.
-pub type Version = (u64, u64);
+pub(crate) type Version = (u64, u64);
 
 const OLDEST: Version = (3, 0);
 
-pub fn read(version: &str) -> Option<Version> {
+pub(crate) fn read(version: &str) -> Option<Version> {
     let mut parts = version.split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
@@ -55,7 +55,7 @@ fn decide(
 }
 
 /// On the leader, keeps the cluster version up to date, until `stop`.
-pub async fn run(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
     let begin = member.node.clock().uptime();
     let mut leadership = member.node.leadership();
     loop {
@@ -85,7 +85,10 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Returns true if a downgrade is in progress and the check for its completion is enabled.
 fn is_downgrading(member: &Member) -> bool {
     let is_checked = !member.config.downgrade_check.is_zero();
-    is_checked && member.node.query_local(|machine| machine.cluster.downgrade().enabled)
+    is_checked
+        && member
+            .node
+            .query_local(|machine| machine.cluster.downgrade().enabled)
 }
 
 async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
@@ -99,7 +102,11 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     });
     let versions = ids.into_iter().map(|id| match id == own {
         true => read(CLUSTER_VERSION),
-        false => member.node.peers().version(id).and_then(|version| read(&version)),
+        false => member
+            .node
+            .peers()
+            .version(id)
+            .and_then(|version| read(&version)),
     });
     let versions: Vec<Option<Version>> = versions.collect();
     let is_over = versions.iter().all(|version| *version == target);
@@ -145,7 +152,7 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
 }
 
 /// On every member, logs changes of the cluster version and updates its gauge.
-pub async fn follow(member: Arc<Member>, stop: CancellationToken) {
+pub(crate) async fn follow(member: Arc<Member>, stop: CancellationToken) {
     let mut applied = member.node.applied();
     let mut last = String::new();
     loop {
@@ -192,7 +199,9 @@ fn announce(member: &Member, last: &str, version: &str) {
     metrics::CLUSTER_VERSION
         .with_label_values(&[version])
         .set(1);
-    let downgrade = member.node.query_local(|machine| machine.cluster.downgrade());
+    let downgrade = member
+        .node
+        .query_local(|machine| machine.cluster.downgrade());
     if downgrade.enabled && !last.is_empty() {
         info!(
             "target-version" = downgrade.target_version,
@@ -203,7 +212,7 @@ fn announce(member: &Member, last: &str, version: &str) {
 }
 
 /// Waits until the cluster has a version.
-pub async fn known(member: &Member) -> Result<(), Error> {
+pub(crate) async fn known(member: &Member) -> Result<(), Error> {
     let mut applied = member.node.applied();
     while member.cluster_version().is_none() {
         applied.changed().await.map_err(|_| ApiError::Stopped)?;

@@ -53,7 +53,7 @@ use rights::RightsCache;
 use tokens::Tokens;
 
 /// The name of the role with all permissions, and of the user that must have it while authentication is on.
-pub const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
 /// The key in [`Table::Meta`] that stores whether authentication is on, and the auth revision.
 const AUTH: &[u8] = b"auth";
@@ -98,7 +98,9 @@ impl Auth {
     pub fn restore(view: &dyn View, token_ttl: Duration) -> tables::Result<Auth> {
         let damaged = |reason: String| Fault::damaged("users and roles", reason);
         let record = match view.get(Table::Meta, AUTH)? {
-            Some(record) => AuthRecord::decode(record).map_err(|error| damaged(error.to_string()))?,
+            Some(record) => {
+                AuthRecord::decode(record).map_err(|error| damaged(error.to_string()))?
+            }
             None => AuthRecord {
                 enabled: false,
                 revision: 1,
@@ -115,8 +117,9 @@ impl Auth {
             rights: Mutex::default(),
             tokens: Tokens::new(token_ttl),
         };
-        let name =
-            |key: &[u8]| String::from_utf8(key.to_vec()).map_err(|error| damaged(error.to_string()));
+        let name = |key: &[u8]| {
+            String::from_utf8(key.to_vec()).map_err(|error| damaged(error.to_string()))
+        };
         for (key, value) in tables::whole_table(view, Table::Roles)? {
             auth.bytes += value.len();
             let role = Role::decode(value).map_err(|error| damaged(error.to_string()))?;
@@ -131,7 +134,7 @@ impl Auth {
     }
 
     /// Lowers the limits for users, roles and tokens to what a process with this memory limit can keep.
-    pub fn within(mut self, memory_limit: usize) -> Auth {
+    pub(crate) fn within(mut self, memory_limit: usize) -> Auth {
         self.max_bytes = memory_limit / 16;
         self.tokens.fit_into(memory_limit);
         self
@@ -144,13 +147,17 @@ impl Auth {
                 enabled: self.enabled,
                 revision: self.revision,
             }),
-            users: self.users.values().map(|user| user.record.clone()).collect(),
+            users: self
+                .users
+                .values()
+                .map(|user| user.record.clone())
+                .collect(),
             roles: self.roles.values().cloned().collect(),
         }
     }
 
     /// Replaces all users and roles, and deletes all tokens.
-    pub fn replace(&mut self, batch: &mut Batch, new: &FollowUsers) -> Result<(), ApiError> {
+    pub(crate) fn replace(&mut self, batch: &mut Batch, new: &FollowUsers) -> Result<(), ApiError> {
         let name = |bytes: &[u8]| {
             let name = str::from_utf8(bytes).ok().filter(|name| !name.is_empty());
             name.map(String::from).ok_or(ApiError::InvalidAuthMgmt)
@@ -177,7 +184,9 @@ impl Auth {
         }
         self.bytes = 0;
         for (table, names) in [(Table::Users, self.users()), (Table::Roles, self.roles())] {
-            names.iter().for_each(|name| self.write(batch, table, name, 0));
+            names
+                .iter()
+                .for_each(|name| self.write(batch, table, name, 0));
         }
         self.tokens.clear();
         // Cap the auth revision so that `epoch`, which shifts it left by one bit, cannot overflow. Subtract one,
@@ -205,7 +214,10 @@ impl Auth {
     /// Returns true if the records of `user` and `role` may grow by `bytes`. The limit only protects memory, so it is
     /// checked before a change is proposed, not when the change is applied.
     pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
-        let user = self.users.get(user).map_or(0, |user| user.record.encoded_len());
+        let user = self
+            .users
+            .get(user)
+            .map_or(0, |user| user.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
         let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
         self.bytes + overhead + bytes <= self.max_bytes.min(MAX_BYTES)
@@ -213,7 +225,7 @@ impl Auth {
     }
 
     /// Turns authentication on. The auth revision stays the same.
-    pub fn enable(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
+    pub(crate) fn enable(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
         if self.enabled {
             return Ok(());
         }
@@ -227,7 +239,7 @@ impl Auth {
     }
 
     /// Turns authentication off, and deletes all tokens.
-    pub fn disable(&mut self, batch: &mut Batch) {
+    pub(crate) fn disable(&mut self, batch: &mut Batch) {
         if self.enabled {
             self.enabled = false;
             self.tokens.clear();
@@ -237,7 +249,7 @@ impl Auth {
 
     /// Creates a token for a user whose password was verified at auth revision `checked`. `index` is the index of the
     /// previous log entry, and becomes part of the token: see [`tokens::index`].
-    pub fn authenticate(
+    pub(crate) fn authenticate(
         &mut self,
         request: &AuthenticateRequest,
         checked: u64,

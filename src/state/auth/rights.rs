@@ -22,7 +22,7 @@ pub enum Access {
 
 /// The key ranges that a user may read and write, from all its roles.
 #[derive(Debug, Default)]
-pub struct Rights {
+pub(crate) struct Rights {
     read: KeyRanges,
     write: KeyRanges,
 }
@@ -32,7 +32,7 @@ const ITEM_BYTES: usize = 128;
 
 /// The [`Rights`] for each list of roles. Thousands of users can share a large role, so the cache has a size limit.
 #[derive(Default)]
-pub struct RightsCache {
+pub(crate) struct RightsCache {
     by_roles: HashMap<Vec<String>, Arc<Rights>>,
     bytes: usize,
 }
@@ -70,7 +70,7 @@ impl Auth {
     }
 
     /// Requires that the caller is a member of the cluster.
-    pub fn check_member(&self, who: &Who) -> Result<(), ApiError> {
+    pub(crate) fn check_member(&self, who: &Who) -> Result<(), ApiError> {
         match self.named(who)? {
             Some(_) => Err(ApiError::PermissionDenied),
             None => Ok(()),
@@ -92,7 +92,7 @@ impl Auth {
 
     /// A user can read its own entry, and `root` can read all entries. As in etcd, the empty name counts as the entry
     /// of an anonymous client. Its lookup always fails.
-    pub fn check_user_get(&self, who: &Who, name: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_user_get(&self, who: &Who, name: &str) -> Result<(), ApiError> {
         match name {
             "" if who.name().is_empty() => Ok(()),
             _ if who.name() == name => self.check_user(who),
@@ -101,7 +101,7 @@ impl Auth {
     }
 
     /// A user can read its own roles, and `root` can read all roles.
-    pub fn check_role_get(&self, who: &Who, role: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_role_get(&self, who: &Who, role: &str) -> Result<(), ApiError> {
         let known = self.users.get(who.name());
         match known.is_some_and(|known| known.has_role(role)) {
             true => self.check_user(who),
@@ -124,12 +124,17 @@ impl Auth {
         }
     }
 
-    pub fn check_range(&self, who: &Who, access: Access, range: &KeyRange) -> Result<(), ApiError> {
+    pub(crate) fn check_range(
+        &self,
+        who: &Who,
+        access: Access,
+        range: &KeyRange,
+    ) -> Result<(), ApiError> {
         self.check_rights(who, access, |ranges| ranges.covers(range))
     }
 
     /// Requires the permission to write at least one key.
-    pub fn check_writer(&self, who: &Who) -> Result<(), ApiError> {
+    pub(crate) fn check_writer(&self, who: &Who) -> Result<(), ApiError> {
         self.check_rights(who, Access::Write, |ranges| ranges.count() > 0)
     }
 
@@ -180,7 +185,7 @@ impl Auth {
     }
 
     /// Returns the most keys that [`Auth::check_held`] visits in one lease to check the permission to write.
-    pub fn most_visits(&self, who: &Who) -> usize {
+    pub(crate) fn most_visits(&self, who: &Who) -> usize {
         let user = self.users.get(who.name()).filter(|_| self.enabled);
         let user = user.filter(|user| !user.has_role(ROOT));
         user.map_or(0, |user| self.rights(user).write.count() + 1)

@@ -15,7 +15,7 @@ use kv_base::tables::Batch;
 use kv_base::tables::Table;
 
 impl Auth {
-    pub fn role_add(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
+    pub(crate) fn role_add(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
         if name.is_empty() {
             return Err(ApiError::RoleEmpty);
         }
@@ -33,7 +33,7 @@ impl Auth {
     }
 
     /// Deletes a role, and revokes it from all users.
-    pub fn role_delete(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
+    pub(crate) fn role_delete(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
@@ -63,7 +63,7 @@ impl Auth {
     }
 
     /// Adds a permission to a role. If the role has a permission for the same range, changes its type instead.
-    pub fn role_grant_permission(
+    pub(crate) fn role_grant_permission(
         &mut self,
         batch: &mut Batch,
         request: &AuthRoleGrantPermissionRequest,
@@ -73,8 +73,9 @@ impl Auth {
             return Err(ApiError::InvalidAuthMgmt);
         }
         self.change_role(batch, &request.name, |permissions| {
-            let same =
-                |permission: &&mut Permission| permission.key == given.key && permission.range_end == given.range_end;
+            let same = |permission: &&mut Permission| {
+                permission.key == given.key && permission.range_end == given.range_end
+            };
             // A role from etcd can have several permissions for one range.
             let mut known = permissions.iter_mut().filter(same).peekable();
             if known.peek().is_some() {
@@ -87,13 +88,15 @@ impl Auth {
         })
     }
 
-    pub fn role_revoke_permission(
+    pub(crate) fn role_revoke_permission(
         &mut self,
         batch: &mut Batch,
         request: &AuthRoleRevokePermissionRequest,
     ) -> Result<(), ApiError> {
         self.change_role(batch, &request.role, |permissions| {
-            let same = |permission: &Permission| permission.key == request.key && permission.range_end == request.range_end;
+            let same = |permission: &Permission| {
+                permission.key == request.key && permission.range_end == request.range_end
+            };
             if !permissions.iter().any(same) {
                 return Err(ApiError::PermissionNotGranted);
             }
@@ -116,7 +119,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn roles(&self) -> Vec<String> {
+    pub(crate) fn roles(&self) -> Vec<String> {
         self.roles.keys().cloned().collect()
     }
 

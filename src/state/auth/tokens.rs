@@ -33,7 +33,7 @@ const USER_SHARE: usize = 8;
 /// up.
 const SWEPT_PER_TOKEN: usize = 4;
 
-pub struct Tokens {
+pub(crate) struct Tokens {
     ttl: Duration,
     tokens: HashMap<Arc<str>, Token>,
     /// All tokens, in the order in which they are checked for expiry.
@@ -43,11 +43,11 @@ pub struct Tokens {
     limit: usize,
 }
 
-pub struct Token {
+pub(crate) struct Token {
     /// All tokens of a user share its name, which can be long.
-    pub user: Arc<str>,
+    pub(crate) user: Arc<str>,
     /// The auth revision at which the token was created.
-    pub revision: u64,
+    pub(crate) revision: u64,
     /// When the token expires, in milliseconds of this member's uptime.
     deadline: AtomicU64,
 }
@@ -57,7 +57,7 @@ fn millis(time: Uptime) -> u64 {
 }
 
 impl Tokens {
-    pub fn new(ttl: Duration) -> Tokens {
+    pub(crate) fn new(ttl: Duration) -> Tokens {
         Tokens {
             ttl: if ttl.is_zero() { TTL } else { ttl },
             tokens: HashMap::new(),
@@ -68,11 +68,11 @@ impl Tokens {
     }
 
     /// Lowers the number of tokens to what a process with this memory limit can keep.
-    pub fn fit_into(&mut self, memory_limit: usize) {
+    pub(crate) fn fit_into(&mut self, memory_limit: usize) {
         self.limit = MAX_TOKENS.min(memory_limit / LIMIT_PER_TOKEN);
     }
 
-    pub fn add(&mut self, text: &str, user: &str, revision: u64, now: Uptime) {
+    pub(crate) fn add(&mut self, text: &str, user: &str, revision: u64, now: Uptime) {
         self.sweep(now);
         let text: Arc<str> = text.into();
         let known = self.counts.get_key_value(user);
@@ -116,7 +116,7 @@ impl Tokens {
     }
 
     /// Returns a token unless it has expired, and extends its lifetime.
-    pub fn find(&self, text: &str, now: Uptime) -> Option<&Token> {
+    pub(crate) fn find(&self, text: &str, now: Uptime) -> Option<&Token> {
         let token = self.tokens.get(text)?;
         if token.deadline.load(Ordering::Relaxed) <= millis(now) {
             return None;
@@ -126,7 +126,7 @@ impl Tokens {
         Some(token)
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.tokens.clear();
         self.queue.clear();
         self.counts.clear();

@@ -77,7 +77,7 @@ fn decode(hashed: &str) -> Result<Vec<u8>, Unlisted> {
 }
 
 impl Auth {
-    pub fn user_add(
+    pub(crate) fn user_add(
         &mut self,
         batch: &mut Batch,
         request: &AuthUserAddRequest,
@@ -108,7 +108,7 @@ impl Auth {
         Ok(())
     }
 
-    pub fn user_delete(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
+    pub(crate) fn user_delete(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
@@ -120,7 +120,7 @@ impl Auth {
 
     /// Changes a user's password, which invalidates its tokens. A user that was added without a password stays without
     /// one.
-    pub fn user_change_password(
+    pub(crate) fn user_change_password(
         &mut self,
         batch: &mut Batch,
         request: &AuthUserChangePasswordRequest,
@@ -138,7 +138,7 @@ impl Auth {
     }
 
     /// Grants a role, unless the user has it already. The role `root` need not exist.
-    pub fn user_grant_role(
+    pub(crate) fn user_grant_role(
         &mut self,
         batch: &mut Batch,
         request: &AuthUserGrantRoleRequest,
@@ -162,7 +162,7 @@ impl Auth {
         })
     }
 
-    pub fn user_revoke_role(
+    pub(crate) fn user_revoke_role(
         &mut self,
         batch: &mut Batch,
         request: &AuthUserRevokeRoleRequest,
@@ -197,7 +197,7 @@ impl Auth {
         self.users.keys().cloned().collect()
     }
 
-    pub fn roles_of(&self, user: &str) -> Result<Vec<String>, ApiError> {
+    pub(crate) fn roles_of(&self, user: &str) -> Result<Vec<String>, ApiError> {
         let known = self.users.get(user).ok_or(ApiError::UserNotFound)?;
         Ok(known.roles().to_vec())
     }

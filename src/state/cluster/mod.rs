@@ -156,7 +156,7 @@ impl Cluster {
 
     /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set,
     /// and is then added to the list of former incarnations.
-    pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
+    pub(crate) fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
         if self.incarnation != 0 && !replaces {
             return;
@@ -171,7 +171,7 @@ impl Cluster {
     }
 
     /// Clears the random number that identifies the cluster, because the data is being restored into a new cluster.
-    pub fn forget_incarnation(&mut self, batch: &mut Batch) {
+    pub(crate) fn forget_incarnation(&mut self, batch: &mut Batch) {
         if self.incarnation != 0 || self.is_imported {
             (self.incarnation, self.is_imported) = (0, false);
             self.given_up.clear();
@@ -215,7 +215,7 @@ impl Cluster {
         self.starts.get(&id).copied().unwrap_or_default()
     }
 
-    pub fn set_start(&mut self, batch: &mut Batch, id: u64, start: u64) {
+    pub(crate) fn set_start(&mut self, batch: &mut Batch, id: u64, start: u64) {
         if start != 0 && self.members.contains_key(&id) {
             self.starts.insert(id, start);
             self.write_member(batch, id);
@@ -514,7 +514,7 @@ impl Cluster {
     }
 
     /// Starts a downgrade job, or with `None` ends it.
-    pub fn set_downgrade(&mut self, batch: &mut Batch, target: Option<&str>) {
+    pub(crate) fn set_downgrade(&mut self, batch: &mut Batch, target: Option<&str>) {
         self.downgrade_target = target.map(str::to_string);
         self.put_record(batch);
     }

@@ -32,10 +32,10 @@ use kv_base::tables::Batch;
 use kv_base::tables::Table;
 use kv_base::tables::View;
 
-pub use table::Leases;
+pub(crate) use table::Leases;
 
 /// How often the remaining time of a long lease is replicated to the other members.
-pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// With this many leases or more, a new leader spreads their deadlines, so that they do not all expire at once.
 const SPREAD_FROM: usize = 1000;
@@ -151,7 +151,7 @@ impl Lessor {
     pub const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Reads the leases from their table. The caller then attaches the keys.
-    pub fn restore(view: &dyn View) -> tables::Result<Lessor> {
+    pub(crate) fn restore(view: &dyn View) -> tables::Result<Lessor> {
         let mut lessor = Lessor::default();
         for page in tables::pages(view, Table::Leases) {
             for (key, value) in page? {
@@ -186,7 +186,7 @@ impl Lessor {
     }
 
     /// Checks that a lease can be granted with this ID and TTL. The checks run in the same order as in etcd.
-    pub fn check_grant(&self, id: LeaseId, ttl: i64) -> Result<(), ApiError> {
+    pub(crate) fn check_grant(&self, id: LeaseId, ttl: i64) -> Result<(), ApiError> {
         if id.0 == 0 {
             return Err(ApiError::LeaseNotFound);
         }
@@ -201,7 +201,7 @@ impl Lessor {
 
     /// Adds a lease and returns its TTL, which is at least one second. The proposing member has already applied its own
     /// minimum, because that depends on its election timeout and may differ between members.
-    pub fn grant(
+    pub(crate) fn grant(
         &mut self,
         batch: &mut Batch,
         id: LeaseId,
@@ -222,7 +222,7 @@ impl Lessor {
     }
 
     /// Adds a lease that a migration copies from another cluster, or replaces its TTL if it exists. Ignores the ID 0.
-    pub fn set(&mut self, batch: &mut Batch, id: LeaseId, ttl: i64, now: Uptime) {
+    pub(crate) fn set(&mut self, batch: &mut Batch, id: LeaseId, ttl: i64, now: Uptime) {
         let ttl = ttl.clamp(1, Lessor::MAX_TTL);
         match self.leases.get_mut(id) {
             Some(lease) => {
@@ -234,7 +234,7 @@ impl Lessor {
     }
 
     /// Gives all leases their full TTL again, including those that have expired.
-    pub fn renew_all(&mut self, batch: &mut Batch, now: Uptime) {
+    pub(crate) fn renew_all(&mut self, batch: &mut Batch, now: Uptime) {
         let checkpointed = self.leases.iter().filter(|(_, lease)| lease.remaining > 0);
         // Sort them: the state hash depends on the order of the writes, and each member has another order of leases.
         for id in checkpointed.map(|(id, _)| *id).collect::<BTreeSet<_>>() {
@@ -246,7 +246,7 @@ impl Lessor {
     }
 
     /// Removes the lease and detaches its keys. The caller deletes the keys.
-    pub fn revoke(&mut self, batch: &mut Batch, id: LeaseId) -> Result<(), ApiError> {
+    pub(crate) fn revoke(&mut self, batch: &mut Batch, id: LeaseId) -> Result<(), ApiError> {
         self.unschedule(id);
         self.take_keys(id);
         self.leases.remove(id).ok_or(ApiError::LeaseNotFound)?;
@@ -268,7 +268,7 @@ impl Lessor {
         self.leases.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 
@@ -299,7 +299,7 @@ impl Lessor {
     }
 
     /// Detaches `key` from its lease, if it has one.
-    pub fn detach(&mut self, key: &[u8]) {
+    pub(crate) fn detach(&mut self, key: &[u8]) {
         if let Some((key, id)) = self.holders.remove_entry(key)
             && let Some(lease) = self.leases.get_mut(id)
         {
@@ -313,7 +313,7 @@ impl Lessor {
     }
 
     /// Detaches all keys of a lease, and returns them in byte order. Returns `None` if the lease does not exist.
-    pub fn take_keys(&mut self, id: LeaseId) -> Option<Vec<Key>> {
+    pub(crate) fn take_keys(&mut self, id: LeaseId) -> Option<Vec<Key>> {
         let count = std::mem::take(&mut self.leases.get_mut(id)?.keys);
         self.large.remove(&id);
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
@@ -341,18 +341,18 @@ impl Lessor {
     }
 
     /// An upper bound for the number of keys that the next expiry deletes.
-    pub fn most_expiring_keys(&self) -> usize {
+    pub(crate) fn most_expiring_keys(&self) -> usize {
         let counts = self.large.iter().map(|id| self.key_count(*id));
         counts.max().unwrap_or(KEYS_AT_ONCE)
     }
 
     /// The keys of a lease in byte order; `None` if there is no such lease.
-    pub fn keys(&self, id: LeaseId) -> Option<impl Iterator<Item = &Key>> {
+    pub(crate) fn keys(&self, id: LeaseId) -> Option<impl Iterator<Item = &Key>> {
         self.keys_from(id, &[])
     }
 
     /// Like [`Lessor::keys`], without the keys before `from`.
-    pub fn keys_from<'a>(
+    pub(crate) fn keys_from<'a>(
         &'a self,
         id: LeaseId,
         from: &[u8],
@@ -363,7 +363,7 @@ impl Lessor {
     }
 
     /// The first key at or after `from` that is attached to any lease.
-    pub fn first_attached(&self, from: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn first_attached(&self, from: &[u8]) -> Option<&[u8]> {
         let from = (Bound::Included(from), Bound::Unbounded);
         let (key, _) = self.holders.range::<[u8], _>(from).next()?;
         Some(key)
@@ -379,7 +379,7 @@ impl Lessor {
     }
 
     /// The TTL the lease was granted.
-    pub fn ttl(&self, id: LeaseId) -> Option<i64> {
+    pub(crate) fn ttl(&self, id: LeaseId) -> Option<i64> {
         self.leases.get(id).map(|lease| lease.ttl)
     }
 
@@ -407,7 +407,7 @@ impl Lessor {
     }
 
     /// Returns a copy of all leases. This takes microseconds, however many leases there are.
-    pub fn leases(&self) -> Leases {
+    pub(crate) fn leases(&self) -> Leases {
         self.leases.clone()
     }
 
@@ -486,7 +486,7 @@ impl Lessor {
 
     /// Stores a lease's remaining TTL in seconds, so that a later leader continues from it. The deadline on this member
     /// does not change.
-    pub fn checkpoint(&mut self, batch: &mut Batch, id: LeaseId, remaining: i64) {
+    pub(crate) fn checkpoint(&mut self, batch: &mut Batch, id: LeaseId, remaining: i64) {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
@@ -613,7 +613,8 @@ impl Lessor {
     }
 
     /// Panics if the maps are inconsistent. For tests.
-    pub fn validate(&self) {
+    #[cfg(test)]
+    pub(crate) fn validate(&self) {
         let by_key = self.holders.iter().map(|(key, id)| (*id, key.clone()));
         assert_eq!(self.keys, by_key.collect());
         let mut attached = 0;

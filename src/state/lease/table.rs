@@ -82,7 +82,7 @@ impl Leases {
         self.len
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
@@ -103,7 +103,7 @@ impl Leases {
     }
 
     /// The records of [`Table::Leases`](kv_base::tables::Table::Leases), in the order of that table.
-    pub fn records(self) -> Vec<LeaseRecord> {
+    pub(crate) fn records(self) -> Vec<LeaseRecord> {
         let mut records = self.convert(|id, lease| lease.record(id));
         records.sort_unstable_by_key(|record| LeaseId(record.id).table_key());
         records

@@ -153,7 +153,7 @@ pub fn of(proposal: &Proposal) -> Option<&Command> {
 }
 
 /// Returns true if a proposal was imported from etcd's log.
-pub fn is_from_etcd(proposal: &Proposal) -> bool {
+pub(crate) fn is_from_etcd(proposal: &Proposal) -> bool {
     let header = header(proposal);
     header.is_some_and(|header| header.from_etcd)
 }

@@ -13,24 +13,24 @@ const KEYS: [u64; 3] = [
 
 /// The hash of a member's state after it has applied the log up to some entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StateHash(pub u64);
+pub(crate) struct StateHash(pub u64);
 
 impl StateHash {
     /// Returns a hash of only the revision and the number of live keys. It does not depend on the log entry at which a
     /// member began to hash.
-    pub fn of_keys(revision: i64, live_keys: u64) -> StateHash {
+    pub(crate) fn of_keys(revision: i64, live_keys: u64) -> StateHash {
         let mut hash = StateHash::default();
         hash.number(revision as u64);
         hash.number(live_keys);
         hash
     }
 
-    pub fn number(&mut self, number: u64) {
+    pub(crate) fn number(&mut self, number: u64) {
         self.0 = mix(self.0 ^ KEYS[0], number ^ KEYS[1]);
     }
 
     /// Adds `bytes` and their length to the state hash.
-    pub fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         let (blocks, rest) = bytes.as_chunks::<16>();
         let mut hash = self.0;
         for block in blocks {
@@ -46,11 +46,11 @@ impl StateHash {
     }
 
     /// Adds the writes of one log entry to the state hash.
-    pub fn batch(&mut self, batch: &Batch) {
+    pub(crate) fn batch(&mut self, batch: &Batch) {
         self.writes(batch.writes.iter());
     }
 
-    pub fn writes<'a>(&mut self, writes: impl Iterator<Item = &'a Write>) {
+    pub(crate) fn writes<'a>(&mut self, writes: impl Iterator<Item = &'a Write>) {
         for write in writes {
             match write {
                 Write::Put { table, key, value } => {

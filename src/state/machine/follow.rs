@@ -94,7 +94,9 @@ impl Machine {
         old: &[Fence],
         new: Option<Fence>,
     ) -> Result<(), Error> {
-        let cleared = old.iter().map(|fence| fence.request(AlarmAction::Deactivate));
+        let cleared = old
+            .iter()
+            .map(|fence| fence.request(AlarmAction::Deactivate));
         for request in cleared.chain(new.map(|fence| fence.request(AlarmAction::Activate))) {
             self.cluster_mut().alarm(batch, &request)?;
         }
@@ -111,7 +113,11 @@ impl Machine {
         origin: &Origin,
     ) -> Result<(), Error> {
         self.store.append(batch, changes, origin)?;
-        for kv in changes.records.iter().filter_map(|record| record.kv.as_ref()) {
+        for kv in changes
+            .records
+            .iter()
+            .filter_map(|record| record.kv.as_ref())
+        {
             if !self.lessor.exists(LeaseId(kv.lease)) {
                 self.lessor
                     .set(batch, LeaseId(kv.lease), PROVISIONAL_TTL, now);

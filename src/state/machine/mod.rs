@@ -341,7 +341,10 @@ impl Machine {
 
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
         debug_assert!(
-            writes.writes.iter().all(|write| write.table() != Table::Storage),
+            writes
+                .writes
+                .iter()
+                .all(|write| write.table() != Table::Storage),
             "an entry writes only replicated tables"
         );
         self.applied = Some(log_id(context));

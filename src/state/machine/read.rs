@@ -75,7 +75,9 @@ impl Machine {
             let key = KeyRange::new(&change.key, &[]);
             self.auth.check_range(who, Access::Read, &key)?;
         }
-        let changes = changes.iter().map(|change| (&change.key[..], change.revision));
+        let changes = changes
+            .iter()
+            .map(|change| (&change.key[..], change.revision));
         Ok(self.store.changes(changes))
     }
 

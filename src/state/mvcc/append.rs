@@ -25,7 +25,7 @@ impl Store {
     /// this store.
     ///
     /// Both happen in one step, because the records may have gaps below the compacted revision.
-    pub fn append(
+    pub(crate) fn append(
         &mut self,
         batch: &mut Batch,
         changes: &FollowChanges,

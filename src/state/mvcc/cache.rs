@@ -42,7 +42,7 @@ const LEASED: u64 = 1 << 63;
 /// The cache of records that were read from disk ([`ReadCache`]) may use `1 / REREAD_SHARE` of the cache budget.
 const REREAD_SHARE: usize = 4;
 
-pub struct Cache {
+pub(crate) struct Cache {
     chunks: VecDeque<Vec<u8>>,
     /// The sequence number of the oldest chunk in the cache. Numbers start at 1, so no cache handle is 0.
     first: u64,
@@ -55,7 +55,7 @@ pub struct Cache {
 
 impl Cache {
     /// Creates a cache of at most `budget` bytes. With a very small budget, nothing is cached.
-    pub fn new(budget: usize) -> Cache {
+    pub(crate) fn new(budget: usize) -> Cache {
         let chunk = (budget / 8).clamp(SMALLEST_CHUNK, CHUNK_BYTES);
         let chunk_bits = chunk.ilog2();
         let reread = ReadCache::new(budget / REREAD_SHARE);
@@ -70,7 +70,7 @@ impl Cache {
     }
 
     /// Caches a value and returns its handle. Values larger than a chunk are not cached.
-    pub fn push(&mut self, lease: i64, value: &[u8]) -> Handle {
+    pub(crate) fn push(&mut self, lease: i64, value: &[u8]) -> Handle {
         let header = encoded_len_varint(lease as u64) + encoded_len_varint(value.len() as u64);
         let size = header + value.len();
         let leased = u64::from(lease != 0) * LEASED;
@@ -102,7 +102,7 @@ impl Cache {
     }
 
     /// Returns the lease ID and the value that are cached at `handle`; `None` if they were evicted.
-    pub fn get(&self, handle: Handle) -> Option<(i64, &[u8])> {
+    pub(crate) fn get(&self, handle: Handle) -> Option<(i64, &[u8])> {
         let place = handle.get() & !LEASED;
         let number = place >> self.chunk_bits;
         let offset = place & ((1 << self.chunk_bits) - 1);
@@ -115,19 +115,19 @@ impl Cache {
 
     /// Returns true if the value that was written at revision `at` is in memory: in the cache of recent writes at
     /// `handle`, or in the cache of records that were read from disk.
-    pub fn has(&self, at: Revision, handle: Handle) -> bool {
+    pub(crate) fn has(&self, at: Revision, handle: Handle) -> bool {
         self.get(handle).is_some() || self.reread.kept.lock().kvs.contains_key(&at)
     }
 
     /// Returns the version written at `at`, if an earlier read has cached it.
-    pub fn loaded(&self, at: Revision) -> Option<KeyValue> {
+    pub(crate) fn loaded(&self, at: Revision) -> Option<KeyValue> {
         let kv = self.reread.kept.lock().kvs.get(&at).cloned()?;
         record::decode(at, kv).ok()
     }
 
     /// Returns the lease ID of the key version with this cache handle, or 0 if it has no lease. `None` if the ID must
     /// be read from disk.
-    pub fn lease(&self, handle: Handle) -> Option<i64> {
+    pub(crate) fn lease(&self, handle: Handle) -> Option<i64> {
         match handle.get() & LEASED {
             0 => Some(0),
             _ => self.get(handle).map(|(lease, _)| lease),
@@ -135,12 +135,12 @@ impl Cache {
     }
 
     /// Returns a reader for values that are not in the cache of recent writes.
-    pub fn reader(&self) -> Reader {
+    pub(crate) fn reader(&self) -> Reader {
         Reader::new(&self.reread)
     }
 
     /// Like [`Cache::reader`], but omits values if the request has `keys_only`.
-    pub fn reader_for(&self, request: &RangeRequest) -> Reader {
+    pub(crate) fn reader_for(&self, request: &RangeRequest) -> Reader {
         Reader {
             keys_only: request.keys_only,
             ..self.reader()
@@ -148,12 +148,12 @@ impl Cache {
     }
 
     /// The memory of the cache in bytes. A chunk counts fully even if it is not full.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         (self.chunks.len() << self.chunk_bits) + self.reread.bytes()
     }
 
     /// Limits the cache to a percentage of its budget, and returns the bytes that this frees.
-    pub fn limit(&mut self, percent: usize) -> usize {
+    pub(crate) fn limit(&mut self, percent: usize) -> usize {
         let before = self.bytes();
         self.limit = self.budget / 100 * percent + self.budget % 100;
         self.reread.kept.lock().shrink(self.limit / REREAD_SHARE);
@@ -162,7 +162,7 @@ impl Cache {
     }
 
     /// Frees about `bytes` of the oldest values, if that is a large part of the cache.
-    pub fn make_room(&mut self, bytes: usize) {
+    pub(crate) fn make_room(&mut self, bytes: usize) {
         if bytes > (self.budget / 4).max(CHUNK_BYTES) {
             self.evict(bytes >> self.chunk_bits);
         }
@@ -195,7 +195,7 @@ impl Cache {
 
 /// Records that were read from the tables. Eviction is random: a repeated scan that is larger than the cache then still
 /// gets many hits. With LRU it would get none.
-pub struct ReadCache {
+pub(crate) struct ReadCache {
     budget: usize,
     /// The cached records. All reads share them, and take the lock for one record at a time.
     kept: Mutex<CacheEntry>,
@@ -229,7 +229,7 @@ impl CacheEntry {
 const KEPT_OVERHEAD: usize = 120;
 
 impl ReadCache {
-    pub fn new(budget: usize) -> ReadCache {
+    pub(crate) fn new(budget: usize) -> ReadCache {
         ReadCache {
             budget,
             kept: Mutex::new(CacheEntry {
@@ -242,7 +242,7 @@ impl ReadCache {
         }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.kept.lock().bytes
     }
 
@@ -271,15 +271,15 @@ impl ReadCache {
 
 /// Reads records for one request, and adds them to the read cache. One request may fill at most half of that cache, so
 /// that a full scan does not evict all records of other clients.
-pub struct Reader {
+pub(crate) struct Reader {
     reread: Arc<ReadCache>,
     room: usize,
     /// True if the response omits values.
-    pub keys_only: bool,
+    pub(crate) keys_only: bool,
 }
 
 impl Reader {
-    pub fn new(reread: &Arc<ReadCache>) -> Reader {
+    pub(crate) fn new(reread: &Arc<ReadCache>) -> Reader {
         Reader {
             room: reread.budget / 2,
             reread: Arc::clone(reread),
@@ -288,7 +288,7 @@ impl Reader {
     }
 
     /// Returns the encoded `KeyValue` of a version that exists.
-    pub fn load(&mut self, view: &dyn View, at: Revision) -> tables::Result<Bytes> {
+    pub(crate) fn load(&mut self, view: &dyn View, at: Revision) -> tables::Result<Bytes> {
         let kept = self.reread.kept.lock().kvs.get(&at).cloned();
         if let Some(kv) = kept {
             return Ok(kv);
@@ -303,7 +303,7 @@ impl Reader {
     }
 
     /// Like [`Reader::load`], but without the value if `keys_only` is set.
-    pub fn shown(&mut self, view: &dyn View, at: Revision) -> tables::Result<Bytes> {
+    pub(crate) fn shown(&mut self, view: &dyn View, at: Revision) -> tables::Result<Bytes> {
         if !self.keys_only {
             return self.load(view, at);
         }
@@ -313,7 +313,7 @@ impl Reader {
     }
 
     /// Like [`Reader::load`], but decoded.
-    pub fn load_kv(&mut self, view: &dyn View, at: Revision) -> tables::Result<KeyValue> {
+    pub(crate) fn load_kv(&mut self, view: &dyn View, at: Revision) -> tables::Result<KeyValue> {
         record::decode(at, self.load(view, at)?)
     }
 }

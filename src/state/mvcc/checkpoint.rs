@@ -116,7 +116,7 @@ impl Checkpoint {
 
     /// Returns the next encoded block of the checkpoint; `None` after the last one. `lease` returns the lease ID of a
     /// key, or 0.
-    pub fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
+    pub(crate) fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
         match &mut self.stage {
             Stage::Head => {
                 self.stage = Stage::Sizes(i64::MIN);
@@ -301,7 +301,7 @@ pub struct Loaded {
 }
 
 /// A function that returns the next block of a checkpoint, or `None` after the last one.
-pub type Blocks<'a> = dyn FnMut() -> tables::Result<Option<Vec<u8>>> + 'a;
+pub(crate) type Blocks<'a> = dyn FnMut() -> tables::Result<Option<Vec<u8>>> + 'a;
 
 impl Loaded {
     /// Reads a checkpoint of the store that has these tables.
@@ -336,7 +336,7 @@ impl Loaded {
 
     /// Passes each key that had a lease at the checkpoint to `attach`, with its lease ID, and frees it. A record after the
     /// checkpoint may have changed that lease. Marks these keys in the index, so that their lease is read from their record.
-    pub fn take_leases(&mut self, mut attach: impl FnMut(&[u8], i64)) {
+    pub(crate) fn take_leases(&mut self, mut attach: impl FnMut(&[u8], i64)) {
         for (key, lease) in std::mem::take(&mut self.leases) {
             if let Some((newest, _)) = self.index.get(&key) {
                 self.index.set_handle(&key, newest.modified, Handle::NONE);

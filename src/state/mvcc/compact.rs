@@ -238,7 +238,7 @@ impl Store {
     }
 
     /// Stores the revision of the last finished compaction, if there is one. See [`Store::compaction_finished`].
-    pub fn write_finished(&self, batch: &mut Batch) {
+    pub(crate) fn write_finished(&self, batch: &mut Batch) {
         let finished = self.compactor.finished;
         if finished >= 0 {
             batch.put(Table::Meta, FINISHED, finished.to_be_bytes().to_vec());
@@ -262,7 +262,7 @@ impl Store {
     }
 
     /// Compacts at `revision`. Older revisions are rejected from now on, and reclaimed later.
-    pub fn compact(&mut self, batch: &mut Batch, revision: i64) -> Result<(), Error> {
+    pub(crate) fn compact(&mut self, batch: &mut Batch, revision: i64) -> Result<(), Error> {
         if revision <= self.compactor.compacted {
             return Err(ApiError::Compacted.into());
         }
@@ -325,6 +325,7 @@ impl Store {
 
     /// Removes some compacted versions, in one short step (a slice). The batch may be written later, but in order with
     /// the batches of other slices.
+    #[cfg(any(test, feature = "testing"))]
     pub fn compact_slice(&mut self) -> (Batch, Progress) {
         self.compact_at_most(usize::MAX)
     }
@@ -497,10 +498,10 @@ pub(super) struct Sizes {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Block {
-    pub records: u64,
-    pub bytes: u64,
+    pub(crate) records: u64,
+    pub(crate) bytes: u64,
     /// The size of the largest record that was ever added, but at most [`LARGE_RECORD_BYTES`].
-    pub largest: u64,
+    pub(crate) largest: u64,
 }
 
 const BLOCK_BITS: u32 = 10;

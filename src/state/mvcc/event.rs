@@ -53,7 +53,7 @@ impl Event {
     }
 
     /// Sets the cache handle of the key's previous value.
-    pub fn after(self, before: Handle) -> Event {
+    pub(crate) fn after(self, before: Handle) -> Event {
         Event { before, ..self }
     }
 
@@ -108,7 +108,8 @@ impl Event {
     }
 
     /// The event as a message, for callers that do not send encoded bytes.
-    pub fn message(&self, prev_kv: Option<KeyValue>) -> kv_api::mvccpb::Event {
+    #[cfg(test)]
+    pub(crate) fn message(&self, prev_kv: Option<KeyValue>) -> kv_api::mvccpb::Event {
         kv_api::mvccpb::Event {
             r#type: self.kind as i32,
             kv: Some(self.kv.clone()),

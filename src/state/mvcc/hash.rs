@@ -74,14 +74,14 @@ const BLOCK_BITS: u32 = 12;
 
 impl Checksums {
     /// Starts collecting checksums, for a store that already has the records up to `revision`.
-    pub fn after(revision: i64) -> Checksums {
+    pub(crate) fn after(revision: i64) -> Checksums {
         Checksums {
             blocks: BTreeMap::new(),
             first: (revision >> BLOCK_BITS) + 1,
         }
     }
 
-    pub fn add(&mut self, at: Revision, is_tombstone: bool, record: &[u8]) {
+    pub(crate) fn add(&mut self, at: Revision, is_tombstone: bool, record: &[u8]) {
         let encoded = record::encoded(record).expect("it was just made");
         debug_assert!(
             self.blocks.keys().next_back() <= Some(&(at.main >> BLOCK_BITS)),
@@ -93,7 +93,7 @@ impl Checksums {
     }
 
     /// Drops the checksums that no hash needs after the compaction at `revision`.
-    pub fn compact(&mut self, revision: i64) {
+    pub(crate) fn compact(&mut self, revision: i64) {
         self.blocks = self.blocks.split_off(&(revision >> BLOCK_BITS));
     }
 

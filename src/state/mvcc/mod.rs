@@ -17,21 +17,21 @@
 
 mod append;
 pub mod audit;
-pub mod cache;
-pub mod checkpoint;
+pub(crate) mod cache;
+pub(crate) mod checkpoint;
 pub mod compact;
-pub mod event;
-pub mod hash;
+pub(crate) mod event;
+pub(crate) mod hash;
 pub mod index;
 pub mod origin;
 mod page;
 mod pending_deletes;
 mod pin;
-pub mod range;
+pub(crate) mod range;
 pub mod record;
 mod sorted;
-pub mod store;
-pub mod stream;
+pub(crate) mod store;
+pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 pub mod txn;
@@ -50,7 +50,7 @@ pub use range::Found;
 pub use range::RangeScan;
 pub use range::check as check_range;
 pub use range::check_stream;
-pub use record::Loader;
+pub(crate) use record::Loader;
 pub use store::Lookup;
 pub use store::Store;
 pub use store::check_delete;

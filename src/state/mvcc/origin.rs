@@ -45,10 +45,10 @@ const NAME_BYTES: usize = 64;
 /// The origin of a change, as the state machine passes it to the store.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
-    pub origin: &'a Origin,
+    pub(crate) origin: &'a Origin,
     /// The lease ID to store with the change. It overrides the one in `origin`, because one proposal can expire many
     /// leases.
-    pub lease: i64,
+    pub(crate) lease: i64,
 }
 
 impl<'a> From<&'a Origin> for Source<'a> {
@@ -105,7 +105,10 @@ fn pack(origin: &Origin, lease: i64, out: &mut Vec<u8>) {
 
 /// Decodes a stored origin, without its length prefix. Returns `None` if it is damaged.
 pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
-    let Some((&flags, mut rest)) = stored.split_first().filter(|(flags, _)| **flags & PACKED != 0) else {
+    let Some((&flags, mut rest)) = stored
+        .split_first()
+        .filter(|(flags, _)| **flags & PACKED != 0)
+    else {
         return Origin::decode(stored).ok();
     };
     let mut time = [0; 8];
@@ -139,7 +142,7 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 
 impl Store {
     /// Finds the records of changes, each given by its key and its revision.
-    pub fn changes<'a>(&self, changes: impl Iterator<Item = (&'a [u8], i64)>) -> Changes {
+    pub(crate) fn changes<'a>(&self, changes: impl Iterator<Item = (&'a [u8], i64)>) -> Changes {
         let compacted = self.compacted();
         let find = |(key, revision): (&[u8], i64)| {
             // Below the compaction revision, only the version that is still visible at that revision is sure to have a
@@ -367,7 +370,10 @@ mod tests {
             let (store, tables) = history(&origins, compacted);
             let changes = store.changes((1..=6).map(|revision| (key, revision)));
             let found = changes.origins(&tables).expect("readable");
-            found.iter().map(|origin| origin.wall_time_ms).collect::<Vec<_>>()
+            found
+                .iter()
+                .map(|origin| origin.wall_time_ms)
+                .collect::<Vec<_>>()
         };
         assert_eq!(times(b"k", 0), [0, 2, 3, 4, 5, 0]);
         assert_eq!(times(b"k", 4), [0, 0, 0, 4, 5, 0]);

@@ -59,7 +59,7 @@ struct Gap {
 impl Page {
     /// Adds a key to the response. `found` has its cached lease ID and value. If it is `None`, they are loaded from
     /// disk later.
-    pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
+    pub(crate) fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         if let Some((lease, value)) = found {
             let length = record::kv_len(key, version, value, lease);
             self.reserve_headroom(length);
@@ -91,7 +91,7 @@ impl Page {
 
     /// Reserves memory for `keys` keys of the current average size, so that a long response is not copied as it grows.
     /// Reserved memory that stays unused takes no physical memory.
-    pub fn expect(&mut self, keys: usize) {
+    pub(crate) fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
         let bytes = more.saturating_mul(average).min(MAX_EXPECTED_BYTES);
@@ -100,22 +100,22 @@ impl Page {
         let _ = self.ends.try_reserve_exact(more);
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
     /// The encoded size of the keys whose values were cached.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
     /// The bytes of all keys and values in memory, including those that were loaded from disk.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.bytes.len() + self.loaded
     }
 
     /// The number of keys whose values are not loaded yet.
-    pub fn missing(&self) -> usize {
+    pub(crate) fn missing(&self) -> usize {
         self.missing
     }
 
@@ -132,7 +132,7 @@ impl Page {
         before(items.start)..before(items.end)
     }
 
-    pub fn truncate(&mut self, length: usize) {
+    pub(crate) fn truncate(&mut self, length: usize) {
         if length < self.len() {
             self.bytes.truncate(self.start(length));
             self.ends.truncate(length);
@@ -151,7 +151,7 @@ impl Page {
     }
 
     /// Removes the first `count` keys from the response. Their values must already be loaded.
-    pub fn forget_first(&mut self, count: usize) {
+    pub(crate) fn forget_first(&mut self, count: usize) {
         let gone = self.start(0)..self.start(count);
         let gaps = self.gaps_in(&(0..count));
         self.ends.drain(..count);
@@ -163,7 +163,7 @@ impl Page {
 
     /// Loads from disk the uncached values of the keys at the positions `items`, until `is_enough` returns true for the
     /// bytes loaded so far. `is_enough` is called before each value, and after the last one.
-    pub fn load(
+    pub(crate) fn load(
         &mut self,
         items: Range<usize>,
         mut is_enough: impl FnMut(usize) -> bool,
@@ -194,7 +194,7 @@ impl Page {
 
     /// Loads the values of the first keys at the positions `items`: up to `most` bytes, but at least one key. Returns
     /// the position after the last key that fits.
-    pub fn load_first(
+    pub(crate) fn load_first(
         &mut self,
         items: Range<usize>,
         most: usize,
@@ -255,7 +255,7 @@ impl Page {
 
     /// Returns the encoded keys at the positions `items`, and frees the values that were loaded for them. All these
     /// values must be loaded. If `items` covers all keys, the page is empty afterwards.
-    pub fn take(&mut self, items: Range<usize>) -> Encoded {
+    pub(crate) fn take(&mut self, items: Range<usize>) -> Encoded {
         let bytes = match items == (0..self.len()) {
             false => {
                 let bytes = self.copy(&items);
@@ -276,7 +276,7 @@ impl Page {
         }
     }
 
-    pub fn into_kvs(mut self) -> Vec<KeyValue> {
+    pub(crate) fn into_kvs(mut self) -> Vec<KeyValue> {
         let fields = Bytes::from(self.take(0..self.len()).bytes).slice(HEADROOM_BYTES..);
         let response = RangeResponse::decode(fields);
         response.expect("it was encoded here").kvs
@@ -315,9 +315,9 @@ impl Gap {
 /// The fields of a `RangeResponse` other than its keys.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Tail<'a> {
-    pub header: Option<&'a ResponseHeader>,
-    pub more: bool,
-    pub count: i64,
+    pub(crate) header: Option<&'a ResponseHeader>,
+    pub(crate) more: bool,
+    pub(crate) count: i64,
 }
 
 impl Tail<'_> {

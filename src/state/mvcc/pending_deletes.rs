@@ -13,7 +13,7 @@ use super::Revision;
 const REVISIONS_PER_RUN: usize = 4096;
 
 #[derive(Default)]
-pub struct PendingDeletes {
+pub(crate) struct PendingDeletes {
     /// The revisions to delete, in sorted runs. Each run is in descending order, so that its lowest revision can be
     /// popped. The newest run may be unsorted.
     runs: Vec<Vec<Revision>>,
@@ -22,12 +22,12 @@ pub struct PendingDeletes {
 }
 
 impl PendingDeletes {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
     /// Adds a record to delete. [`PendingDeletes::pop`] returns it only after the next [`PendingDeletes::seal`].
-    pub fn add(&mut self, at: Revision) {
+    pub(crate) fn add(&mut self, at: Revision) {
         debug_assert!(!self.is_sealed(), "no record is added during the merge");
         match self.runs.last_mut() {
             Some(run) if run.len() < REVISIONS_PER_RUN => run.push(at),
@@ -47,19 +47,19 @@ impl PendingDeletes {
     }
 
     /// Finishes adding records, and prepares the sorted runs for [`PendingDeletes::pop`].
-    pub fn seal(&mut self) {
+    pub(crate) fn seal(&mut self) {
         self.sort_newest();
         let last = |(number, run): (usize, &Vec<Revision>)| Some(Reverse((*run.last()?, number)));
         self.next = self.runs.iter().enumerate().filter_map(last).collect();
     }
 
     /// Returns true if adding has ended with [`PendingDeletes::seal`], and records remain to be deleted.
-    pub fn is_sealed(&self) -> bool {
+    pub(crate) fn is_sealed(&self) -> bool {
         !self.next.is_empty()
     }
 
     /// Removes the lowest revision. Returns `None` before [`PendingDeletes::seal`].
-    pub fn pop(&mut self) -> Option<Revision> {
+    pub(crate) fn pop(&mut self) -> Option<Revision> {
         let Reverse((at, number)) = self.next.pop()?;
         let run = &mut self.runs[number];
         let last = run.pop();
@@ -79,7 +79,7 @@ impl PendingDeletes {
     }
 
     /// All records, in no particular order.
-    pub fn iter(&self) -> impl Iterator<Item = Revision> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Revision> {
         self.runs.iter().flatten().copied()
     }
 }

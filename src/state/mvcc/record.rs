@@ -29,7 +29,7 @@ use kv_base::tables::loader;
 const KEY_BYTES: usize = 12;
 
 /// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
-pub const ETCD_KEY_BYTES: usize = 17;
+pub(crate) const ETCD_KEY_BYTES: usize = 17;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
@@ -66,7 +66,7 @@ impl Record {
         self.kv.version == 0
     }
 
-    pub fn version(&self) -> Version {
+    pub(crate) fn version(&self) -> Version {
         Version {
             modified: self.at,
             created: self.kv.create_revision,
@@ -75,12 +75,12 @@ impl Record {
     }
 
     /// The stored size in bytes, including the key.
-    pub fn size(&self) -> usize {
+    pub(crate) fn size(&self) -> usize {
         KEY_BYTES + 2 + self.origin.len() + self.encoded.len()
     }
 
     /// The watch event of this change.
-    pub fn into_event(self) -> Event {
+    pub(crate) fn into_event(self) -> Event {
         match self.is_tombstone() {
             false => Event::put(self.kv),
             true => Event::delete(KeyValue {
@@ -93,7 +93,7 @@ impl Record {
 }
 
 /// Continues a hash with a revision in etcd's format: etcd's key for the revision, then the encoded `KeyValue`.
-pub fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 {
+pub(crate) fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 {
     let mut key = [0; ETCD_KEY_BYTES + 1];
     key[..8].copy_from_slice(&at.main.to_be_bytes());
     key[8] = b'_';
@@ -104,7 +104,7 @@ pub fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 
 }
 
 /// Reads the encoded `KeyValue` of a version that is known to exist.
-pub fn load(view: &dyn View, at: Revision) -> tables::Result<Bytes> {
+pub(crate) fn load(view: &dyn View, at: Revision) -> tables::Result<Bytes> {
     load_parts(view, at).map(|(_, encoded)| encoded)
 }
 
@@ -144,7 +144,7 @@ fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
 }
 
 /// Decodes a `KeyValue` that [`load`] has read. Invalid bytes are reported as damage of the record at revision `at`.
-pub fn decode(at: Revision, encoded: Bytes) -> tables::Result<KeyValue> {
+pub(crate) fn decode(at: Revision, encoded: Bytes) -> tables::Result<KeyValue> {
     KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
 }
 
@@ -163,7 +163,7 @@ fn parse_key(key: &[u8]) -> tables::Result<Revision> {
 }
 
 /// The encoded `KeyValue` of a record, which follows the origin.
-pub fn encoded(record: &[u8]) -> Option<&[u8]> {
+pub(crate) fn encoded(record: &[u8]) -> Option<&[u8]> {
     let (length, rest) = record.split_first_chunk::<2>()?;
     rest.get(usize::from(u16::from_le_bytes(*length))..)
 }
@@ -211,7 +211,13 @@ impl Encoder {
     }
 
     /// Encodes a put; the returned `KeyValue` shares the record's bytes.
-    pub fn put(&self, key: &[u8], version: Version, value: &[u8], lease: i64) -> (Bytes, KeyValue) {
+    pub(crate) fn put(
+        &self,
+        key: &[u8],
+        version: Version,
+        value: &[u8],
+        lease: i64,
+    ) -> (Bytes, KeyValue) {
         let room = self.origin.len() + key.len() + value.len() + 64;
         let mut record = Vec::with_capacity(room);
         record.extend_from_slice(&self.origin);
@@ -237,7 +243,7 @@ impl Encoder {
     }
 
     /// Encodes a deletion; the returned `KeyValue` is what its event shows.
-    pub fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
+    pub(crate) fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
         let bytes = self.origin.len() + key.len() + 8;
         if self.tombstones.capacity() < bytes {
             let ahead = bytes.saturating_mul(at.sub as usize);
@@ -308,7 +314,7 @@ pub(super) fn put_int(out: &mut Vec<u8>, field: u32, value: i64) {
 pub type Loader<'a> = loader::Loader<'a, Vec<Record>>;
 
 /// Reads the stored revisions of `[from, to)` in order, a page at a time.
-pub struct Pages {
+pub(crate) struct Pages {
     next: Option<Vec<u8>>,
     to: [u8; KEY_BYTES],
     limit: usize,
@@ -320,7 +326,7 @@ const PAGE_BYTES: usize = 1 << 20;
 
 impl Pages {
     /// Reads revisions `from..=last`.
-    pub fn new(from: i64, last: i64) -> Pages {
+    pub(crate) fn new(from: i64, last: i64) -> Pages {
         Pages {
             next: Some(first_key(from.max(0)).to_vec()),
             // A read to the end includes a key that damage has made negative, so that its checksum fails.
@@ -332,7 +338,7 @@ impl Pages {
     }
 
     /// Reads the next page of records; `None` at the end.
-    pub fn read(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Record>>> {
+    pub(crate) fn read(&mut self, view: &dyn View) -> tables::Result<Option<Vec<Record>>> {
         let Some(from) = self.next.take() else {
             return Ok(None);
         };
@@ -350,7 +356,7 @@ impl Pages {
     }
 
     /// Passes each page to `take`, in order. `loader` decides which thread reads the pages.
-    pub fn each(
+    pub(crate) fn each(
         mut self,
         loader: Loader<'_>,
         mut take: impl FnMut(Vec<Record>),

@@ -23,7 +23,7 @@ pub(super) struct Sort {
 impl Sort {
     /// Returns the requested order. `None` means ascending keys, the order of the index. A sort target without a sort
     /// order is ascending.
-    pub fn of(request: &RangeRequest) -> Option<Sort> {
+    pub(crate) fn of(request: &RangeRequest) -> Option<Sort> {
         let sort = Sort {
             target: request.sort_target(),
             descending: request.sort_order() == SortOrder::Descend,
@@ -31,7 +31,7 @@ impl Sort {
         (sort.descending || sort.target != SortTarget::Key).then_some(sort)
     }
 
-    pub fn is_by_value(self) -> bool {
+    pub(crate) fn is_by_value(self) -> bool {
         self.target == SortTarget::Value
     }
 
@@ -71,7 +71,7 @@ pub(super) struct Rows {
 impl Rows {
     /// Adds a key to be sorted. `found` has its cached lease ID and value. If it is `None`, they are loaded from disk
     /// later.
-    pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
+    pub(crate) fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         let (lease, value) = found.unwrap_or_default();
         self.bytes += key.len() + value.len();
         self.missing += usize::from(found.is_none());
@@ -84,23 +84,23 @@ impl Rows {
         });
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.rows.len()
     }
 
     /// Bytes of the keys and cached values.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// The number of values that are not loaded yet.
-    pub fn missing(&self) -> usize {
+    pub(crate) fn missing(&self) -> usize {
         self.missing
     }
 
     /// Returns the first `limit` keys in the requested order. The sort is stable. Loading of values stops after
     /// `longest` bytes, or when `admit` rejects the bytes loaded so far.
-    pub fn into_page(
+    pub(crate) fn into_page(
         mut self,
         sort: Sort,
         limit: usize,

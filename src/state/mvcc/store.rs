@@ -46,7 +46,7 @@ use kv_base::tables::View;
 const RECORD_KEYS_BYTES: usize = 1 << 10;
 
 /// A function that returns true if a lease exists.
-pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
+pub(crate) type Leases<'a> = dyn Fn(i64) -> bool + 'a;
 
 /// Validates a put request, without reading the store.
 pub fn check_put(request: &PutRequest) -> Result<(), ApiError> {
@@ -107,7 +107,8 @@ impl Change {
 
 impl Store {
     /// Reads the state from the tables, on the calling thread. Empty tables give a new store at revision 1.
-    pub fn restore(view: &(dyn View + Sync), cache_bytes: usize) -> tables::Result<Store> {
+    #[cfg(test)]
+    pub(crate) fn restore(view: &(dyn View + Sync), cache_bytes: usize) -> tables::Result<Store> {
         Store::restore_from(None, Loader::inline(view), cache_bytes, &mut |_| {})
     }
 
@@ -240,7 +241,7 @@ impl Store {
     }
 
     /// Puts one key, as a transaction of its own.
-    pub fn put(
+    pub(crate) fn put(
         &mut self,
         batch: &mut Batch,
         request: &PutRequest,
@@ -256,7 +257,7 @@ impl Store {
     }
 
     /// Deletes a range, as a transaction of its own. If no key is deleted, the revision stays the same.
-    pub fn delete_range(
+    pub(crate) fn delete_range(
         &mut self,
         batch: &mut Batch,
         request: &DeleteRangeRequest,
@@ -269,7 +270,7 @@ impl Store {
     }
 
     /// Deletes the given keys in ascending order and in one revision. Returns how many existed.
-    pub fn delete_keys<'a>(
+    pub(crate) fn delete_keys<'a>(
         &mut self,
         batch: &mut Batch,
         keys: &[impl AsRef<[u8]>],
@@ -291,7 +292,7 @@ impl Store {
     }
 
     /// The events of the transactions since the last [`Store::end_entry`], in the order of the changes.
-    pub fn events_so_far(&self) -> &[Arc<Event>] {
+    pub(crate) fn events_so_far(&self) -> &[Arc<Event>] {
         &self.events
     }
 
@@ -304,7 +305,7 @@ impl Store {
 
     /// Takes the range reads whose results belong in the response to the last command, in order. Each returns the data
     /// that the command saw, even if it runs later. [`Fill`](super::txn::Fill) puts the results into the response.
-    pub fn take_ranges(&mut self) -> Vec<RangeScan> {
+    pub(crate) fn take_ranges(&mut self) -> Vec<RangeScan> {
         std::mem::take(&mut self.ranges)
     }
 
@@ -505,7 +506,8 @@ impl Store {
 
     /// The state of `key` at `revision`. `None` if the key did not exist, or the revision is compacted or in the
     /// future.
-    pub fn kv_at(
+    #[cfg(test)]
+    pub(crate) fn kv_at(
         &self,
         view: &dyn View,
         key: &[u8],
@@ -523,7 +525,8 @@ impl Store {
     /// Reads the events of revisions `from..=to`. Also returns the next revision to read.
     ///
     /// Stops between two revisions, after `max_revisions` or `max_bytes`.
-    pub fn events(
+    #[cfg(test)]
+    pub(crate) fn events(
         &self,
         view: &dyn View,
         from: i64,
@@ -605,7 +608,9 @@ impl Past {
         };
         match self.pin.is_void() {
             true => Ok(None),
-            false => events.map(Some).inspect_err(|fault| view.note_damage(fault)),
+            false => events
+                .map(Some)
+                .inspect_err(|fault| view.note_damage(fault)),
         }
     }
 

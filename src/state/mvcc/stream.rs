@@ -64,7 +64,7 @@ pub struct Chunks {
 
 impl Chunks {
     /// Starts a RangeStream. `request` has passed [`super::check_stream`].
-    pub fn start(
+    pub(crate) fn start(
         store: &Store,
         request: &RangeRequest,
         max_request_bytes: usize,
@@ -132,7 +132,7 @@ impl Chunks {
 
     /// Finds further keys if the next chunk needs them. Returns true if it needs another step. Fails if the revision of
     /// the read was compacted.
-    pub fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
+    pub(crate) fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
         self.hold(store)?;
         if self.sent > 0 {
             let unsent = self.found.len() - self.sent;

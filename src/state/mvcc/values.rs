@@ -46,7 +46,7 @@ pub struct Values {
 
 impl Values {
     /// Lifts the limits on what a command may compare. Call it before [`Values::add`].
-    pub fn without_limits(mut self) -> Values {
+    pub(crate) fn without_limits(mut self) -> Values {
         self.has_limits = false;
         self
     }
@@ -64,7 +64,7 @@ impl Values {
 
     /// Adds the current values that a command needs, and records those that are not in memory. Each element of `ranges`
     /// is a `(key, range_end)`, as in a request.
-    pub fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
+    pub(crate) fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
         let (mut versions, mut bytes, mut is_complete) = (Vec::new(), 0, true);
         let has_limits = self.has_limits;
         let is_over =
@@ -248,7 +248,7 @@ impl Store {
     }
 
     /// Collects the newest values for a single command, see [`Values::add`].
-    pub fn values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
+    pub(crate) fn values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
         let mut values = Values {
             revision: self.revision(),
             pin: self.pin(self.revision()),
@@ -274,7 +274,9 @@ impl Store {
         loaded.unwrap_or_else(|| {
             // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
             // if the revision was copied from a cluster that had compacted a part of it.
-            let first = self.events.partition_point(|event| event.revision() < at.main);
+            let first = self
+                .events
+                .partition_point(|event| event.revision() < at.main);
             // Compare no keys otherwise: a transaction can visit a key of a megabyte 65,000 times.
             if at.main > self.compacted() {
                 return &self.events[first + at.sub as usize].kv;

@@ -19,30 +19,30 @@ const MAX_BYTES: usize = 16 << 20;
 
 /// An event and its parsed path.
 #[derive(Clone, Debug)]
-pub struct Change {
-    pub node_path: NodePath,
-    pub event: Arc<V2Event>,
+pub(crate) struct Change {
+    pub(crate) node_path: NodePath,
+    pub(crate) event: Arc<V2Event>,
 }
 
 impl Change {
-    pub fn new(event: V2Event) -> Change {
+    pub(crate) fn new(event: V2Event) -> Change {
         Change {
             node_path: NodePath::new(&event.path),
             event: Arc::new(event),
         }
     }
 
-    pub fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         Change::index_of(&self.event)
     }
 
-    pub fn index_of(event: &V2Event) -> u64 {
+    pub(crate) fn index_of(event: &V2Event) -> u64 {
         let node = event.node.as_ref();
         node.map_or(0, |node| node.modified_index)
     }
 
     /// Returns true if a watcher of `node_path` receives this event.
-    pub fn concerns(&self, node_path: &NodePath, recursive: bool) -> bool {
+    pub(crate) fn concerns(&self, node_path: &NodePath, recursive: bool) -> bool {
         if *node_path == self.node_path {
             return true;
         }
@@ -64,14 +64,14 @@ impl Change {
 
 /// Consecutive events, oldest first.
 #[derive(Debug, Default)]
-pub struct History {
+pub(crate) struct History {
     changes: VecDeque<Change>,
     bytes: usize,
 }
 
 impl History {
     /// Appends an event, and returns the indexes of the events that it evicted.
-    pub fn push(&mut self, change: Change) -> Vec<u64> {
+    pub(crate) fn push(&mut self, change: Change) -> Vec<u64> {
         debug_assert!(
             self.changes.back().map_or(0, Change::index) < change.index(),
             "events are appended in index order"
@@ -95,13 +95,13 @@ impl History {
     }
 
     /// Returns all events, oldest first.
-    pub fn events(&self) -> Vec<Arc<V2Event>> {
+    pub(crate) fn events(&self) -> Vec<Arc<V2Event>> {
         let events = self.changes.iter().map(|change| change.event.clone());
         events.collect()
     }
 
     /// Returns the events from index `since` on that a watcher of `node_path` receives. Fails if some were evicted.
-    pub fn since<'a>(
+    pub(crate) fn since<'a>(
         &'a self,
         since: u64,
         node_path: &'a NodePath,
@@ -114,7 +114,8 @@ impl History {
         }
         let skipped = usize::try_from(since.saturating_sub(oldest)).unwrap_or(usize::MAX);
         let changes = self.changes.iter().skip(skipped);
-        let fits = move |change: &&Change| !change.event.quiet && change.concerns(node_path, recursive);
+        let fits =
+            move |change: &&Change| !change.event.quiet && change.concerns(node_path, recursive);
         Ok(changes.filter(fits).map(|change| &change.event))
     }
 }

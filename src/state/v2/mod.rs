@@ -21,11 +21,11 @@
 //!
 //! [`Table::V2`]: kv_base::tables::Table::V2
 
-pub mod history;
-pub mod nodes;
+pub(crate) mod history;
+pub(crate) mod nodes;
 pub mod page;
-pub mod path;
-pub mod refusal;
+pub(crate) mod path;
+pub(crate) mod refusal;
 mod stats;
 pub mod store;
 #[cfg(test)]
@@ -35,9 +35,9 @@ pub mod watchers;
 pub use path::NodePath;
 pub use refusal::Code;
 pub use refusal::Refusal;
-pub use store::Records;
+pub(crate) use store::Records;
 pub use store::Store;
-pub use store::cost;
+pub(crate) use store::cost;
 pub use watchers::Watch;
 
 /// The internal path prefix of all client keys. Clients never see it.
@@ -50,7 +50,7 @@ pub const AUTH: &str = "/2";
 pub const INSUFFICIENT: &str = "Insufficient credentials";
 
 /// The v2 index of a new store. etcd uses three indexes to register its first member, so the first write gets index 4.
-pub const FIRST_INDEX: u64 = 3;
+pub(crate) const FIRST_INDEX: u64 = 3;
 
 /// Removes the internal prefix from a path.
 pub fn shown(path: &str) -> &str {

@@ -23,7 +23,7 @@ type Part = BTreeMap<NodePath, Arc<V2Node>>;
 
 /// A map that is cheap to clone. After a clone, writes copy the list of parts once, and each changed part once.
 #[derive(Clone)]
-pub struct Nodes(Arc<BTreeMap<NodePath, Arc<Part>>>);
+pub(crate) struct Nodes(Arc<BTreeMap<NodePath, Arc<Part>>>);
 
 impl Default for Nodes {
     fn default() -> Nodes {
@@ -50,11 +50,11 @@ impl Nodes {
         (first.clone(), Arc::make_mut(part))
     }
 
-    pub fn get(&self, node_path: &NodePath) -> Option<&Arc<V2Node>> {
+    pub(crate) fn get(&self, node_path: &NodePath) -> Option<&Arc<V2Node>> {
         self.part_of(node_path).1.get(node_path)
     }
 
-    pub fn insert(&mut self, node_path: NodePath, node: V2Node) {
+    pub(crate) fn insert(&mut self, node_path: NodePath, node: V2Node) {
         let (_, part) = self.change(&node_path);
         part.insert(node_path, Arc::new(node));
         if part.len() > NODES_PER_PART
@@ -65,7 +65,7 @@ impl Nodes {
         }
     }
 
-    pub fn remove(&mut self, node_path: &NodePath) {
+    pub(crate) fn remove(&mut self, node_path: &NodePath) {
         let (first, part) = self.change(node_path);
         part.remove(node_path);
         // A part must not keep a deleted path as its start, because that path can be long.
@@ -79,7 +79,7 @@ impl Nodes {
     }
 
     /// Iterates over the nodes from `node_path` on, in order.
-    pub fn from<'a>(
+    pub(crate) fn from<'a>(
         &'a self,
         node_path: &'a NodePath,
     ) -> impl Iterator<Item = (&'a NodePath, &'a Arc<V2Node>)> {
@@ -91,7 +91,7 @@ impl Nodes {
 
 /// Iterates in order over the nodes as they were when the walk was created.
 #[derive(Clone)]
-pub struct Walk {
+pub(crate) struct Walk {
     nodes: Nodes,
     root: NodePath,
     recursive: bool,
@@ -103,7 +103,7 @@ pub struct Walk {
 
 impl Walk {
     /// Walks `root` and the nodes below it that a listing shows.
-    pub fn listed(nodes: &Nodes, root: &NodePath, recursive: bool) -> Walk {
+    pub(crate) fn listed(nodes: &Nodes, root: &NodePath, recursive: bool) -> Walk {
         Walk {
             nodes: nodes.clone(),
             root: root.clone(),
@@ -115,7 +115,7 @@ impl Walk {
     }
 
     /// Walks all nodes, including hidden ones.
-    pub fn whole(nodes: &Nodes) -> Walk {
+    pub(crate) fn whole(nodes: &Nodes) -> Walk {
         Walk {
             hidden: true,
             ..Walk::listed(nodes, &NodePath::new("/"), true)

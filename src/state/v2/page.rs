@@ -59,7 +59,7 @@ pub fn short(event: &V2Event) -> String {
 }
 
 /// The name of an action in JSON.
-pub fn name(action: V2Action) -> &'static str {
+pub(crate) fn name(action: V2Action) -> &'static str {
     match action {
         V2Action::Set => "set",
         V2Action::Create => "create",
@@ -135,7 +135,7 @@ pub struct Listing {
 
 impl Listing {
     /// Starts the response to a get. `nodes` yields the requested node and then the nodes to list below it, in order.
-    pub fn new(nodes: Walk, now_ms: i64) -> Listing {
+    pub(crate) fn new(nodes: Walk, now_ms: i64) -> Listing {
         Listing {
             nodes: Some(nodes),
             due: Vec::new(),

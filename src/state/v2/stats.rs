@@ -15,20 +15,20 @@ struct Count {
 }
 
 #[derive(Debug, Default)]
-pub struct Stats {
+pub(crate) struct Stats {
     gets: Count,
     /// The counts for each kind of write, indexed by [`V2Action`].
     changes: [Count; 7],
 }
 
 impl Stats {
-    pub fn note_get(&self, recursive: bool, good: bool) {
+    pub(crate) fn note_get(&self, recursive: bool, good: bool) {
         let action = if recursive { "getRecursive" } else { "get" };
         metrics::STORE_READS.with_label_values(&[action]).inc();
         self.gets.note(good);
     }
 
-    pub fn note(&self, action: V2Action, good: bool) {
+    pub(crate) fn note(&self, action: V2Action, good: bool) {
         match action {
             V2Action::Expire => metrics::STORE_EXPIRES.inc(),
             _ => metrics::STORE_WRITES
@@ -39,7 +39,7 @@ impl Stats {
     }
 
     /// The JSON for `/v2/stats/store`.
-    pub fn page(&self, watchers: usize) -> String {
+    pub(crate) fn page(&self, watchers: usize) -> String {
         let rows = [
             ("gets", &self.gets),
             ("sets", self.of(V2Action::Set)),

@@ -66,7 +66,7 @@ const PATH_OVERHEAD_BYTES: usize = 64;
 pub const DELETED_PATH_COPIES: usize = 9;
 
 /// The bytes that a request is charged against the quota.
-pub fn cost(request: &V2Request) -> u64 {
+pub(crate) fn cost(request: &V2Request) -> u64 {
     match request.action() {
         V2Action::Delete | V2Action::CompareAndDelete | V2Action::Expire => 0,
         _ => OVERHEAD_BYTES + (request.path.len() + request.value.len()) as u64,
@@ -75,7 +75,7 @@ pub fn cost(request: &V2Request) -> u64 {
 
 /// Returns true if a request may copy a stored value without replacing it, so that many short requests can copy the
 /// same large value. A refresh writes the value again, and a failed comparison returns it.
-pub fn repeats_value(request: &V2Request) -> bool {
+pub(crate) fn repeats_value(request: &V2Request) -> bool {
     request.refresh || !request.prev_value.is_empty()
 }
 
@@ -127,7 +127,7 @@ impl Default for Store {
 
 impl Store {
     /// Loads the store from its table.
-    pub fn restore(view: &dyn View) -> tables::Result<Store> {
+    pub(crate) fn restore(view: &dyn View) -> tables::Result<Store> {
         let mut store = Store::default();
         for page in tables::pages(view, Table::V2) {
             for (key, value) in page? {
@@ -138,7 +138,7 @@ impl Store {
     }
 
     /// Returns the table records of the current state, for a snapshot.
-    pub fn records(&self) -> Records {
+    pub(crate) fn records(&self) -> Records {
         Records {
             events: self.history.events().into_iter(),
             nodes: Walk::whole(&self.nodes),
@@ -195,7 +195,7 @@ impl Store {
     }
 
     /// The bytes that the deletion of the whole tree needs.
-    pub fn deletion_bytes(&self) -> usize {
+    pub(crate) fn deletion_bytes(&self) -> usize {
         self.stored_path_bytes * DELETED_PATH_COPIES
     }
 
@@ -335,7 +335,8 @@ impl Store {
         if !compares && [NodePath::new("/"), NodePath::new(KEYS)].contains(&node_path) {
             return Err(self.refuse(Code::RootReadOnly, "/".into()));
         }
-        let is_directory = || request.dir || self.nodes.get(&node_path).is_some_and(|node| node.dir);
+        let is_directory =
+            || request.dir || self.nodes.get(&node_path).is_some_and(|node| node.dir);
         if request.protects_children && request.ttl.is_some() && !request.in_order && is_directory()
         {
             return Err(self.refuse(Code::Unauthorized, INSUFFICIENT.into()));
@@ -451,7 +452,7 @@ impl Store {
     }
 
     /// Removes up to [`EXPIRE_BATCH`] expired nodes, earliest first, and returns their number.
-    pub fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
+    pub(crate) fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
         let (mut expired, mut bytes) = (0, 0);
         while expired < EXPIRE_BATCH && bytes < EXPIRE_BYTES && self.has_expired(now_ms) {
             let Some((deadline, node_path)) = self.deadlines.first().cloned() else {
@@ -634,7 +635,7 @@ impl Store {
 
 /// The table records of one consistent state, in key order. They are encoded on demand.
 #[derive(Clone)]
-pub struct Records {
+pub(crate) struct Records {
     events: vec::IntoIter<Arc<V2Event>>,
     nodes: Walk,
 }
@@ -676,7 +677,10 @@ fn event(
     now_ms: i64,
 ) -> V2Event {
     // A refresh that creates a node, or makes a file a directory, is a change like any other.
-    let quiet = request.refresh && previous.as_ref().is_some_and(|previous| previous.dir == node.dir);
+    let quiet = request.refresh
+        && previous
+            .as_ref()
+            .is_some_and(|previous| previous.dir == node.dir);
     V2Event {
         action: request.action,
         path: node_path.to_string(),

@@ -14,7 +14,7 @@ use super::history::Change;
 use kv_api::kvpb::V2Event;
 
 /// Maximum number of concurrent watchers.
-pub const MAX_WATCHERS: usize = 100_000;
+pub(crate) const MAX_WATCHERS: usize = 100_000;
 
 /// Receives an event without blocking. Returns false if the watcher's queue is full.
 pub type EventSink = Box<dyn Fn(&Arc<V2Event>) -> bool + Send + Sync>;
@@ -64,7 +64,7 @@ struct Waiting {
 
 /// All registered watchers.
 #[derive(Default)]
-pub struct Watchers(Mutex<Waiting>);
+pub(crate) struct Watchers(Mutex<Waiting>);
 
 /// Unregisters its watcher when dropped.
 pub struct Registration {
@@ -77,7 +77,7 @@ pub struct Registration {
 impl Watchers {
     /// Registers a watcher. Returns `None` if there are too many. An address must leave a quarter as many slots free as
     /// it holds, so that it cannot lock out other clients.
-    pub fn register(
+    pub(crate) fn register(
         self: &Arc<Self>,
         watch_options: &WatchOptions,
         since: u64,
@@ -109,17 +109,17 @@ impl Watchers {
         })
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.0.lock().count
     }
 
-    pub fn is_watched(&self, node_path: &NodePath) -> bool {
+    pub(crate) fn is_watched(&self, node_path: &NodePath) -> bool {
         self.0.lock().paths.contains_key(node_path)
     }
 
     /// Notifies all watchers that match the event. `removed` lists the watched paths that were deleted with a
     /// directory.
-    pub fn notify(&self, change: &Change, removed: &[NodePath]) {
+    pub(crate) fn notify(&self, change: &Change, removed: &[NodePath]) {
         let mut waiting = self.0.lock();
         debug_assert_eq!(
             waiting.count == 0,

@@ -248,7 +248,11 @@ impl Shared {
     }
 
     fn check_low_disk(&self) {
-        if self.free_space.get().is_some_and(|space| space.needs_blocks()) {
+        if self
+            .free_space
+            .get()
+            .is_some_and(|space| space.needs_blocks())
+        {
             self.engine.note_low_disk();
         }
     }

@@ -56,16 +56,16 @@ impl Changes {
 pub(super) struct Generation {
     tables: [Changes; Table::ALL.len()],
     /// The approximate memory that these writes take, in bytes.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// Log index of the newest write.
-    pub applied: u64,
+    pub(crate) applied: u64,
     /// The number of write batches that were buffered so far, including those that are already flushed.
-    pub batches: u64,
+    pub(crate) batches: u64,
 }
 
 impl Generation {
     /// Returns an empty set of buffered writes that starts with the log index and the batch count of `self`.
-    pub fn successor(&self) -> Generation {
+    pub(crate) fn successor(&self) -> Generation {
         Generation {
             applied: self.applied,
             batches: self.batches,
@@ -73,11 +73,11 @@ impl Generation {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    pub fn apply(&mut self, batch: Batch, applied: u64) {
+    pub(crate) fn apply(&mut self, batch: Batch, applied: u64) {
         assert!(applied >= self.applied, "{applied} after {}", self.applied);
         self.applied = applied;
         self.batches += 1;
@@ -102,7 +102,7 @@ impl Generation {
     }
 
     /// The newest change of `key`, if it was changed at all.
-    pub fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
         let changes = &self.tables[table.index()];
         match changes.search(key) {
             Ok(at) => Some(&changes.tail[at].1),
@@ -111,12 +111,12 @@ impl Generation {
     }
 
     /// The changes of a table in key order.
-    pub fn changes(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
+    pub(crate) fn changes(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
         self.range(table, &[], None)
     }
 
     /// The changes of `[from, to)` in key order. The range must not be empty.
-    pub fn range(
+    pub(crate) fn range(
         &self,
         table: Table,
         from: &[u8],

@@ -75,13 +75,13 @@ pub(super) fn unseal(path: &Path, table: Table, key: &[u8], mut sealed: Bytes) -
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Live {
     /// The number of pairs, and the bytes of their keys and values.
-    pub pairs: u64,
-    pub bytes: u64,
+    pub(crate) pairs: u64,
+    pub(crate) bytes: u64,
     /// Log index of the newest write in the engine.
-    pub applied: u64,
+    pub(crate) applied: u64,
     /// The number of pairs outside [`Table::Revisions`]. `None` for data from an older version, which did not count
     /// them.
-    pub others: Option<u64>,
+    pub(crate) others: Option<u64>,
     /// The greatest key ever written to [`Table::Revisions`]. A greater key is new, so counting it needs no lookup.
     newest: Bytes,
 }
@@ -100,7 +100,7 @@ impl Default for Live {
 }
 
 impl Live {
-    pub fn read(engine: &dyn Engine) -> Result<Live> {
+    pub(crate) fn read(engine: &dyn Engine) -> Result<Live> {
         let path = engine.path();
         if let Some(sealed) = engine.get(Table::Storage, LIVE)? {
             let record = unseal(path, Table::Storage, LIVE, sealed)?;
@@ -144,7 +144,7 @@ impl Live {
     ///
     /// Uses several commits, to avoid a second copy of a large generation in memory. The following flush makes them
     /// durable atomically.
-    pub fn advance(&mut self, generation: &Generation, engine: &dyn Engine) -> Result<()> {
+    pub(crate) fn advance(&mut self, generation: &Generation, engine: &dyn Engine) -> Result<()> {
         for table in Table::ALL {
             let mut batch = Batch::default();
             let mut bytes = 0;

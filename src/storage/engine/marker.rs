@@ -51,23 +51,23 @@ pub(super) struct Marker {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flush {
     /// Flushes are numbered from 1; 0 means that there was none yet.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// The number of the engine's own log file, and its length after the flush. Zero if the engine has no such file.
-    pub log: u64,
-    pub log_bytes: u64,
+    pub(crate) log: u64,
+    pub(crate) log_bytes: u64,
 }
 
 /// An engine's files, with their locked marker.
 pub(super) struct EngineFiles {
-    pub marker: Marker,
+    pub(crate) marker: Marker,
     /// Path of the engine's own files.
-    pub db: PathBuf,
+    pub(crate) db: PathBuf,
 }
 
 impl EngineFiles {
     /// Opens or creates the marker for an engine of this kind in `dir`. Fails if the files belong to another engine or
     /// program.
-    pub fn claim(kind: Kind, dir: &Path) -> Result<EngineFiles> {
+    pub(crate) fn claim(kind: Kind, dir: &Path) -> Result<EngineFiles> {
         let mut builder = fs::DirBuilder::new();
         builder
             .recursive(true)
@@ -97,7 +97,7 @@ impl EngineFiles {
     }
 
     /// Fails if the engine reopened at an earlier flush than the marker records.
-    pub fn verify(&self, reopened_at: u64) -> Result<()> {
+    pub(crate) fn verify(&self, reopened_at: u64) -> Result<()> {
         let expected = self.marker.last.sequence;
         if reopened_at >= expected {
             return Ok(());
@@ -167,7 +167,7 @@ impl Marker {
     }
 
     /// The last recorded flush.
-    pub fn last(&self) -> Flush {
+    pub(crate) fn last(&self) -> Flush {
         self.last
     }
 
@@ -175,7 +175,7 @@ impl Marker {
     ///
     /// Only the first flush is synced, because an engine with flush number 0 is deleted at the next open. After that, a
     /// number that is too low after a power loss only weakens the check for lost flushes.
-    pub fn record(&mut self, flush: Flush) -> Result<()> {
+    pub(crate) fn record(&mut self, flush: Flush) -> Result<()> {
         assert!(
             flush.sequence > self.last.sequence,
             "flush numbers only grow"

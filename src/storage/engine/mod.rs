@@ -3,11 +3,11 @@
 //! A key in an engine is `[table tag, space id 0, key...]`. Apart from that prefix, keys are opaque here.
 
 pub mod memory;
-pub mod packed;
-pub mod plain;
-pub mod redb;
-pub mod sled;
-pub mod slot;
+pub(crate) mod packed;
+pub(crate) mod plain;
+pub(crate) mod redb;
+pub(crate) mod sled;
+pub(crate) mod slot;
 pub mod upkeep;
 
 mod marker;
@@ -47,7 +47,7 @@ pub enum Kind {
 
 impl Kind {
     /// The engines that store files, with a marker file next to them.
-    pub const ON_DISK: [Kind; 2] = [Kind::Sled, Kind::Redb];
+    pub(crate) const ON_DISK: [Kind; 2] = [Kind::Sled, Kind::Redb];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -132,7 +132,7 @@ pub fn open(kind: Kind, dir: &Path) -> Result<OpenEngine> {
 /// The caller must know which pairs exist, and check each of them: see [`Tables::pairs`].
 ///
 /// [`Tables::pairs`]: super::buffer::Tables::pairs
-pub fn open_unchecked(kind: Kind, dir: &Path) -> Result<OpenEngine> {
+pub(crate) fn open_unchecked(kind: Kind, dir: &Path) -> Result<OpenEngine> {
     match kind {
         Kind::Redb => Ok(Box::new(Packed::new(redb::Redb::open_unchecked(dir)?)).into()),
         kind => open(kind, dir),

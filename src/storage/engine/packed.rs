@@ -42,7 +42,7 @@ const RECORD_KEY: usize = 12;
 const BLOCK_TAG: u8 = 0xff;
 const BLOCK_KEY: usize = RECORD_KEY + 1;
 
-pub struct Packed<E> {
+pub(crate) struct Packed<E> {
     engine: E,
     /// Caches the block that was read last, because readers often continue with the next record.
     last: Mutex<BlockCache>,
@@ -195,7 +195,7 @@ impl<'a> Block<'a> {
 }
 
 impl<E: Engine> Packed<E> {
-    pub fn new(engine: E) -> Packed<E> {
+    pub(crate) fn new(engine: E) -> Packed<E> {
         Packed {
             engine,
             last: Mutex::default(),
@@ -609,7 +609,10 @@ mod tests {
             damage_and_change(&packed, damaged);
             let found = read_all(&packed);
             for (key, _) in &written[1..] {
-                assert!(found.iter().any(|(found_key, _)| found_key == key), "{key:?}");
+                assert!(
+                    found.iter().any(|(found_key, _)| found_key == key),
+                    "{key:?}"
+                );
             }
         }
     }

@@ -32,7 +32,7 @@ const WASTE_BYTES: u64 = 64 << 10;
 /// The length in bytes of the header before each record, which holds the record's length and checksum.
 const HEAD: usize = 8;
 
-pub struct Plain {
+pub(crate) struct Plain {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     path: PathBuf,
@@ -52,7 +52,7 @@ struct Log {
 
 impl Plain {
     /// Opens or creates the engine `db` in `dir`.
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Plain> {
+    pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Plain> {
         disk.create_dir(dir)?;
         let path = dir.join("db");
         let file = disk.open(&path, true)?;

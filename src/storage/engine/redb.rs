@@ -63,7 +63,7 @@ type Pairs<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 /// The key that stores the number of the last flush.
 const SEQUENCE: &[u8] = &[0, 0];
 
-pub struct Redb {
+pub(crate) struct Redb {
     db: PathBuf,
     /// The open database. Each compaction replaces it.
     handle: RwLock<Arc<Database>>,
@@ -80,12 +80,12 @@ struct Writer {
 }
 
 impl Redb {
-    pub fn open(dir: &Path) -> Result<Redb> {
+    pub(crate) fn open(dir: &Path) -> Result<Redb> {
         Redb::open_with(dir, true)
     }
 
     /// Opens without verifying every page. The caller must check the pairs instead.
-    pub fn open_unchecked(dir: &Path) -> Result<Redb> {
+    pub(crate) fn open_unchecked(dir: &Path) -> Result<Redb> {
         Redb::open_with(dir, false)
     }
 

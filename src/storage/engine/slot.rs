@@ -19,7 +19,7 @@ use kv_base::tables::Result;
 use kv_base::tables::Table;
 use kv_base::tables::View;
 
-pub struct EngineSlot {
+pub(crate) struct EngineSlot {
     path: PathBuf,
     /// Each call holds the read lock, and a replacement the write lock. `None` once the engine is closed, or after a
     /// failed replacement.
@@ -27,7 +27,7 @@ pub struct EngineSlot {
 }
 
 impl EngineSlot {
-    pub fn new(engine: OpenEngine) -> EngineSlot {
+    pub(crate) fn new(engine: OpenEngine) -> EngineSlot {
         EngineSlot {
             path: engine.path().to_path_buf(),
             current: RwLock::new(Some(engine)),
@@ -36,7 +36,7 @@ impl EngineSlot {
 
     /// Closes the engine, then installs the one that `open` returns. Readers block meanwhile. Returns the second value
     /// from `open`.
-    pub fn replace<T>(&self, open: impl FnOnce() -> Result<(OpenEngine, T)>) -> Result<T> {
+    pub(crate) fn replace<T>(&self, open: impl FnOnce() -> Result<(OpenEngine, T)>) -> Result<T> {
         let mut current = self.current.write();
         drop(current.take());
         let (engine, rest) = open()?;
@@ -45,7 +45,7 @@ impl EngineSlot {
     }
 
     /// Closes the engine, even if other references to this slot remain.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         drop(self.current.write().take());
     }
 
@@ -104,7 +104,12 @@ impl Engine for EngineSlot {
 
 impl Upkeep for EngineSlot {
     fn refresh(&self) -> Result<()> {
-        self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |upkeep| upkeep.refresh()))
+        self.with(|engine| {
+            engine
+                .upkeep
+                .as_ref()
+                .map_or(Ok(()), |upkeep| upkeep.refresh())
+        })
     }
 
     fn is_refresh_due(&self) -> bool {
@@ -126,7 +131,9 @@ impl Upkeep for EngineSlot {
 
     fn index_bytes(&self) -> usize {
         let current = self.current.try_read();
-        let upkeep = current.as_ref().and_then(|current| current.as_ref()?.upkeep.as_ref());
+        let upkeep = current
+            .as_ref()
+            .and_then(|current| current.as_ref()?.upkeep.as_ref());
         upkeep.map_or(0, |upkeep| upkeep.index_bytes())
     }
 

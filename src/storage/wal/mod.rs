@@ -44,7 +44,8 @@ pub use self::segment::PAIR;
 pub use self::segment::STARTS;
 pub use self::segment::is_own;
 use self::segment::parse_name;
-pub use self::writer::Counters;
+#[cfg(test)]
+pub(crate) use self::writer::Counters;
 use self::writer::Writer;
 use super::disk::DirLock;
 use super::disk::Disk;
@@ -127,7 +128,10 @@ pub struct Owner {
 /// Returns the owner of the log in `dir`, if any segment header is readable. Changes nothing.
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
     let paths = disk.list(dir).ok()?;
-    let segments: Vec<&PathBuf> = paths.iter().filter(|path| parse_name(path).is_some()).collect();
+    let segments: Vec<&PathBuf> = paths
+        .iter()
+        .filter(|path| parse_name(path).is_some())
+        .collect();
     segments.iter().find_map(|path| {
         let file = disk.open(path, false).ok()?;
         let (header, _) = Header::read(&*file, path).ok()?;
@@ -307,7 +311,8 @@ impl Wal {
     }
 
     /// Returns statistics of the writes since the log was opened.
-    pub fn counters(&self) -> Counters {
+    #[cfg(test)]
+    pub(crate) fn counters(&self) -> Counters {
         self.shared.writer.lock().counters()
     }
 

@@ -25,12 +25,12 @@ use super::Entry;
 use super::Position;
 
 /// The unit that a disk writes whole or not at all.
-pub const SECTOR: usize = 512;
+pub(crate) const SECTOR: usize = 512;
 /// How many bytes of a sector hold log data. The rest of the sector is its trailer.
-pub const BODY: usize = SECTOR - TRAILER;
+pub(crate) const BODY: usize = SECTOR - TRAILER;
 const TRAILER: usize = 16;
 /// The length in bytes of the header before each log record: payload length, kind, flags and checksum.
-pub const HEAD: usize = 12;
+pub(crate) const HEAD: usize = 12;
 
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
@@ -40,7 +40,7 @@ const PURGE: u8 = 5;
 
 /// One change of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Record {
+pub(crate) enum Record {
     Entry(Entry),
     Vote(Bytes),
     Committed(Bytes),
@@ -131,29 +131,29 @@ fn two(payload: &[u8]) -> Option<(u64, u64)> {
 
 /// The location of a frame, with the data needed to verify it without reading other frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Location {
+pub(crate) struct Location {
     /// Byte offset of the frame in its file.
-    pub offset: u64,
+    pub(crate) offset: u64,
     /// The length of the frame's payload in bytes.
-    pub len: u32,
+    pub(crate) len: u32,
     /// The checksum of the previous frame.
-    pub chain: u32,
+    pub(crate) chain: u32,
 }
 
 /// Returns the bytes that a log record with `payload` bytes takes with its header and padding, without sector trailers.
-pub fn frame_len(payload: usize) -> usize {
+pub(crate) fn frame_len(payload: usize) -> usize {
     (HEAD + payload).next_multiple_of(8)
 }
 
 /// Returns the bytes that the frame at `offset` takes in the file, including the sector trailers inside it.
-pub fn span(offset: u64, payload: usize) -> usize {
+pub(crate) fn span(offset: u64, payload: usize) -> usize {
     let before = offset as usize % SECTOR;
     let body = before + frame_len(payload);
     body + (body.div_ceil(BODY) - 1) * TRAILER - before
 }
 
 /// Collects frames for one write. The buffer is reused for the next write.
-pub struct Group {
+pub(crate) struct Group {
     /// The encoded frames, with a gap at the end of each sector for its trailer. The buffer never ends inside such a
     /// gap.
     bytes: Vec<u8>,
@@ -164,7 +164,7 @@ pub struct Group {
 }
 
 impl Group {
-    pub fn new() -> Group {
+    pub(crate) fn new() -> Group {
         Group {
             bytes: Vec::new(),
             chain: 0,
@@ -175,7 +175,7 @@ impl Group {
 
     /// Clears the buffer for the next write of the log. That write begins at file offset `start`, and continues the
     /// checksum `chain` of the previous record.
-    pub fn begin(&mut self, start: u64, chain: u32) {
+    pub(crate) fn begin(&mut self, start: u64, chain: u32) {
         debug_assert_eq!(start % SECTOR as u64, 0);
         self.bytes.clear();
         self.bytes.shrink_to(KEEP_BYTES);
@@ -184,23 +184,23 @@ impl Group {
         self.frames = 0;
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.frames == 0
     }
 
     /// Returns the bytes that the collected records would take on disk, in whole sectors.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.bytes.len().next_multiple_of(SECTOR)
     }
 
     /// Returns the bytes that the collected records would take on disk if `record` were added.
-    pub fn len_with(&self, record: &Record) -> usize {
+    pub(crate) fn len_with(&self, record: &Record) -> usize {
         let body = self.bytes.len() - self.bytes.len() / SECTOR * TRAILER;
         (body + frame_len(record.payload_len())).div_ceil(BODY) * SECTOR
     }
 
     /// Adds a frame and returns its location.
-    pub fn push(&mut self, record: &Record) -> Location {
+    pub(crate) fn push(&mut self, record: &Record) -> Location {
         let (fixed, bytes) = record.payload();
         let len = fixed.as_slice().len() + bytes.len();
         // Each call of the checksum has a fixed cost, so the short parts share one.
@@ -249,7 +249,7 @@ impl Group {
     }
 
     /// Writes the trailers and returns the bytes to put on disk, and the checksum of the last frame.
-    pub fn seal(&mut self, number: u64) -> (&[u8], u32) {
+    pub(crate) fn seal(&mut self, number: u64) -> (&[u8], u32) {
         self.bytes.resize(self.len(), 0);
         let first = self.start / SECTOR as u64;
         let count = self.bytes.len() / SECTOR;
@@ -264,7 +264,7 @@ impl Group {
 const KEEP_BYTES: usize = 1 << 20;
 
 /// Fills in the trailer of a sector.
-pub fn seal_sector(sector: &mut [u8], index: u64, group: u64, following: u32) {
+pub(crate) fn seal_sector(sector: &mut [u8], index: u64, group: u64, following: u32) {
     sector[BODY..BODY + 8].copy_from_slice(&group.to_le_bytes());
     sector[BODY + 8..BODY + 12].copy_from_slice(&following.to_le_bytes());
     let crc = sector_crc(sector, index, group);
@@ -281,7 +281,7 @@ fn sector_crc(sector: &[u8], index: u64, group: u64) -> u32 {
 
 /// The classification of a sector on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sector {
+pub(crate) enum Sector {
     /// The sector is all zeros: nothing was ever written to it.
     Blank,
     /// The sector has a valid checksum. The values are the number of the group (one write) that it belongs to, and how
@@ -294,7 +294,7 @@ pub enum Sector {
 const BLANK: [u8; SECTOR] = [0; SECTOR];
 
 /// Classifies the sector with number `index` in its file. A short sector is corrupt unless it is blank.
-pub fn classify(sector: &[u8], index: u64) -> Sector {
+pub(crate) fn classify(sector: &[u8], index: u64) -> Sector {
     if sector == &BLANK[..sector.len()] {
         return Sector::Blank;
     }
@@ -314,7 +314,7 @@ pub fn classify(sector: &[u8], index: u64) -> Sector {
 /// For a sector with a wrong checksum, returns true if write number `group` or a later write produced it: the sector
 /// was then damaged afterwards. Returns false if its trailer is from an earlier write, which means that at most the
 /// front of the new sector reached the disk.
-pub fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
+pub(crate) fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
     sector.len() == SECTOR
         && (trailer_group(sector) >= group
             || sector_crc(sector, index, group) == trailer_crc(sector))
@@ -330,7 +330,7 @@ fn trailer_crc(sector: &[u8]) -> u32 {
 
 /// Replaces the contents of `body` with the data in `sectors`, without the trailer that ends each sector. An incomplete
 /// last sector is ignored.
-pub fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
+pub(crate) fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
     body.clear();
     for sector in sectors.chunks_exact(SECTOR) {
         body.extend_from_slice(&sector[..BODY]);
@@ -338,7 +338,7 @@ pub fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
 }
 
 /// Removes the trailers from a piece of a file. The piece starts at `offset`, inside the body of a sector.
-pub fn strip(piece: &[u8], offset: u64) -> Bytes {
+pub(crate) fn strip(piece: &[u8], offset: u64) -> Bytes {
     let mut body = Vec::with_capacity(piece.len());
     let mut rest = piece;
     let mut remaining = BODY - offset as usize % SECTOR;
@@ -351,17 +351,17 @@ pub fn strip(piece: &[u8], offset: u64) -> Bytes {
 }
 
 /// Iterates over the log records of one write (a group of sectors), and verifies their checksums.
-pub struct Frames {
+pub(crate) struct Frames {
     body: Bytes,
     at: usize,
     start: u64,
-    pub chain: u32,
+    pub(crate) chain: u32,
 }
 
 impl Frames {
     /// `body` is the data of one write of the log, which begins at file offset `start`. `chain` is the checksum of the
     /// last record before that write.
-    pub fn new(body: Bytes, start: u64, chain: u32) -> Frames {
+    pub(crate) fn new(body: Bytes, start: u64, chain: u32) -> Frames {
         Frames {
             body,
             at: 0,
@@ -371,7 +371,7 @@ impl Frames {
     }
 
     /// File offset of the next frame.
-    pub fn offset(&self) -> u64 {
+    pub(crate) fn offset(&self) -> u64 {
         self.start + (self.at / BODY * SECTOR + self.at % BODY) as u64
     }
 }
@@ -402,10 +402,10 @@ impl Iterator for Frames {
 
 /// A frame is truncated, has a wrong checksum or cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BadFrame;
+pub(crate) struct BadFrame;
 
 /// Decodes the frame at the start of `bytes`, after a frame with checksum `chain`. Returns the record and its checksum.
-pub fn decode_frame(bytes: &Bytes, chain: u32) -> Result<(Record, u32), BadFrame> {
+pub(crate) fn decode_frame(bytes: &Bytes, chain: u32) -> Result<(Record, u32), BadFrame> {
     let head: &[u8; HEAD] = bytes.first_chunk().ok_or(BadFrame)?;
     let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
     let crc = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);

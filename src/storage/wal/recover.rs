@@ -52,28 +52,28 @@ use kv_base::Fault;
 use kv_base::tables::Result;
 
 /// The result of recovery.
-pub struct Found {
-    pub cluster_id: u64,
-    pub member_id: u64,
-    pub state: State,
-    pub index: Index,
-    pub active: Active,
-    pub repaired: bool,
+pub(crate) struct Found {
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
+    pub(crate) state: State,
+    pub(crate) index: Index,
+    pub(crate) active: Active,
+    pub(crate) repaired: bool,
 }
 
 /// The files in a log directory, by kind.
 #[derive(Default)]
-pub struct Listing {
+pub(crate) struct Listing {
     /// Segments by ascending sequence.
     segments: Vec<PathBuf>,
     /// Temporary files of an earlier process: segments that were kept for reuse, or whose creation was interrupted.
     leftovers: Vec<PathBuf>,
     /// Files that have nothing to do with the log.
-    pub foreign: Vec<PathBuf>,
+    pub(crate) foreign: Vec<PathBuf>,
 }
 
 impl Listing {
-    pub fn of(disk: &dyn Disk, dir: &Path) -> Result<Listing> {
+    pub(crate) fn of(disk: &dyn Disk, dir: &Path) -> Result<Listing> {
         let mut listing = Listing::default();
         for path in disk.list(dir)? {
             let name = path.file_name().and_then(|name| name.to_str());
@@ -99,7 +99,12 @@ impl Listing {
     }
 
     /// Verifies the log without changing anything, then erases a torn tail and removes unused files.
-    pub fn recover(&self, disk: &dyn Disk, dir: &Path, options: &Options) -> Result<Option<Found>> {
+    pub(crate) fn recover(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        options: &Options,
+    ) -> Result<Option<Found>> {
         let mut files = self.headers(disk, options)?;
         let found = match files.is_empty() {
             true => None,
@@ -152,7 +157,7 @@ impl Listing {
 }
 
 /// Reads the log's state from its last segment, which starts with the state of all earlier ones. Changes nothing.
-pub fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
+pub(crate) fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
     let (header, seed) = Header::read(&*disk.open(path, false)?, path)?;
     let mut state = State {
         last: header.last,
@@ -470,13 +475,17 @@ impl<'a> Window<'a> {
 
 /// Returns true if the oldest segment can be dropped: it holds no entry after index `purged`, and is not the only
 /// segment.
-pub fn is_droppable(files: &VecDeque<SegmentFile>, purged: u64) -> bool {
+pub(crate) fn is_droppable(files: &VecDeque<SegmentFile>, purged: u64) -> bool {
     let unneeded = |file: &SegmentFile| file.highest.is_none_or(|highest| highest <= purged);
     files.len() > 1 && files.front().is_some_and(unneeded)
 }
 
 /// Removes up to `limit` fully purged segments from the front of `files`, and returns them. See [`is_droppable`].
-pub fn droppable(files: &mut VecDeque<SegmentFile>, purged: u64, limit: usize) -> Vec<SegmentFile> {
+pub(crate) fn droppable(
+    files: &mut VecDeque<SegmentFile>,
+    purged: u64,
+    limit: usize,
+) -> Vec<SegmentFile> {
     let mut dropped = Vec::new();
     while dropped.len() < limit && is_droppable(files, purged) {
         dropped.extend(files.pop_front());

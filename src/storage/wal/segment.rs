@@ -33,12 +33,12 @@ const MAGIC: &[u8; 8] = b"kv-wal\r\n";
 /// The format version that is written. Later versions must keep the magic, the version field and the sector layout.
 const VERSION: u32 = 1;
 
-pub fn name(sequence: u64, first_index: u64) -> String {
+pub(crate) fn name(sequence: u64, first_index: u64) -> String {
     format!("{sequence:016x}-{first_index:016x}.wal")
 }
 
 /// Parses the name of a segment file into its sequence number and its first entry index.
-pub fn parse_name(path: &Path) -> Option<(u64, u64)> {
+pub(crate) fn parse_name(path: &Path) -> Option<(u64, u64)> {
     let (sequence, first) = path
         .file_name()?
         .to_str()?
@@ -65,25 +65,25 @@ pub fn is_own(name: &OsStr) -> bool {
 
 /// The first sector of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Header {
-    pub sequence: u64,
+pub(crate) struct Header {
+    pub(crate) sequence: u64,
     /// The next entry index when the segment was created.
-    pub first_index: u64,
-    pub cluster_id: u64,
-    pub member_id: u64,
+    pub(crate) first_index: u64,
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
     /// The group number of the header's sector. Each write of the log is one group, and groups are numbered
     /// consecutively.
-    pub group: u64,
+    pub(crate) group: u64,
     /// The checksum of the last frame in the previous segment.
-    pub previous_chain: u32,
+    pub(crate) previous_chain: u32,
     /// The last entry when the segment was created.
-    pub last: Option<Position>,
+    pub(crate) last: Option<Position>,
 }
 
 impl Header {
     /// Encodes the segment header as a sector. Also returns the seed for the checksums of the segment's records. The
     /// seed differs for every use of every file, so records left over from an earlier use fail their checksums.
-    pub fn encode(&self) -> ([u8; SECTOR], u32) {
+    pub(crate) fn encode(&self) -> ([u8; SECTOR], u32) {
         let mut sector = [0; SECTOR];
         let last = self.last.unwrap_or_default();
         let numbers = [
@@ -106,7 +106,7 @@ impl Header {
     }
 
     /// Reads and checks the header of the segment at `path`. Also returns the seed for the checksums of its records.
-    pub fn read(file: &dyn File, path: &Path) -> Result<(Header, u32)> {
+    pub(crate) fn read(file: &dyn File, path: &Path) -> Result<(Header, u32)> {
         let mut sector = [0; SECTOR];
         let found = file.read_at(&mut sector, 0)?;
         let class = classify(&sector[..found], 0);
@@ -184,31 +184,31 @@ fn is_etcds(sector: &[u8; SECTOR]) -> bool {
 }
 
 /// Creates a fault for damage at a file offset.
-pub fn damaged(path: &Path, offset: u64, reason: impl Into<String>) -> Fault {
+pub(crate) fn damaged(path: &Path, offset: u64, reason: impl Into<String>) -> Fault {
     Fault::damaged(format!("{} at byte {offset}", path.display()), reason)
 }
 
 /// The segment that is being written.
-pub struct Active {
-    pub sequence: u64,
-    pub path: PathBuf,
-    pub file: Arc<dyn File>,
+pub(crate) struct Active {
+    pub(crate) sequence: u64,
+    pub(crate) path: PathBuf,
+    pub(crate) file: Arc<dyn File>,
     /// The file offset at which the next write begins.
-    pub end: u64,
+    pub(crate) end: u64,
     /// The file offset after the segment's header and its initial copy of the vote, the commit index and the purge
     /// point.
-    pub start: u64,
+    pub(crate) start: u64,
     /// The file's disk blocks up to this offset were written before. Overwriting them is cheap, because a sync then
     /// updates no file system metadata.
-    pub filled: u64,
+    pub(crate) filled: u64,
     /// The number of the last write to this segment, and the checksum of the last record in that write.
-    pub group: u64,
-    pub chain: u32,
+    pub(crate) group: u64,
+    pub(crate) chain: u32,
 }
 
 impl Active {
     /// Durably creates a segment with `header`, followed by the records in `state`.
-    pub fn begin(spares: &Spares, header: &Header, state: &[Record]) -> Result<Active> {
+    pub(crate) fn begin(spares: &Spares, header: &Header, state: &[Record]) -> Result<Active> {
         let (slot, tmp, file, filled) = spares.take()?;
         let (sector, seed) = header.encode();
         let mut bytes = sector.to_vec();
@@ -257,17 +257,22 @@ enum Slot {
 }
 
 /// Spare files, which are reused as new segments.
-pub struct Spares {
-    pub disk: Arc<dyn Disk>,
-    pub dir: PathBuf,
-    pub segment_bytes: u64,
-    pub no_sync: bool,
+pub(crate) struct Spares {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+    pub(crate) segment_bytes: u64,
+    pub(crate) no_sync: bool,
     /// The states of `0.tmp` and `1.tmp`. Only the log's writer locks this, so it is never contended.
     slots: Mutex<[Slot; 2]>,
 }
 
 impl Spares {
-    pub fn new(disk: Arc<dyn Disk>, dir: &Path, segment_bytes: u64, no_sync: bool) -> Spares {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        segment_bytes: u64,
+        no_sync: bool,
+    ) -> Spares {
         Spares {
             disk,
             dir: dir.to_path_buf(),
@@ -277,7 +282,7 @@ impl Spares {
         }
     }
 
-    pub fn path(&self, slot: usize) -> PathBuf {
+    pub(crate) fn path(&self, slot: usize) -> PathBuf {
         self.dir.join(format!("{slot}.tmp"))
     }
 
@@ -321,7 +326,7 @@ impl Spares {
     }
 
     /// Returns how many more purged segments can be kept for reuse.
-    pub fn wanted(&self) -> usize {
+    pub(crate) fn wanted(&self) -> usize {
         let slots = self.slots.lock();
         slots.iter().filter(|slot| **slot == Slot::Free).count()
     }
@@ -331,7 +336,7 @@ impl Spares {
     ///
     /// The renames are durable on return. A spare must not be overwritten before that, or a power cut could leave new
     /// contents under the old name. Removals need no sync, because recovery handles a removed file that reappears.
-    pub fn retire(&self, segments: &[PathBuf]) -> Result<()> {
+    pub(crate) fn retire(&self, segments: &[PathBuf]) -> Result<()> {
         let mut kept = Vec::new();
         for path in segments {
             let fits = self.disk.open(path, false)?.len()? == self.segment_bytes;
@@ -353,7 +358,7 @@ impl Spares {
     }
 
     /// Removes the spare segment files. Called when the log is closed cleanly.
-    pub fn clear(&self) -> Result<()> {
+    pub(crate) fn clear(&self) -> Result<()> {
         while let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
             self.disk.remove(&self.path(slot))?;
             self.release(slot);
@@ -361,11 +366,11 @@ impl Spares {
         Ok(())
     }
 
-    pub fn sync(&self, file: &dyn File) -> Result<()> {
+    pub(crate) fn sync(&self, file: &dyn File) -> Result<()> {
         if self.no_sync { Ok(()) } else { file.sync() }
     }
 
-    pub fn sync_dir(&self) -> Result<()> {
+    pub(crate) fn sync_dir(&self) -> Result<()> {
         match self.no_sync {
             true => Ok(()),
             false => self.disk.sync_dir(&self.dir),

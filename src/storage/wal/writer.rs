@@ -52,17 +52,17 @@ const WARN_SYNC: Duration = Duration::from_secs(1);
 
 /// Statistics since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counters {
+pub(crate) struct Counters {
     /// The number of writes to the log. One write can hold many records.
-    pub writes: u64,
-    pub syncs: u64,
+    pub(crate) writes: u64,
+    pub(crate) syncs: u64,
     /// The number of bytes written to the log.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// The number of segment files created.
-    pub segments: u64,
+    pub(crate) segments: u64,
 }
 
-pub struct Writer {
+pub(crate) struct Writer {
     options: Options,
     spares: Spares,
     published: Arc<Published>,
@@ -84,7 +84,7 @@ pub struct Writer {
 
 impl Writer {
     /// Recovers the log in `dir`, or creates one.
-    pub fn open(
+    pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: Options,
@@ -129,28 +129,29 @@ impl Writer {
         Ok((writer, recovered))
     }
 
-    pub fn published(&self) -> &Arc<Published> {
+    pub(crate) fn published(&self) -> &Arc<Published> {
         &self.published
     }
 
-    pub fn counters(&self) -> Counters {
+    #[cfg(test)]
+    pub(crate) fn counters(&self) -> Counters {
         self.counters
     }
 
     /// True while at least three quarters of the recent syncs were fast.
-    pub fn is_fast(&self) -> bool {
+    pub(crate) fn is_fast(&self) -> bool {
         self.slow.count_ones() <= MAX_SLOW_SYNCS
     }
 
     /// If a segment holds only purged entries, how long to wait before removing it.
-    pub fn next_removal(&self) -> Option<Duration> {
+    pub(crate) fn next_removal(&self) -> Option<Duration> {
         let purged = self.state.purged?.index;
         let has_purged_segment = is_droppable(&self.published.index.read().files, purged);
         has_purged_segment.then_some(self.options.removal_pause)
     }
 
     /// Adds a record to the next write. First writes the collected records if the buffer or the segment is full.
-    pub fn add(&mut self, record: &Record) -> Result<()> {
+    pub(crate) fn add(&mut self, record: &Record) -> Result<()> {
         let full = |writer: &Writer| {
             writer.active.end + writer.group.len_with(record) as u64 > writer.options.segment_bytes
         };
@@ -177,17 +178,17 @@ impl Writer {
     }
 
     /// Registers `done` to be called once all records added so far are durable.
-    pub fn on_durable(&mut self, done: Done) {
+    pub(crate) fn on_durable(&mut self, done: Done) {
         self.waiting.push(done);
     }
 
     /// Removes and returns the callbacks that still wait for their records to become durable.
-    pub fn take_waiting(&mut self) -> Vec<Done> {
+    pub(crate) fn take_waiting(&mut self) -> Vec<Done> {
         std::mem::take(&mut self.waiting)
     }
 
     /// Syncs all added records, makes them readable, runs the callbacks and retires purged segments, in this order.
-    pub fn flush(&mut self) -> Result<()> {
+    pub(crate) fn flush(&mut self) -> Result<()> {
         if !self.group.is_empty() {
             self.write_group()?;
             self.publish();
@@ -306,7 +307,7 @@ impl Writer {
     }
 
     /// Removes the spare segment files. Flush the writer before this call, and do not use it afterwards.
-    pub fn close(&mut self) -> Result<()> {
+    pub(crate) fn close(&mut self) -> Result<()> {
         assert!(self.group.is_empty(), "closed with records to write");
         self.spares.clear()
     }

@@ -54,7 +54,7 @@ const TYPICAL_RECORD_BYTES: u64 = 500;
     after_long_help = "The check changes nothing, and also works while etcd runs. It exits with 1 if an import would fail, or if \
                        kv would reject the member's peer certificate. The file can also be a certificate: add --key and --cacert."
 )]
-pub struct Check {
+pub(crate) struct Check {
     #[arg(value_name = "path")]
     path: PathBuf,
 
@@ -64,7 +64,7 @@ pub struct Check {
 }
 
 impl Check {
-    pub async fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let shown = self.path.display().to_string();
         let found = self.path.metadata();
         let found = found.map_err(|error| Failure::error(kv_cli::unreadable(&shown, &error)))?;
@@ -162,7 +162,9 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     report.extend(warnings.map(|warning| row("Warning", warning)));
     // The data directory has no certificates, so ask the running etcd for its peer certificate.
     let own = directory.members.current.get(&member);
-    let urls = own.and_then(|member| member.peer_urls.clone()).unwrap_or_default();
+    let urls = own
+        .and_then(|member| member.peer_urls.clone())
+        .unwrap_or_default();
     match peer_objection(&Dialer::default(), &urls).await {
         Some(None) => {}
         Some(Some(reason)) => {

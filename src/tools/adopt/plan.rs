@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// checks the data of each member. The exit code is 1 if a problem must be fixed first.
 #[derive(Debug, Args)]
 #[command(override_usage = "plan")]
-pub struct Plan {}
+pub(crate) struct Plan {}
 
 /// One member of the etcd cluster.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ struct Member {
 }
 
 impl Plan {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         // Fail with the usual advice if the endpoints or the credentials are wrong.
         context
             .client()

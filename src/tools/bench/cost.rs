@@ -20,20 +20,20 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member and its samples, one per second.
-pub struct Member {
-    pub endpoint: String,
+pub(crate) struct Member {
+    pub(crate) endpoint: String,
     samples: Vec<Sample>,
 }
 
 /// A member's metrics at one moment. Counters are cumulative since the member started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// Seconds since the load began.
-    pub at: f64,
-    pub cpu: f64,
-    pub memory: f64,
-    pub logged: f64,
-    pub size: f64,
+    pub(crate) at: f64,
+    pub(crate) cpu: f64,
+    pub(crate) memory: f64,
+    pub(crate) logged: f64,
+    pub(crate) size: f64,
     syncs: f64,
     syncing: f64,
 }
@@ -54,14 +54,14 @@ impl Sample {
     }
 
     /// The average duration of a WAL fsync, in seconds.
-    pub fn sync(&self) -> Option<f64> {
+    pub(crate) fn sync(&self) -> Option<f64> {
         (self.syncs > 0.0).then(|| self.syncing / self.syncs)
     }
 }
 
 impl Member {
     /// The usage between the first and the last sample. Memory and database size are those of the last sample.
-    pub fn used(&self) -> Option<Sample> {
+    pub(crate) fn used(&self) -> Option<Sample> {
         let [first, .., last] = &self.samples[..] else {
             return None;
         };
@@ -76,7 +76,7 @@ impl Member {
     }
 
     /// Returns pairs of seconds since the load began and the average number of busy cores since the previous sample.
-    pub fn busy(&self) -> Vec<(f64, f64)> {
+    pub(crate) fn busy(&self) -> Vec<(f64, f64)> {
         let pairs = self.samples.windows(2);
         let busy = pairs.map(|pair| {
             (
@@ -89,14 +89,14 @@ impl Member {
 }
 
 /// Samples the members until it is stopped.
-pub struct Meter {
+pub(crate) struct Meter {
     stop: oneshot::Sender<()>,
     members: oneshot::Receiver<Vec<Member>>,
 }
 
 impl Meter {
     /// Starts sampling, and returns after the first sample of every member.
-    pub async fn start(config: &Config) -> Meter {
+    pub(crate) async fn start(config: &Config) -> Meter {
         let endpoints = config.endpoints.iter().map(|text| config.endpoint(text));
         let endpoints: Vec<Endpoint> = endpoints.collect();
         let (stop, stopped) = oneshot::channel();
@@ -112,7 +112,7 @@ impl Meter {
         Meter { stop, members }
     }
 
-    pub async fn end(self) -> Vec<Member> {
+    pub(crate) async fn end(self) -> Vec<Member> {
         let _ = self.stop.send(());
         self.members.await.unwrap_or_default()
     }

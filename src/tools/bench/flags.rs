@@ -30,7 +30,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags of every load.
 #[derive(Args, Clone)]
-pub struct Global {
+pub(crate) struct Global {
     /// gRPC endpoints
     #[arg(
         long,
@@ -39,23 +39,23 @@ pub struct Global {
         value_delimiter = ',',
         default_value = "127.0.0.1:2379"
     )]
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
 
     /// Total number of gRPC connections
     #[arg(long, global = true, default_value_t = 1)]
-    pub conns: u64,
+    pub(crate) conns: u64,
 
     /// Total number of gRPC clients
     #[arg(long, global = true, default_value_t = 1)]
-    pub clients: u64,
+    pub(crate) clients: u64,
 
     /// use full floating point precision
     #[arg(long, global = true)]
-    pub precise: bool,
+    pub(crate) precise: bool,
 
     /// 'true' to sample requests for every second
     #[arg(long, global = true)]
-    pub sample: bool,
+    pub(crate) sample: bool,
 
     /// log in as name[:password]; asks for a missing password
     #[arg(long, global = true, default_value = "", hide_default_value = true)]
@@ -94,11 +94,11 @@ pub struct Global {
 
     /// Generate benchmark report in perfdash format
     #[arg(long, global = true)]
-    pub report_perfdash: bool,
+    pub(crate) report_perfdash: bool,
 
     /// Run for this time, instead of sending --total requests
     #[arg(long, global = true, default_value = "0s", value_parser = go::parse_duration, help_heading = voice::OWN)]
-    pub duration: Duration,
+    pub(crate) duration: Duration,
 
     /// Report format: simple, or json with one line for each type of request
     #[arg(
@@ -109,10 +109,10 @@ pub struct Global {
         default_value = "simple",
         help_heading = voice::OWN
     )]
-    pub write_out: Form,
+    pub(crate) write_out: Form,
 
     #[arg(skip = Voice::Etcd)]
-    pub voice: Voice,
+    pub(crate) voice: Voice,
 
     /// The tasks that update the endpoints of the connections. The lock lets [`Global::connect`] add one.
     #[arg(skip)]
@@ -121,14 +121,14 @@ pub struct Global {
 
 /// What a report looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Form {
+pub(crate) enum Form {
     Simple,
     Json,
 }
 
 impl Global {
     /// Prompts for the password if `--user` has none.
-    pub fn complete(&mut self) -> Result<(), Failure> {
+    pub(crate) fn complete(&mut self) -> Result<(), Failure> {
         if !self.user.is_empty() && !self.user.contains(':') {
             let password = password::ask("Password: ")?;
             self.user = format!("{}:{password}", self.user);
@@ -137,7 +137,7 @@ impl Global {
     }
 
     /// Returns a copy with only the first endpoint, one connection and one client.
-    pub fn first(&self) -> Global {
+    pub(crate) fn first(&self) -> Global {
         Global {
             endpoints: self.endpoints.iter().take(1).cloned().collect(),
             conns: 1,
@@ -148,7 +148,7 @@ impl Global {
 
     /// Builds the schedule for `total` requests at `rate` per second. Negative numbers count as zero. Under the name
     /// `benchmark`, a request is sent only when a client is free (a closed loop), as in etcd's tool.
-    pub fn plan(&self, total: i64, rate: i64) -> Plan {
+    pub(crate) fn plan(&self, total: i64, rate: i64) -> Plan {
         let positive = |number| u64::try_from(number).unwrap_or_default();
         Plan {
             total: match self.duration.is_zero() {
@@ -162,19 +162,19 @@ impl Global {
     }
 
     /// Returns a source of random values. Under the name `benchmark`, it repeats one value, as etcd's tool does.
-    pub fn values(&self, len: i64) -> impl Fn() -> Vec<u8> + use<> {
+    pub(crate) fn values(&self, len: i64) -> impl Fn() -> Vec<u8> + use<> {
         let repeated = (self.voice == Voice::Etcd).then(|| fastrand::u64(..));
         move || seeded_bytes(len, repeated.unwrap_or_else(|| fastrand::u64(..)))
     }
 
     /// Returns true if `--sample` prints each second's line while the load runs.
-    pub fn samples_live(&self) -> bool {
+    pub(crate) fn samples_live(&self) -> bool {
         let is_read = self.voice == Voice::Own && Terminal::output().is_some();
         self.sample && is_read && self.write_out == Form::Simple
     }
 
     /// Builds the client configuration, with the endpoints rotated to start at index `first`.
-    pub fn config(&self, first: usize) -> Result<Config, Failure> {
+    pub(crate) fn config(&self, first: usize) -> Result<Config, Failure> {
         let options = tls::Options {
             cert: self.cert.clone(),
             key: self.key.clone(),
@@ -197,7 +197,7 @@ impl Global {
     }
 
     /// Opens the connections; client `i` uses connection `i % conns`.
-    pub async fn connect(&self) -> Result<Vec<Client>, Failure> {
+    pub(crate) async fn connect(&self) -> Result<Vec<Client>, Failure> {
         let mut connections = Vec::new();
         // Each connection starts with a different endpoint, to spread the load.
         for n in 0..self.conns.max(1) as usize {

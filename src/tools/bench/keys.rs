@@ -7,7 +7,7 @@ const SCATTER: u128 = (1 << 61) - 1;
 
 /// The number of keys in a load, and their distribution.
 #[derive(Clone, Copy, Debug)]
-pub struct KeySpace {
+pub(crate) struct KeySpace {
     size: u64,
     order: Order,
 }
@@ -21,7 +21,7 @@ enum Order {
 
 impl KeySpace {
     /// `zipf` is the exponent of the Zipf distribution; 0 means uniform.
-    pub fn new(size: i64, sequential: bool, zipf: f64) -> Result<KeySpace, Failure> {
+    pub(crate) fn new(size: i64, sequential: bool, zipf: f64) -> Result<KeySpace, Failure> {
         let positive = u64::try_from(size).ok().filter(|size| *size > 0);
         let size = positive.ok_or_else(|| {
             Failure::error(format!("expected positive --key-space-size, got ({size})"))
@@ -39,12 +39,12 @@ impl KeySpace {
         Ok(KeySpace { size, order })
     }
 
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
     /// The key of request `n`.
-    pub fn pick(&self, n: u64) -> u64 {
+    pub(crate) fn pick(&self, n: u64) -> u64 {
         match self.order {
             Order::Sequential => n % self.size,
             Order::Random => fastrand::u64(..self.size),
@@ -113,7 +113,7 @@ impl Zipf {
 }
 
 /// Builds key number `n` like etcd's tool: a varint, padded with zero bytes to `size`.
-pub fn key(n: u64, size: i64) -> Vec<u8> {
+pub(crate) fn key(n: u64, size: i64) -> Vec<u8> {
     let size = usize::try_from(size).unwrap_or_default();
     let mut key = Vec::with_capacity(size.max(10));
     let mut rest = n << 1;
@@ -126,12 +126,12 @@ pub fn key(n: u64, size: i64) -> Vec<u8> {
     key
 }
 
-pub fn random_bytes(len: i64) -> Vec<u8> {
+pub(crate) fn random_bytes(len: i64) -> Vec<u8> {
     seeded_bytes(len, fastrand::u64(..))
 }
 
 /// Returns incompressible bytes that depend only on `seed`.
-pub fn seeded_bytes(len: i64, seed: u64) -> Vec<u8> {
+pub(crate) fn seeded_bytes(len: i64, seed: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(len).unwrap_or_default()];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
     bytes

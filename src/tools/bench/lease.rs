@@ -12,7 +12,7 @@ const TTL: i64 = 100;
 /// Benchmark lease keepalive
 #[derive(clap::Args)]
 #[command(override_usage = "lease-keepalive")]
-pub struct LeaseKeepalive {
+pub(crate) struct LeaseKeepalive {
     /// Total number of lease keepalive requests
     #[arg(long, default_value_t = 10_000)]
     total: i64,
@@ -22,7 +22,7 @@ pub struct LeaseKeepalive {
 }
 
 impl LeaseKeepalive {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let mut leases = Vec::new();
         for client in global.connect().await? {
             let granted = client

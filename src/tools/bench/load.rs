@@ -31,20 +31,20 @@ const MAX_IN_FLIGHT: usize = 1024;
 
 /// A request whose scheduled send time has come.
 #[derive(Clone, Copy)]
-pub struct Job {
+pub(crate) struct Job {
     /// The number of the request.
-    pub n: u64,
+    pub(crate) n: u64,
     /// The time from which the request's latency is measured.
-    pub due: Instant,
+    pub(crate) due: Instant,
     /// The index of the worker that sends the request.
-    pub worker: usize,
+    pub(crate) worker: usize,
 }
 
 /// The relative frequencies of several request types.
-pub struct Shares<const KINDS: usize>(pub [f64; KINDS]);
+pub(crate) struct Shares<const KINDS: usize>(pub [f64; KINDS]);
 
 impl<const KINDS: usize> Shares<KINDS> {
-    pub fn pick(&self) -> usize {
+    pub(crate) fn pick(&self) -> usize {
         let mut rest = fastrand::f64() * self.0.iter().sum::<f64>();
         for (kind, share) in self.0.iter().enumerate() {
             if rest < *share {
@@ -61,7 +61,7 @@ impl<const KINDS: usize> Shares<KINDS> {
 }
 
 /// Runs and measures a load with one request type on all clients.
-pub async fn run<F, Fut>(
+pub(crate) async fn run<F, Fut>(
     global: &Global,
     name: &str,
     clients: &[Client],
@@ -83,8 +83,8 @@ where
 }
 
 /// A measurement in progress.
-pub struct Run {
-    pub start: Instant,
+pub(crate) struct Run {
+    pub(crate) start: Instant,
     recorders: Vec<(String, Recorder)>,
     meter: Option<Meter>,
     progress: Option<Task>,
@@ -113,7 +113,7 @@ impl Forecast {
 
 impl Run {
     /// Starts measuring, with one recorder for each request type in `names`.
-    pub async fn begin<const KINDS: usize>(
+    pub(crate) async fn begin<const KINDS: usize>(
         global: &Global,
         names: [&str; KINDS],
     ) -> Result<(Run, [Recorder; KINDS]), Failure> {
@@ -127,7 +127,8 @@ impl Run {
         let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
         let forecast = Arc::new(Forecast::default());
         let shown = (global.voice == Voice::Own).then(|| forecast.clone());
-        let writing = Progress::of(global).map(|progress| progress.write(start, named.clone(), shown));
+        let writing =
+            Progress::of(global).map(|progress| progress.write(start, named.clone(), shown));
         let run = Run {
             start,
             progress: writing.map(|writing| task::spawn("progress", writing)),
@@ -142,7 +143,7 @@ impl Run {
     ///
     /// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total,
     /// or one per client if that is more.
-    pub async fn drive<F, Fut>(&self, plan: Plan, clients: usize, work: F)
+    pub(crate) async fn drive<F, Fut>(&self, plan: Plan, clients: usize, work: F)
     where
         F: Fn(Job) -> Fut,
         Fut: Future<Output = ()>,
@@ -164,7 +165,7 @@ impl Run {
         join_all(workers).await;
     }
 
-    pub async fn end(self) -> Outcome {
+    pub(crate) async fn end(self) -> Outcome {
         let elapsed = self.start.elapsed();
         if let Some(progress) = self.progress {
             drop(progress);
@@ -221,7 +222,8 @@ impl Progress {
                 Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
                     let left = forecast.as_ref().and_then(|forecast| forecast.time_left());
-                    let left = left.map_or(String::new(), |time| format!("  {}", progress::left(time)));
+                    let left =
+                        left.map_or(String::new(), |time| format!("  {}", progress::left(time)));
                     let text = text.chars().take(width.saturating_sub(left.len()));
                     let text = String::from_iter(text) + &left;
                     kv_cli::eprint(&format!("\r{text}\x1b[K"));

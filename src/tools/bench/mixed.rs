@@ -45,7 +45,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
 #[command(next_help_heading = voice::OWN)]
-pub struct Mixed {
+pub(crate) struct Mixed {
     /// Send a mix of requests, given as shares of put, get, range and watch
     #[arg(long, default_value = "put=20,get=60,range=5,watch=15")]
     mix: String,
@@ -103,7 +103,7 @@ struct Workload {
 }
 
 impl Mixed {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let mix = shares(&self.mix)?;
         let keys = KeySpace::new(self.key_space_size, false, self.zipf)?;
         let clients = global.connect().await?;

@@ -53,7 +53,7 @@ use kv_runtime::task;
 #[derive(Parser)]
 #[command(name = "benchmark", long_about = None, disable_help_subcommand = true)]
 #[command(subcommands = about::commands("Generate the autocompletion script for the specified shell"))]
-pub struct Bench {
+pub(crate) struct Bench {
     #[command(flatten)]
     global: Global,
     #[command(flatten)]

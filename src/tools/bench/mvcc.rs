@@ -29,7 +29,7 @@ const CACHE_BYTES: usize = 64 << 20;
 
 /// Benchmark mvcc
 #[derive(Args)]
-pub struct Mvcc {
+pub(crate) struct Mvcc {
     /// Interval of batching (milliseconds)
     #[arg(long, global = true, default_value_t = 100)]
     batch_interval: i64,
@@ -73,7 +73,7 @@ struct Put {
 }
 
 impl Mvcc {
-    pub fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let Command::Put(put) = &self.command;
         if !put.cpuprofile.is_empty() || !put.memprofile.is_empty() {
             kv_cli::eprint(

@@ -19,21 +19,21 @@ use kv_runtime::threads;
 
 /// The number and rate of the requests in a load.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
-    pub total: u64,
+pub(crate) struct Plan {
+    pub(crate) total: u64,
     /// Requests per second; 0 means no limit.
-    pub rate: u64,
+    pub(crate) rate: u64,
     /// True for an open loop: requests are sent when they are due, not when a client is free, and latency counts from
     /// the due time.
-    pub is_open: bool,
+    pub(crate) is_open: bool,
     /// The load ends after this time, even if it has sent fewer than `total` requests. Zero means no limit.
-    pub duration: Duration,
+    pub(crate) duration: Duration,
 }
 
 impl Plan {
     /// Converts `--duration` into a number of requests, for loads that must know how many watch events to wait for.
     /// Fails if there is a duration but no rate.
-    pub fn counted(self) -> Result<Plan, Failure> {
+    pub(crate) fn counted(self) -> Result<Plan, Failure> {
         if self.duration.is_zero() {
             return Ok(self);
         }
@@ -62,7 +62,7 @@ impl Plan {
 }
 
 /// Yields the request numbers `0..total`, each with its due time.
-pub struct Pacer {
+pub(crate) struct Pacer {
     plan: Plan,
     start: Instant,
     /// The number of the next request.
@@ -72,7 +72,7 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    pub fn new(plan: Plan) -> Pacer {
+    pub(crate) fn new(plan: Plan) -> Pacer {
         let (start, due) = (Instant::now(), Arc::new(Semaphore::new(0)));
         if plan.rate == 0 {
             due.close();
@@ -89,7 +89,7 @@ impl Pacer {
         }
     }
 
-    pub async fn next(&self) -> Option<(u64, Instant)> {
+    pub(crate) async fn next(&self) -> Option<(u64, Instant)> {
         if let Ok(permit) = self.due.acquire().await {
             permit.forget();
         }

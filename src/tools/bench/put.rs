@@ -24,7 +24,7 @@ use kv_runtime::task;
 /// Benchmark put
 #[derive(clap::Args)]
 #[command(override_usage = "put")]
-pub struct Put {
+pub(crate) struct Put {
     /// Key size of put request
     #[arg(long, default_value_t = 8)]
     key_size: i64,
@@ -61,7 +61,7 @@ pub struct Put {
 }
 
 impl Put {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.sequential_keys, self.zipf)?;
         let clients = global.connect().await?;
         let value = global.values(self.val_size);

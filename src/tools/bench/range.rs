@@ -18,7 +18,7 @@ const PAGE: i64 = 10_000;
 /// Benchmark range
 #[derive(clap::Args)]
 #[command(override_usage = "range key [end-range]")]
-pub struct Range {
+pub(crate) struct Range {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
     /// Maximum range requests per second (0 is no limit)
@@ -99,7 +99,7 @@ impl Range {
         Ok(())
     }
 
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         self.check()?;
         let linearizable = announce(&self.consistency, global)?;
         let clients = global.connect().await?;

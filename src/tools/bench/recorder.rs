@@ -16,7 +16,7 @@ const MAX_DISTINCT_ERRORS: usize = 100;
 /// The measurements of all clients of a run. The clients share one histogram: at 100 KB or more each, a thousand
 /// histograms would slow down the benchmark itself.
 #[derive(Clone)]
-pub struct Recorder(Arc<Mutex<Measurements>>);
+pub(crate) struct Recorder(Arc<Mutex<Measurements>>);
 
 struct Measurements {
     start: Instant,
@@ -29,13 +29,13 @@ struct Measurements {
 
 /// Statistics of the successful requests in one second. Latencies are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Second {
-    pub requests: u64,
-    pub min: u64,
-    pub mean: f64,
-    pub p50: u64,
-    pub p99: u64,
-    pub max: u64,
+pub(crate) struct Second {
+    pub(crate) requests: u64,
+    pub(crate) min: u64,
+    pub(crate) mean: f64,
+    pub(crate) p50: u64,
+    pub(crate) p99: u64,
+    pub(crate) max: u64,
 }
 
 impl Second {
@@ -55,7 +55,7 @@ impl Second {
 }
 
 impl Recorder {
-    pub fn new(start: Instant) -> Recorder {
+    pub(crate) fn new(start: Instant) -> Recorder {
         let digits =
             |digits| Histogram::new(digits).expect("the histogram supports this precision");
         Recorder(Arc::new(Mutex::new(Measurements {
@@ -68,7 +68,7 @@ impl Recorder {
     }
 
     /// Records a request that has just finished and was due at `due`.
-    pub fn ended<T, E: ToString>(&self, due: Instant, outcome: &Result<T, E>) {
+    pub(crate) fn ended<T, E: ToString>(&self, due: Instant, outcome: &Result<T, E>) {
         match outcome {
             Ok(_) => self.success(due),
             Err(error) => self.failure(&error.to_string()),
@@ -76,18 +76,18 @@ impl Recorder {
     }
 
     /// Records a request that has just succeeded.
-    pub fn success(&self, due: Instant) {
+    pub(crate) fn success(&self, due: Instant) {
         let now = Instant::now();
         self.latency(now, now - due);
     }
 
     /// Records a request that succeeded at `now` after `latency`.
-    pub fn latency(&self, now: Instant, latency: Duration) {
+    pub(crate) fn latency(&self, now: Instant, latency: Duration) {
         self.latencies(now, [latency]);
     }
 
     /// Records several requests that succeeded at `now`.
-    pub fn latencies(&self, now: Instant, latencies: impl IntoIterator<Item = Duration>) {
+    pub(crate) fn latencies(&self, now: Instant, latencies: impl IntoIterator<Item = Duration>) {
         let mut measurements = self.0.lock();
         measurements.advance_to(now);
         let measurements = &mut *measurements;
@@ -101,7 +101,7 @@ impl Recorder {
         }
     }
 
-    pub fn failure(&self, message: &str) {
+    pub(crate) fn failure(&self, message: &str) {
         let errors = &mut self.0.lock().errors;
         let name = match errors.len() < MAX_DISTINCT_ERRORS || errors.contains_key(message) {
             true => message,
@@ -111,7 +111,7 @@ impl Recorder {
     }
 
     /// Returns the statistics of the last complete second, and the number of successful requests so far.
-    pub fn last_second(&self, now: Instant) -> (Second, u64) {
+    pub(crate) fn last_second(&self, now: Instant) -> (Second, u64) {
         let mut measurements = self.0.lock();
         measurements.advance_to(now);
         let last = measurements.seconds.last().copied().unwrap_or_default();
@@ -119,7 +119,7 @@ impl Recorder {
     }
 
     /// Builds the report of a run that took `elapsed`.
-    pub fn report(&self, elapsed: Duration) -> Report {
+    pub(crate) fn report(&self, elapsed: Duration) -> Report {
         let mut measurements = self.0.lock();
         let rest = Second::of(&measurements.now);
         let seconds = measurements.seconds.iter().copied();
@@ -148,32 +148,32 @@ impl Measurements {
 }
 
 /// The results of a run for one request type.
-pub struct Report {
+pub(crate) struct Report {
     /// The start of the run, in seconds since the Unix epoch.
-    pub began: u64,
-    pub elapsed: Duration,
+    pub(crate) began: u64,
+    pub(crate) elapsed: Duration,
     /// Latencies in nanoseconds.
-    pub latencies: Histogram<u64>,
-    pub errors: BTreeMap<String, u64>,
-    pub seconds: Vec<Second>,
+    pub(crate) latencies: Histogram<u64>,
+    pub(crate) errors: BTreeMap<String, u64>,
+    pub(crate) seconds: Vec<Second>,
 }
 
 impl Report {
-    pub fn requests(&self) -> u64 {
+    pub(crate) fn requests(&self) -> u64 {
         self.latencies.len()
     }
 
-    pub fn failures(&self) -> u64 {
+    pub(crate) fn failures(&self) -> u64 {
         self.errors.values().sum()
     }
 
     /// Successful requests per second.
-    pub fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
     /// Returns the latency at this percentile, or `None` if there are too few requests for it.
-    pub fn percentile(&self, percent: f64) -> Option<u64> {
+    pub(crate) fn percentile(&self, percent: f64) -> Option<u64> {
         let count = self.latencies.len();
         let index = (percent * count as f64 / 100.0).ceil() as u64;
         let share = (index + 1) as f64 / count as f64;
@@ -182,11 +182,11 @@ impl Report {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// Builds the report of a two-second run with these latencies, in milliseconds.
-    pub fn report(millis: impl IntoIterator<Item = u64>, errors: &[&str]) -> Report {
+    pub(crate) fn report(millis: impl IntoIterator<Item = u64>, errors: &[&str]) -> Report {
         let recorder = Recorder::new(Instant::now());
         for latency in millis {
             recorder.latency(Instant::now(), Duration::from_millis(latency));
@@ -236,7 +236,11 @@ pub mod tests {
         at(900, 7);
         at(3100, 9);
         let report = recorder.report(Duration::from_millis(3200));
-        let counts: Vec<u64> = report.seconds.iter().map(|second| second.requests).collect();
+        let counts: Vec<u64> = report
+            .seconds
+            .iter()
+            .map(|second| second.requests)
+            .collect();
         assert_eq!(counts, [2, 0, 0, 1]);
         let first = report.seconds[0];
         assert!(first.min.abs_diff(5_000_000) < 50_000, "{first:?}");

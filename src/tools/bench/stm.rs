@@ -27,7 +27,7 @@ const TTL: Duration = Duration::from_secs(60);
 /// Benchmark STM
 #[derive(clap::Args)]
 #[command(override_usage = "stm")]
-pub struct Stm {
+pub(crate) struct Stm {
     /// Read Committed (c), Repeatable Reads (r), Serializable (s), or Snapshot (ss)
     #[arg(long, default_value = "r")]
     isolation: String,
@@ -129,7 +129,7 @@ impl Stm {
         chosen.into_values().collect()
     }
 
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let isolation = self.check()?;
         let mut clients = Vec::new();
         for client in global.connect().await? {

@@ -43,7 +43,7 @@ pub(super) fn put(key: Vec<u8>, value: Vec<u8>) -> Request {
 /// Benchmark txn-put
 #[derive(clap::Args)]
 #[command(override_usage = "txn-put")]
-pub struct TxnPut {
+pub(crate) struct TxnPut {
     /// Key size of txn put
     #[arg(long, default_value_t = 8)]
     key_size: i64,
@@ -65,7 +65,7 @@ pub struct TxnPut {
 }
 
 impl TxnPut {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, true, 0.0)?;
         if self.txn_ops > self.key_space_size {
             return Err(Failure::error(format!(
@@ -90,7 +90,7 @@ impl TxnPut {
 /// Benchmark a mixed load of txn-put & txn-range.
 #[derive(clap::Args)]
 #[command(override_usage = "txn-mixed key [end-range]")]
-pub struct TxnMixed {
+pub(crate) struct TxnMixed {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
     /// Key size of mixed txn
@@ -140,7 +140,7 @@ impl TxnMixed {
         })])
     }
 
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.zipf == 0.0, self.zipf)?;
         let linearizable = announce(&self.consistency, global)?;
         let clients = global.connect().await?;

@@ -32,7 +32,7 @@ const STAMP_BYTES: usize = 8;
 /// Benchmark watch
 #[derive(clap::Args)]
 #[command(override_usage = "watch")]
-pub struct Watch {
+pub(crate) struct Watch {
     /// Total watch streams
     #[arg(long, default_value_t = 10)]
     streams: i64,
@@ -62,7 +62,7 @@ pub struct Watch {
 /// Benchmark watch latency
 #[derive(clap::Args)]
 #[command(override_usage = "watch-latency")]
-pub struct WatchLatency {
+pub(crate) struct WatchLatency {
     /// Total watch streams
     #[arg(long, default_value_t = 10)]
     streams: i64,
@@ -89,7 +89,7 @@ pub struct WatchLatency {
 /// Benchmark watch with get
 #[derive(clap::Args)]
 #[command(override_usage = "watch-get")]
-pub struct WatchGet {
+pub(crate) struct WatchGet {
     /// Total number of watchers
     #[arg(long, default_value_t = 10_000)]
     watchers: i64,
@@ -114,7 +114,7 @@ struct FanOut {
 }
 
 impl Watch {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let keys = KeySpace::new(self.key_space_size, self.sequential_keys, 0.0)?;
         let keys = (0..self.watched_key_total.max(1) as u64).map(|n| keys.pick(n));
         let fan_out = FanOut {
@@ -141,7 +141,7 @@ impl Watch {
 }
 
 impl WatchLatency {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let fan_out = FanOut {
             streams: self.streams,
             watchers_per_stream: self.watchers_per_stream,
@@ -168,7 +168,7 @@ impl WatchLatency {
 }
 
 impl WatchGet {
-    pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
+    pub(crate) async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         const KEY: &[u8] = b"watchkey";
         let clients = global.connect().await?;
         let mut first = 0;

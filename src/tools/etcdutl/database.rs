@@ -42,7 +42,7 @@ use kv_storage::wal::Position;
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Fails with Go's `stat` error if `path` does not exist.
-pub fn stat(path: &Path) -> Result<(), Failure> {
+pub(crate) fn stat(path: &Path) -> Result<(), Failure> {
     fs::metadata(path).map(drop).map_err(|error| {
         let why = kv_cli::reason(&error);
         Failure::error(format!("stat {}: {why}", path.display()))
@@ -50,7 +50,7 @@ pub fn stat(path: &Path) -> Result<(), Failure> {
 }
 
 /// A database that is open for reading.
-pub enum Database {
+pub(crate) enum Database {
     Saved(Saved),
     Member(Member),
     Etcd(Box<EtcdFile>),
@@ -58,7 +58,7 @@ pub enum Database {
 
 impl Database {
     /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
-    pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
+    pub(crate) fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
         let refused = |error: io::Error| {
             let path = path.display().to_string();
             Failure::error(kv_cli::unreadable(&path, &error))
@@ -80,7 +80,7 @@ impl Database {
     }
 
     /// Verifies the SHA-256 digest at the end of the file.
-    pub fn check_digest(&self) -> Result<(), Failure> {
+    pub(crate) fn check_digest(&self) -> Result<(), Failure> {
         let saved = match self {
             Database::Saved(saved) => saved,
             Database::Etcd(file) => &file.saved,
@@ -108,14 +108,14 @@ impl Database {
     }
 
     /// Reads the whole database, and returns its hash, revision, key count and size.
-    pub fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+    pub(crate) fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let read = self.read(bar, &mut |_| Ok(()));
         read.map_err(read_failure)
     }
 
     /// Like [`Database::status`], but for a file that etcd wrote, it reports the revision of the last stored change, as
     /// etcdutl does.
-    pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+    pub(crate) fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let Database::Etcd(file) = self else {
             return self.status(bar);
         };
@@ -128,7 +128,7 @@ impl Database {
     }
 
     /// Reads the whole database, passes its records to `keep`, and advances `bar` by the bytes that were read.
-    pub fn read<E: From<Fault> + From<io::Error>>(
+    pub(crate) fn read<E: From<Fault> + From<io::Error>>(
         &self,
         bar: &ProgressBar,
         keep: &mut dyn FnMut(Batch) -> Result<(), E>,
@@ -150,7 +150,7 @@ impl Database {
     }
 
     /// Returns the hash of the keys at `revision`. 0 means the latest revision.
-    pub fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
+    pub(crate) fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
         match self {
             Database::Saved(saved) => {
                 let (view, _) = saved.view().map_err(read_failure)?;
@@ -191,7 +191,7 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 /// Converts an error from reading a snapshot.
-pub fn read_failure(error: ReadError) -> Failure {
+pub(crate) fn read_failure(error: ReadError) -> Failure {
     match error {
         ReadError::Io(error) => unreadable(error),
         ReadError::Fault(Fault::Damaged { place, reason }) => Failure::error(format!(
@@ -202,14 +202,14 @@ pub fn read_failure(error: ReadError) -> Failure {
 }
 
 /// The tables of a stopped member. The directory lock prevents the member from starting.
-pub struct Member {
-    pub tables: Tables,
+pub(crate) struct Member {
+    pub(crate) tables: Tables,
     _lock: DirLock,
 }
 
 impl Member {
     /// Opens the tables in `data_dir`.
-    pub fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
+    pub(crate) fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
         let (data_dir, _) = kv_etcd_files::dirs::own_dirs(Path::new(data_dir), None);
         let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
@@ -277,7 +277,7 @@ impl Member {
 }
 
 /// Retries `open` for up to `timeout` while a directory is in use; zero means no limit.
-pub fn retry_while_in_use<T>(
+pub(crate) fn retry_while_in_use<T>(
     timeout: Duration,
     open: impl Fn() -> Result<T, Fault>,
 ) -> Result<T, Failure> {

@@ -16,14 +16,14 @@ use kv_cli::progress;
 /// Defragment the data directory of a stopped member
 #[derive(Debug, Args)]
 #[command(override_usage = "defrag")]
-pub struct Defrag {
+pub(crate) struct Defrag {
     /// Data directory of a stopped member
     #[arg(long, value_name = "string")]
     data_dir: String,
 }
 
 impl Defrag {
-    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         let dir = &self.data_dir;
         let failed = |reason: String| {
             Failure::error(format!("Failed to defragment etcd data[{dir}] ({reason})"))

@@ -15,16 +15,16 @@ use kv_etcd_files::database::Database;
 use kv_etcd_files::dirs;
 use kv_etcd_files::wal;
 
-pub struct EtcdFile {
+pub(crate) struct EtcdFile {
     /// The database file as raw bytes, to check its digest.
-    pub saved: Saved,
-    pub database: Database,
+    pub(crate) saved: Saved,
+    pub(crate) database: Database,
     _lock: File,
 }
 
 impl EtcdFile {
     /// Waits up to `timeout` for a running etcd to stop; zero means no limit.
-    pub fn open(path: &Path, saved: Saved, timeout: Duration) -> Result<EtcdFile, Failure> {
+    pub(crate) fn open(path: &Path, saved: Saved, timeout: Duration) -> Result<EtcdFile, Failure> {
         let lock = retry_while_in_use(timeout, || database::lock(path))?;
         let database = Database::open(path).map_err(failure)?;
         database.check_without_log().map_err(failure)?;
@@ -52,7 +52,7 @@ impl EtcdFile {
     }
 
     /// Reads and verifies the whole database.
-    pub fn contents(&self) -> Result<Contents, Failure> {
+    pub(crate) fn contents(&self) -> Result<Contents, Failure> {
         self.database.read(&mut |_, _| Ok(())).map_err(failure)
     }
 }

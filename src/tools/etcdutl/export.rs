@@ -124,7 +124,11 @@ impl Export {
 /// Fails if the data directory belongs to another user. Opening the storage engine creates files, which the member
 /// could then not read.
 fn check_owner(data_dir: &Path) -> Result<(), Failure> {
-    match data_dir.join("member").metadata().map(|metadata| metadata.uid()) {
+    match data_dir
+        .join("member")
+        .metadata()
+        .map(|metadata| metadata.uid())
+    {
         Ok(owner) if owner != rustix::process::geteuid().as_raw() => Err(Failure::error(format!(
             "cannot open {}: it belongs to another user; run the export with `sudo -u '#{owner}'`",
             data_dir.display()

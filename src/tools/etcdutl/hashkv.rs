@@ -24,7 +24,7 @@ use serde_json::json;
 /// Print the hash of all keys and revisions in a database file
 #[derive(Debug, Args)]
 #[command(override_usage = "hashkv <filename>")]
-pub struct Hashkv {
+pub(crate) struct Hashkv {
     #[arg(value_name = "filename")]
     words: Vec<OsString>,
 
@@ -34,7 +34,7 @@ pub struct Hashkv {
 }
 
 /// Fails with a usage error unless `hashkv` has exactly one argument.
-pub fn check(line: &Line<'_>) -> Result<(), Failure> {
+pub(crate) fn check(line: &Line<'_>) -> Result<(), Failure> {
     if line.command().get_name() != "hashkv" || line.words.len() == 1 {
         return Ok(());
     }
@@ -42,7 +42,7 @@ pub fn check(line: &Line<'_>) -> Result<(), Failure> {
 }
 
 impl Hashkv {
-    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         globals.format()?;
         let path = Path::new(&self.words[0]);
         database::stat(path)?;

@@ -19,7 +19,7 @@ const LOWEST: Version = Version { major: 3, minor: 5 };
 /// Migrate a data directory to another version of etcd
 #[derive(Debug, Args)]
 #[command(override_usage = "migrate")]
-pub struct Migrate {
+pub(crate) struct Migrate {
     /// Data directory of a stopped member
     #[arg(long, value_name = "string")]
     data_dir: String,
@@ -94,7 +94,7 @@ fn steps(current: Version, target: Version) -> Vec<String> {
 }
 
 impl Migrate {
-    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         let target = Version::target(&self.target_version)?;
         let member = Member::of(&self.data_dir, globals.timeout)?;
         let cluster = Cluster::restore(&member.tables).map_err(Failure::error)?;

@@ -3,7 +3,7 @@
 pub(crate) mod database;
 mod defrag;
 mod etcd;
-pub mod export;
+pub(crate) mod export;
 mod hashkv;
 mod migrate;
 pub(crate) mod saved;

@@ -29,13 +29,13 @@ use kv_state::machine::snapshot::ReadError;
 use kv_state::machine::snapshot::Status;
 use kv_storage::engine::memory::Memory;
 
-pub type Sha = [u8; DIGEST_BYTES as usize];
+pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
 
 /// Number of bytes per read from the snapshot file.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot file, opened read-only.
-pub struct Saved {
+pub(crate) struct Saved {
     path: PathBuf,
     file: File,
     /// Length of the stream in bytes, without the digest.
@@ -44,7 +44,7 @@ pub struct Saved {
 }
 
 impl Saved {
-    pub fn open(path: &Path) -> io::Result<Saved> {
+    pub(crate) fn open(path: &Path) -> io::Result<Saved> {
         let file = File::open(path)?;
         let mut length = file.metadata()?.len();
         let mut digest = None;
@@ -63,12 +63,12 @@ impl Saved {
     }
 
     /// Returns the digest at the end of the file. A database copied from a data directory has none.
-    pub fn digest(&self) -> Option<Sha> {
+    pub(crate) fn digest(&self) -> Option<Sha> {
         self.digest
     }
 
     /// Computes the digest of the stream.
-    pub fn compute_digest(&self) -> io::Result<Sha> {
+    pub(crate) fn compute_digest(&self) -> io::Result<Sha> {
         let (mut hash, mut stream) = (digest::Context::new(&digest::SHA256), self.stream());
         let mut piece = vec![0; PIECE_BYTES];
         loop {
@@ -83,7 +83,7 @@ impl Saved {
     }
 
     /// Returns a reader over the snapshot without its digest.
-    pub fn stream(&self) -> Stream<'_> {
+    pub(crate) fn stream(&self) -> Stream<'_> {
         Stream {
             file: &self.file,
             at: 0,
@@ -92,10 +92,12 @@ impl Saved {
     }
 
     /// Verifies the snapshot, and returns a read-only view of its tables.
-    pub fn view(&self) -> Result<(SnapshotView<'_>, Status), ReadError> {
+    pub(crate) fn view(&self) -> Result<(SnapshotView<'_>, Status), ReadError> {
         let small = Memory::new();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
-            records.writes.retain(|write| write.table() != Table::Revisions);
+            records
+                .writes
+                .retain(|write| write.table() != Table::Revisions);
             small.commit(&records).map(drop)
         })?;
         let view = SnapshotView {
@@ -108,7 +110,7 @@ impl Saved {
 }
 
 /// A sequential reader over a byte range of a file.
-pub struct Stream<'a> {
+pub(crate) struct Stream<'a> {
     file: &'a File,
     at: u64,
     end: u64,
@@ -127,7 +129,7 @@ impl Read for Stream<'_> {
 /// A view of a snapshot's tables. The revisions table is read from the file; the others are in memory.
 ///
 /// Designed for sequential scans: reading an earlier revision restarts the scan.
-pub struct SnapshotView<'a> {
+pub(crate) struct SnapshotView<'a> {
     saved: &'a Saved,
     small: Memory,
     /// The read position in the file. The lock is held during a scan.

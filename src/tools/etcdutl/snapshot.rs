@@ -30,7 +30,7 @@ use serde_json::json;
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     #[command(subcommand)]
     command: Command,
 }
@@ -49,7 +49,7 @@ enum Command {
 }
 
 impl Snapshot {
-    pub fn run(self, globals: &Globals) -> Result<(), Failure> {
+    pub(crate) fn run(self, globals: &Globals) -> Result<(), Failure> {
         match self.command {
             Command::Restore(restore) => restore.run(globals),
             Command::Status { words } => status(&words, globals),

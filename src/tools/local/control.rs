@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub(crate) enum Action {
     Start,
     Stop,
     Kill,
@@ -33,22 +33,22 @@ pub enum Action {
 /// A request to the running `kv local up`: an action and the name of the member to apply it to, or `None` to only read
 /// the state. The reply contains the state of all members.
 #[derive(Serialize, Deserialize)]
-pub struct Request(pub Option<(Action, String)>);
+pub(crate) struct Request(pub Option<(Action, String)>);
 
-pub type Answer = Result<Vec<MemberState>, String>;
+pub(crate) type Answer = Result<Vec<MemberState>, String>;
 
 /// A member and the state of its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MemberState {
-    pub member: Member,
-    pub state: State,
+pub(crate) struct MemberState {
+    pub(crate) member: Member,
+    pub(crate) state: State,
     /// The member's process ID. `None` if it is not running.
-    pub pid: Option<u32>,
+    pub(crate) pid: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub(crate) enum State {
     /// The process runs, but has not answered a request yet.
     Starting,
     Running,
@@ -61,7 +61,7 @@ pub enum State {
 }
 
 impl State {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             State::Starting => "starting",
             State::Running => "running",
@@ -80,19 +80,19 @@ fn socket(dir: &File) -> PathBuf {
 }
 
 /// Binds the control socket. The caller holds the directory lock, so an existing socket is stale and is removed.
-pub fn listen(dir: &File) -> io::Result<UnixListener> {
+pub(crate) fn listen(dir: &File) -> io::Result<UnixListener> {
     close(dir);
     UnixListener::bind(socket(dir))
 }
 
 /// Removes the socket file.
-pub fn close(dir: &File) {
+pub(crate) fn close(dir: &File) {
     // If the removal fails, the next `bind` reports the problem.
     let _ = fs::remove_file(socket(dir));
 }
 
 /// Reads one request from the connection, and replies with the result of `decide`.
-pub async fn answer(
+pub(crate) async fn answer(
     stream: UnixStream,
     decide: impl AsyncFnOnce(Request) -> Answer,
 ) -> io::Result<()> {
@@ -109,7 +109,7 @@ pub async fn answer(
 }
 
 /// Sends a request to the `up` that runs the cluster in `path`.
-pub async fn ask(path: &Path, request: &Request) -> Answer {
+pub(crate) async fn ask(path: &Path, request: &Request) -> Answer {
     let asked = async {
         let dir = File::open(path)?;
         let mut stream = BufReader::new(UnixStream::connect(socket(&dir)).await?);

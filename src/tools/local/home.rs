@@ -22,16 +22,16 @@ use serde::Serialize;
 /// All are below 32768: Linux assigns higher ports to outgoing connections, which would block a member's start.
 const CLIENT_PORTS: [u16; 7] = [2379, 22379, 32379, 12379, 13379, 14379, 15379];
 
-pub const MAX_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
+pub(crate) const MAX_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
 
 /// The smallest cluster that tolerates the failure of a member.
 const DEFAULT_MEMBERS: u16 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
-    pub name: String,
-    pub client_port: u16,
-    pub peer_port: u16,
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) client_port: u16,
+    pub(crate) peer_port: u16,
 }
 
 impl Member {
@@ -57,25 +57,25 @@ impl Member {
         })
     }
 
-    pub fn endpoint(&self) -> String {
+    pub(crate) fn endpoint(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
     }
 
-    pub fn client_url(&self) -> String {
+    pub(crate) fn client_url(&self) -> String {
         format!("http://{}", self.endpoint())
     }
 
-    pub fn peer_url(&self) -> String {
+    pub(crate) fn peer_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.peer_port)
     }
 }
 
 /// The command line options that describe the local cluster. For an option that is `None`, an existing cluster keeps
 /// its value.
-pub struct Options {
-    pub members: Option<u16>,
-    pub base_port: Option<u16>,
-    pub fresh: bool,
+pub(crate) struct Options {
+    pub(crate) members: Option<u16>,
+    pub(crate) base_port: Option<u16>,
+    pub(crate) fresh: bool,
 }
 
 impl Options {
@@ -89,15 +89,15 @@ impl Options {
 }
 
 /// The cluster directory, locked by this process.
-pub struct ClusterDir {
+pub(crate) struct ClusterDir {
     path: PathBuf,
     /// The open directory, which holds the lock until it is closed.
-    pub dir: File,
+    pub(crate) dir: File,
 }
 
 impl ClusterDir {
     /// Creates the directory if needed, and locks it. Fails if another process runs a cluster in it.
-    pub fn lock(path: &Path) -> Result<ClusterDir, String> {
+    pub(crate) fn lock(path: &Path) -> Result<ClusterDir, String> {
         let named = |error: io::Error| format!("{}: {error}", path.display());
         let mut builder = DirBuilder::new();
         let made = builder.recursive(true).mode(0o700).create(path);
@@ -115,7 +115,7 @@ impl ClusterDir {
     }
 
     /// Returns the existing members, or creates a new member list. Removes old data only after the ports were checked.
-    pub fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, String> {
+    pub(crate) fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, String> {
         let known = known(&self.path)?;
         if self.has_data(&known) && !options.fresh {
             if !options.is_met_by(&known) {
@@ -140,7 +140,7 @@ impl ClusterDir {
     }
 
     /// Returns true if any of the members has a data directory.
-    pub fn has_data(&self, members: &[Member]) -> bool {
+    pub(crate) fn has_data(&self, members: &[Member]) -> bool {
         members.iter().any(|member| self.data_dir(member).exists())
     }
 
@@ -160,21 +160,21 @@ impl ClusterDir {
         fs::rename(&draft, self.path.join("cluster.json"))
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    pub fn data_dir(&self, member: &Member) -> PathBuf {
+    pub(crate) fn data_dir(&self, member: &Member) -> PathBuf {
         self.path.join(format!("{}.etcd", member.name))
     }
 
-    pub fn log(&self, member: &Member) -> PathBuf {
+    pub(crate) fn log(&self, member: &Member) -> PathBuf {
         self.path.join(format!("{}.log", member.name))
     }
 }
 
 /// Reads the members from `cluster.json`. Returns an empty list if the file does not exist.
-pub fn known(dir: &Path) -> Result<Vec<Member>, String> {
+pub(crate) fn known(dir: &Path) -> Result<Vec<Member>, String> {
     let note = dir.join("cluster.json");
     match fs::read(&note) {
         Ok(text) => {

@@ -8,7 +8,7 @@ use kv_runtime::telemetry::Level;
 
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]
-pub enum LogLine {
+pub(crate) enum LogLine {
     /// The log line says that the member became leader in this Raft term.
     BecameLeader(u64),
     Message(Level, String),
@@ -16,7 +16,7 @@ pub enum LogLine {
 
 impl LogLine {
     /// Parses a log line. Output that is not JSON, such as a panic, counts as an error.
-    pub fn read(raw: &str) -> LogLine {
+    pub(crate) fn read(raw: &str) -> LogLine {
         let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(raw) else {
             return LogLine::Message(Level::Error, raw.to_string());
         };
@@ -38,7 +38,7 @@ impl LogLine {
     }
 
     /// Returns the text of the line if it is a warning or an error.
-    pub fn complaint(raw: &str) -> Option<String> {
+    pub(crate) fn complaint(raw: &str) -> Option<String> {
         match LogLine::read(raw) {
             LogLine::Message(level, text) if level >= Level::Warn => Some(text),
             _ => None,

@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Run a cluster on this machine, for learning and for tests
 #[derive(Parser)]
 #[command(name = "local", bin_name = "kv local", disable_help_subcommand = true)]
-pub struct Local {
+pub(crate) struct Local {
     /// Directory for the cluster's data, logs and control socket
     #[arg(long, global = true, value_name = "DIR", default_value = DEFAULT_DIR, value_hint = ValueHint::DirPath)]
     dir: PathBuf,

@@ -21,7 +21,7 @@ use crate::local::home::Member;
 use crate::local::log_line::LogLine;
 
 /// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
-pub fn exec_with_parent(mut words: impl Iterator<Item = OsString>) -> io::Error {
+pub(crate) fn exec_with_parent(mut words: impl Iterator<Item = OsString>) -> io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return error.into();
     }
@@ -46,7 +46,7 @@ const SETTINGS: [&str; 7] = [
 ];
 
 /// The values of `SETTINGS` for one member.
-pub fn settings(
+pub(crate) fn settings(
     home: &ClusterDir,
     members: &[Member],
     member: &Member,
@@ -65,7 +65,7 @@ pub fn settings(
 }
 
 /// Rejects flags that `kv local` sets itself, and flags that the server does not accept.
-pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
+pub(crate) fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     for name in SETTINGS.into_iter().chain(["config-file"]) {
         let given = |flag: &OsString| {
             let flag = flag.to_string_lossy();
@@ -90,7 +90,7 @@ pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
 /// Starts a member. Also returns a pipe with its standard output and standard error.
 ///
 /// Call this on the main thread: the parent-death signal fires when the thread that spawned the process exits.
-pub fn spawn(
+pub(crate) fn spawn(
     program: &Path,
     settings: &[String; SETTINGS.len()],
     flags: &[OsString],

@@ -21,7 +21,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// ANSI colours for member names. Red means an error, and the bright colours are unreadable on a light background.
 const COLOURS: [u8; 5] = [36, 35, 32, 34, 33];
 
-pub struct Screen {
+pub(crate) struct Screen {
     lines: mpsc::Sender<String>,
     writer: Task,
     terminal: bool,
@@ -29,7 +29,7 @@ pub struct Screen {
 }
 
 impl Screen {
-    pub fn open() -> Screen {
+    pub(crate) fn open() -> Screen {
         let (lines, mut queue) = mpsc::channel::<String>(QUEUED_LINES);
         let writer = task::spawn("screen", async move {
             let mut out = tokio::io::stdout();
@@ -49,7 +49,7 @@ impl Screen {
     }
 
     /// Prints a line about the member `name`. Its index `at` selects the colour.
-    pub fn print_for(&self, at: usize, name: &str, text: &str) {
+    pub(crate) fn print_for(&self, at: usize, name: &str, text: &str) {
         let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
         let margin = " ".repeat(format!("{time} {name} | ").len());
         let name = match self.colours {
@@ -64,14 +64,14 @@ impl Screen {
         self.show(&format!("{time} {name} {text}"));
     }
 
-    pub fn show(&self, text: &str) {
+    pub(crate) fn show(&self, text: &str) {
         // Return to the first column, to overwrite the `^C` that the terminal echoes for Ctrl-C.
         let margin = if self.terminal { "\r" } else { "" };
         let _ = self.lines.try_send(format!("{margin}{text}\n"));
     }
 
     /// Waits until all queued lines are printed, or the timeout expires.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         drop(self.lines);
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.writer).await;
     }

@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
-pub struct Status {
+pub(crate) struct Status {
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
     write_out: Form,
@@ -43,7 +43,7 @@ enum Form {
 }
 
 impl Status {
-    pub async fn run(self, dir: &Path) -> Result<(), String> {
+    pub(crate) async fn run(self, dir: &Path) -> Result<(), String> {
         let states = control::ask(dir, &Request(None)).await?;
         let reports = reports(states).await;
         let text = match self.write_out {
@@ -56,15 +56,15 @@ impl Status {
 }
 
 /// Queries all members concurrently.
-pub async fn reports(states: Vec<MemberState>) -> Vec<Report> {
+pub(crate) async fn reports(states: Vec<MemberState>) -> Vec<Report> {
     join_all(states.into_iter().map(Report::of)).await
 }
 
 /// A member's process state and status. Fields that the member did not report are `None`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Report {
-    pub name: String,
+pub(crate) struct Report {
+    pub(crate) name: String,
     state: State,
     pid: Option<u32>,
     #[serde(rename = "clientURL")]
@@ -72,7 +72,7 @@ pub struct Report {
     #[serde(rename = "peerURL")]
     peer_url: String,
     /// Leader, follower or learner. `None` if the member does not answer or has no leader.
-    pub role: Option<&'static str>,
+    pub(crate) role: Option<&'static str>,
     raft_term: Option<u64>,
     raft_applied_index: Option<u64>,
     db_size: Option<i64>,
@@ -168,7 +168,7 @@ async fn ask(member: &Member, limit: Option<Duration>) -> kv_client::Result<Stat
 }
 
 /// Waits until the member answers a request, even if with an error.
-pub async fn first_answer(member: &Member) {
+pub(crate) async fn first_answer(member: &Member) {
     while ask(member, None)
         .await
         .is_err_and(|error| error.code() == Code::Unavailable)

@@ -51,7 +51,7 @@ const QUEUED_EVENTS: usize = 256;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
-pub struct Up {
+pub(crate) struct Up {
     /// Number of members [default: that of the existing cluster, or 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_MEMBERS))]
     members: Option<u16>,
@@ -125,7 +125,7 @@ struct Cluster {
 }
 
 impl Up {
-    pub async fn run(self, dir: &Path) -> Result<(), String> {
+    pub(crate) async fn run(self, dir: &Path) -> Result<(), String> {
         // Only this user may access the files created from here on.
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
         let home = ClusterDir::lock(dir)?;

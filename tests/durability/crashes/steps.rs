@@ -88,7 +88,10 @@ fn changes(generation: u64) -> Batch {
 
 fn read(tables: &Tables) -> tables::Result<Contents> {
     let mut contents = Contents::new();
-    for table in Table::ALL.into_iter().filter(|table| *table != Table::Storage) {
+    for table in Table::ALL
+        .into_iter()
+        .filter(|table| *table != Table::Storage)
+    {
         let pairs = tables::whole_table(tables, table)?;
         contents.extend(pairs.into_iter().map(|(key, value)| ((table, key), value)));
     }

@@ -359,7 +359,8 @@ impl World {
         let member = self.members.get(&host);
         let mut scheduled = self.scheduled.iter();
         member.is_some_and(|member| member.forgotten.is_empty() && !member.is_corrupted)
-            && scheduled.all(|(_, recovery)| matches!(recovery, Recovery::Start(other) if *other != host))
+            && scheduled
+                .all(|(_, recovery)| matches!(recovery, Recovery::Start(other) if *other != host))
     }
 
     /// Runs the duplicate process for one tick. It must never become a voter.
@@ -394,7 +395,11 @@ impl World {
 
     /// Restarts two members, one of them with the flags of the other. The first to start gets the address.
     fn start_with_wrong_flags(&mut self, host: Host, hosts: &[Host]) {
-        let others: Vec<Host> = hosts.iter().copied().filter(|other| *other != host).collect();
+        let others: Vec<Host> = hosts
+            .iter()
+            .copied()
+            .filter(|other| *other != host)
+            .collect();
         let other = others[self.rng.usize(..others.len())];
         self.log(|| format!("m{host} is started with the flags of m{other}"));
         self.kill(host);
@@ -430,7 +435,9 @@ impl World {
             newest.is_leader()
                 && machine.cluster.voters().count() > 2
                 && members.all(|member| {
-                    let node = nodes.iter().find(|node| node.identity().member_id == member.id);
+                    let node = nodes
+                        .iter()
+                        .find(|node| node.identity().member_id == member.id);
                     let begun = node.is_some_and(|node| node.status().applied > 1);
                     // Check on every node, because only the leader may know yet that the member is a voter.
                     let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
@@ -515,7 +522,9 @@ impl World {
             let remembers = |node: &Node| {
                 node.identity().member_id == image.id || node.peers().is_active(image.id)
             };
-            nodes.iter().any(|node| node.identity().member_id == image.id)
+            nodes
+                .iter()
+                .any(|node| node.identity().member_id == image.id)
                 && nodes.iter().all(remembers)
                 && self.now >= image.taken + MIN_IMAGE_AGE
         }) else {
@@ -606,7 +615,11 @@ impl World {
     /// Injects one random fault.
     fn inject_fault(&mut self) {
         let hosts: Vec<Host> = self.members.keys().copied().collect();
-        let leads = |host: &&Host| self.members[host].node().is_some_and(|node| node.is_leader());
+        let leads = |host: &&Host| {
+            self.members[host]
+                .node()
+                .is_some_and(|node| node.is_leader())
+        };
         // Prefer the leader, where faults have the most effect.
         let leader = hosts
             .iter()
@@ -641,7 +654,11 @@ impl World {
             }
             5 if self.rng.u8(..4) == 0 => {
                 self.log(|| "the power is gone everywhere".into());
-                for member in self.members.values().filter(|member| member.computer.is_up()) {
+                for member in self
+                    .members
+                    .values()
+                    .filter(|member| member.computer.is_up())
+                {
                     member.disk.cut_power();
                 }
             }
@@ -685,7 +702,8 @@ impl World {
             17 if !is_up && self.may_lose(host) => {
                 self.log(|| format!("the log of m{host} rots"));
                 let member = self.members.get_mut(&host).expect("it is one of them");
-                let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
+                let is_log =
+                    |path: &PathBuf| path.extension().is_some_and(|extension| extension == "wal");
                 let logs: Vec<PathBuf> = member.disk.files().into_iter().filter(is_log).collect();
                 for log in logs {
                     let length = member.disk.contents(&log).map_or(0, |bytes| bytes.len());
@@ -787,8 +805,9 @@ impl World {
     /// Returns the reason why the cluster has not settled yet, if any.
     fn unsettled(&self) -> Option<String> {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
-        let applied =
-            |node: &Node| node.query_local(|machine| machine.applied().map_or(0, |applied| applied.index));
+        let applied = |node: &Node| {
+            node.query_local(|machine| machine.applied().map_or(0, |applied| applied.index))
+        };
         let Some(newest) = nodes.iter().max_by_key(|node| applied(node)) else {
             return Some("no member is up".into());
         };

@@ -91,7 +91,8 @@ impl World {
         let node = self.members[&leader].node()?;
         let follows = |id: u64| node.has_vote(id) && node.peers().is_active(id);
         let hosts = self.members.keys().copied();
-        let mut followers = hosts.filter(|host| *host != leader && self.id(*host).is_some_and(follows));
+        let mut followers =
+            hosts.filter(|host| *host != leader && self.id(*host).is_some_and(follows));
         Some((leader, [followers.next()?, followers.next()?]))
     }
 

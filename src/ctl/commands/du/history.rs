@@ -20,17 +20,17 @@ use kv_client::history::Wanted;
 
 /// What kv reports about the age of its history. All fields are 0 for etcd.
 #[derive(Clone, Copy, Default)]
-pub struct Retention {
+pub(crate) struct Retention {
     /// The member's `--keep-history`.
-    pub period: Duration,
+    pub(crate) period: Duration,
     /// Because of `--keep-history`, a compaction keeps the old versions that were overwritten or deleted after this
     /// revision.
-    pub kept_after: i64,
+    pub(crate) kept_after: i64,
     /// The age of the oldest change that has not been compacted.
-    pub age: Duration,
+    pub(crate) age: Duration,
 }
 
-pub async fn retention(client: &Client) -> Option<Retention> {
+pub(crate) async fn retention(client: &Client) -> Option<Retention> {
     let now = Timestamp::now().as_millisecond();
     let at = |wall_time_ms| client.revision_at(RevisionAtRequest { wall_time_ms });
     let period_ms = at(now).await.ok()?.keep_history_ms;
@@ -49,7 +49,7 @@ pub async fn retention(client: &Client) -> Option<Retention> {
 }
 
 /// Calls `found` with each change after revision `oldest` up to `newest`, and the size of the version that it replaced.
-pub async fn old_versions(
+pub(crate) async fn old_versions(
     client: &Client,
     (oldest, newest): (i64, i64),
     mut found: impl FnMut(&KeyValue, u64),

@@ -61,7 +61,7 @@ const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 /// the next compaction. WRITES is the number of writes to the existing keys since they were created.
 #[derive(Debug, Args)]
 #[command(override_usage = "du [options] [prefix]")]
-pub struct Du {
+pub(crate) struct Du {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,
 
@@ -75,7 +75,7 @@ pub struct Du {
 }
 
 impl Du {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let prefix = parse::bytes(self.words).pop().unwrap_or_default();
         let client = context.client_without_timeout().await?;
         let keys = Keys::prefix(&prefix);

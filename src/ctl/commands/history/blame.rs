@@ -25,13 +25,13 @@ const PAGE: i64 = 5000;
 /// This is also known after a compaction. For deleted keys, use `kv log --type=delete`.
 #[derive(Debug, Args)]
 #[command(override_usage = "blame [prefix]")]
-pub struct Blame {
+pub(crate) struct Blame {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,
 }
 
 impl Blame {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let keys = Keys::prefix(&parse::bytes(self.words).pop().unwrap_or_default());
         let client = context.client().await?;
         let mut output = Output::open(context, &client).await?;

@@ -36,7 +36,11 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the diff of two values, as indented lines that begin with `-`, `+` or a space. A value is `None` if the key
 /// does not exist.
-pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Terminal>) -> String {
+pub(crate) fn difference(
+    old: Option<&[u8]>,
+    new: Option<&[u8]>,
+    terminal: Option<Terminal>,
+) -> String {
     if old == new {
         return "    (the same value)\n".into();
     }

@@ -40,7 +40,7 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// A time can be '10 minutes ago', 2h, 14:05, '2026-03-01 14:05', or in the format of RFC 3339.
 #[derive(Debug, Args)]
 #[command(override_usage = "log [options] [prefix]")]
-pub struct Log {
+pub(crate) struct Log {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,
 
@@ -70,7 +70,7 @@ pub struct Log {
 }
 
 impl Log {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let since = point("since", self.since.as_deref())?;
         let until = point("until", self.until.as_deref())?;
         if self.follow && until.is_some() {

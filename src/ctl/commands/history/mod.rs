@@ -11,11 +11,11 @@ mod versions;
 use jiff::Timestamp;
 use jiff::ZonedDateTime;
 
-pub use blame::Blame;
-pub use log::Log;
-pub use undo::Undo;
-pub use undo::print_undo_hint;
-pub use versions::History;
+pub(crate) use blame::Blame;
+pub(crate) use log::Log;
+pub(crate) use undo::Undo;
+pub(crate) use undo::print_undo_hint;
+pub(crate) use versions::History;
 
 use crate::context::Context;
 use crate::render::JsonStyle;
@@ -38,7 +38,7 @@ use serde_json::json;
 const MAX_SHOWN_BYTES: usize = 200;
 
 /// Parses the value of a flag that takes a revision or a time. Returns `None` if the flag is not set.
-pub fn point(flag: &str, text: Option<&str>) -> Result<Option<Point>, Failure> {
+pub(crate) fn point(flag: &str, text: Option<&str>) -> Result<Option<Point>, Failure> {
     let invalid = |why| Failure::args(format!("invalid --{flag}: {why}"));
     let parsed = text.map(|text| Point::parse(text, &history::now()).map_err(invalid));
     parsed.transpose()

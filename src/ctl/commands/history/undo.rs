@@ -46,7 +46,7 @@ const MAX_DIFFERENCES: usize = 3;
 /// several transactions.
 #[derive(Debug, Args)]
 #[command(override_usage = "undo [options] <key> [range_end]")]
-pub struct Undo {
+pub(crate) struct Undo {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
 
@@ -84,7 +84,7 @@ pub struct Undo {
 }
 
 impl Undo {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let (keys, to) = (self.keys()?, point("to", self.to.as_deref())?);
         let until = point("until", self.until.as_deref())?;
         let client = context.client().await?;
@@ -343,7 +343,7 @@ fn json(plan: &Plan, revision: Option<i64>, style: JsonStyle) -> Value {
 }
 
 /// At a terminal, prints the command that undoes a deletion of several keys.
-pub fn print_undo_hint(context: &Context, keys: &Keys, deleted: i64, revision: i64) {
+pub(crate) fn print_undo_hint(context: &Context, keys: &Keys, deleted: i64, revision: i64) {
     if deleted > 1 && progress::is_shown(context.voice) {
         let command = command(context, keys, Target::Revert(revision));
         kv_cli::remark(format_args!("To undo this:  {command}"));

@@ -33,7 +33,7 @@ const PAGE: usize = 100;
 /// terminal, long differences are cut off; a pipe gets all of them.
 #[derive(Debug, Args)]
 #[command(override_usage = "history [options] <key>")]
-pub struct History {
+pub(crate) struct History {
     #[arg(value_name = "key")]
     words: Vec<OsString>,
 
@@ -43,7 +43,7 @@ pub struct History {
 }
 
 impl History {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let Some(key) = parse::bytes(self.words).pop() else {
             return Err(Failure::args("history needs a key as its argument"));
         };

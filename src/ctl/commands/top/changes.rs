@@ -23,7 +23,7 @@ const MAX_PREFIXES: usize = 10_000;
 type Counts = Arc<Mutex<HashMap<String, Traffic>>>;
 
 /// Counts changes until it is dropped.
-pub struct Changes {
+pub(crate) struct Changes {
     counts: Counts,
     _counter: Task,
 }
@@ -36,7 +36,7 @@ struct Traffic {
 
 impl Changes {
     /// Starts to count the changes of the keys with the prefix `below`.
-    pub async fn watch(client: &Client, below: &str) -> kv_client::Result<Changes> {
+    pub(crate) async fn watch(client: &Client, below: &str) -> kv_client::Result<Changes> {
         let range = Keys::prefix(below.as_bytes()).at(0);
         let request = WatchCreateRequest {
             key: range.key,
@@ -53,7 +53,7 @@ impl Changes {
     }
 
     /// Returns the counts, busiest first, and resets them.
-    pub fn take(&self) -> Grid {
+    pub(crate) fn take(&self) -> Grid {
         let counts = std::mem::take(&mut *self.counts.lock());
         let mut counts: Vec<(String, Traffic)> = counts.into_iter().collect();
         counts.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));

@@ -8,7 +8,7 @@ use kv_api::etcdserverpb::StatusResponse;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 
-pub fn members(cluster: &Cluster) -> Grid {
+pub(crate) fn members(cluster: &Cluster) -> Grid {
     let row = |node: &Node| match &node.status {
         Some(status) => figures(cluster, node, status),
         None => vec![node.endpoint.clone(), "no reply".into()],
@@ -95,7 +95,7 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
 
 /// Returns each client's calls per second, summed over all members. etcd has no metric per client, so there it returns
 /// the requests of each method that was ever called, including those on streams.
-pub fn clients(cluster: &Cluster) -> Grid {
+pub(crate) fn clients(cluster: &Cluster) -> Grid {
     let is_etcd = |(node, _): (&Node, _)| node.metrics.has_prefix("etcd_") && !node.is_kv();
     let (metric, label, heading): (_, _, &[_]) = match cluster.alive().any(is_etcd) {
         false => ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"]),

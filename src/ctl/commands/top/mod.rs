@@ -40,7 +40,7 @@ type Login = (Config, Instant);
 /// Without a terminal, it prints the statistics once, with all columns: `kv top | cat`.
 #[derive(Debug, Args)]
 #[command(override_usage = "top [options]")]
-pub struct Top {
+pub(crate) struct Top {
     /// Also watch all keys, and show the prefixes with the most changes
     #[arg(long)]
     keys: bool,
@@ -55,7 +55,7 @@ pub struct Top {
 }
 
 impl Top {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let config = context.endpoints_config().await?;
         let mut changes = None;
         if let Some(prefix) = self.prefix.as_deref().or(self.keys.then_some("")) {

@@ -21,7 +21,7 @@ use kv_client::prefix_end;
 #[command(
     override_usage = "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]"
 )]
-pub struct Watch {
+pub(crate) struct Watch {
     #[arg(value_name = "key or prefix")]
     words: Vec<OsString>,
 
@@ -54,7 +54,7 @@ struct Variables {
 }
 
 impl Watch {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let variables = Variables {
             key: context.variable("ETCDCTL_WATCH_KEY").to_string(),
             range_end: context.variable("ETCDCTL_WATCH_RANGE_END").to_string(),

@@ -26,13 +26,13 @@ use serde_json::json;
 
 /// Prints watch responses in the `--write-out` format.
 #[derive(Clone)]
-pub struct Printer {
+pub(crate) struct Printer {
     format: Format,
     render_options: RenderOptions,
 }
 
 impl Printer {
-    pub fn new(context: &mut Context) -> Result<Arc<Printer>, Failure> {
+    pub(crate) fn new(context: &mut Context) -> Result<Arc<Printer>, Failure> {
         Ok(Arc::new(Printer {
             format: context.format()?,
             render_options: context.render_options()?,
@@ -40,7 +40,7 @@ impl Printer {
     }
 
     /// Prints responses until the watch ends.
-    pub async fn follow(
+    pub(crate) async fn follow(
         &self,
         mut watcher: kv_client::Watcher,
         command: Vec<OsString>,

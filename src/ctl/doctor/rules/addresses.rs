@@ -16,7 +16,7 @@ use kv_cli::advice;
 use kv_net::Url;
 
 /// The fix if a member did not get the user's password or token.
-pub const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
+pub(crate) const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
 
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
 fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
@@ -39,7 +39,7 @@ fn reasons(cluster: &Cluster, nodes: &[&Node]) -> String {
     Vec::from_iter(lines).join("\n")
 }
 
-pub fn tls(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn tls(cluster: &Cluster) -> Vec<Finding> {
     let mut causes: Vec<(&advice::Tls, Vec<&Node>)> = Vec::new();
     for node in silent(cluster) {
         let Some(cause) = advice::on_tls(&node.problem) else {
@@ -61,7 +61,7 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
     causes.into_iter().map(report).collect()
 }
 
-pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     let silent = silent(cluster).filter(|node| !node.refuses());
     let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
     let mut by_cause: BTreeMap<Option<Silence>, Vec<&Node>> = BTreeMap::new();
@@ -101,7 +101,7 @@ fn fix_of_silence(node: &Node) -> String {
 }
 
 /// Reports the members that answer only at `/health`. Other rules name a full disk or a lost quorum as the cause.
-pub fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &Node| {
         finding(
             Level::Broken,
@@ -116,7 +116,7 @@ pub fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
     cluster.unhealthy().map(report).collect()
 }
 
-pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
     let refusing: Vec<&Node> = silent(cluster).filter(|node| node.refuses()).collect();
     if refusing.is_empty() {
         return Vec::new();
@@ -129,7 +129,7 @@ pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
     let hidden = Vec::from_iter(cluster.hidden());
     if hidden.is_empty() {
         return Vec::new();
@@ -143,9 +143,11 @@ pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Checks the peer certificates. They are fetched only if a member is unreachable or has no leader.
-pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     let certificates = cluster.peer_certificates.iter();
-    let invalid = certificates.clone().filter(|(_, certificate)| !certificate.is_valid_now());
+    let invalid = certificates
+        .clone()
+        .filter(|(_, certificate)| !certificate.is_valid_now());
     let invalid = invalid.map(|(id, certificate)| {
         finding(
             Level::Broken,
@@ -164,7 +166,11 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
         members.push(cluster.name(*id));
     }
     // Report different issuers, unless all certificates are self-signed, as with --peer-auto-tls.
-    if issuers.len() > 1 && !certificates.clone().all(|(_, certificate)| certificate.is_self_signed) {
+    if issuers.len() > 1
+        && !certificates
+            .clone()
+            .all(|(_, certificate)| certificate.is_self_signed)
+    {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
         findings.push(finding(
@@ -177,7 +183,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-pub fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
     let report = |(what, reason): &(String, String)| {
         let (level, problem) = match cluster.runs_kv() {
             true => (Level::Broken, format!("The members reject {what}")),
@@ -206,7 +212,7 @@ fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
     owner.is_some_and(|owner| cluster.answers(owner))
 }
 
-pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     let silent = cluster.nodes.iter().filter(|node| node.is_silent());
     let silent = silent.filter(|node| node.advertised && !node.is_hidden);
     let silent = silent.filter(|node| is_other_address(cluster, node));
@@ -230,7 +236,7 @@ fn is_local(url: &str) -> bool {
     Url::parse(url).is_ok_and(|url| hosts.contains(&url.host()))
 }
 
-pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn local_address(cluster: &Cluster) -> Vec<Finding> {
     let (local, other): (Vec<&Member>, Vec<&Member>) = cluster
         .members
         .iter()
@@ -276,7 +282,7 @@ fn plain_urls(cluster: &Cluster) -> Vec<&str> {
         .collect()
 }
 
-pub fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
     let plain = plain_urls(cluster);
     if cluster.auth_enabled != Some(true) || plain.is_empty() {
         return Vec::new();
@@ -289,7 +295,7 @@ pub fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn unguarded(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unguarded(cluster: &Cluster) -> Vec<Finding> {
     let open = plain_urls(cluster);
     let Some(url) = open.first().filter(|_| cluster.auth_enabled == Some(false)) else {
         return Vec::new();
@@ -302,7 +308,7 @@ pub fn unguarded(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn certificate(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn certificate(cluster: &Cluster) -> Vec<Finding> {
     const CERTIFICATE_DAYS: f64 = 30.0;
     each(cluster, |node, _, name| {
         let (file, days) = node.certificate_days()?;
@@ -322,7 +328,7 @@ pub fn certificate(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn clock(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn clock(cluster: &Cluster) -> Vec<Finding> {
     const CLOCK_SECONDS: i64 = 3;
     each(cluster, |node, _, name| {
         let ahead = node.clock.filter(|ahead| ahead.abs() >= CLOCK_SECONDS)?;

@@ -18,7 +18,10 @@ const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 /// Returns the number of voters that answer, the total number of voters, and the quorum size.
 fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
     let all = cluster.voters().count();
-    let alive = cluster.voters().filter(|voter| cluster.answers(voter)).count();
+    let alive = cluster
+        .voters()
+        .filter(|voter| cluster.answers(voter))
+        .count();
     (alive, all, all / 2 + 1)
 }
 
@@ -40,7 +43,7 @@ fn has_quorum(cluster: &Cluster) -> bool {
     is_likely || matches!(cluster.read, Some(Ok(_)))
 }
 
-pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     if has_quorum(cluster) {
         return Vec::new();
     }
@@ -80,7 +83,7 @@ pub fn no_quorum(cluster: &Cluster) -> Vec<Finding> {
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
-pub fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
     let (alive, all, needed) = quorum(cluster);
     if all < 3 || alive != needed || alive == all {
         return Vec::new();
@@ -102,7 +105,7 @@ pub fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn no_leader(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn no_leader(cluster: &Cluster) -> Vec<Finding> {
     if !has_quorum(cluster) {
         return Vec::new();
     }
@@ -118,7 +121,7 @@ pub fn no_leader(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
     let leaders = cluster.alive().map(|(_, status)| status.leader);
     let leaders: BTreeSet<u64> = leaders.filter(|leader| *leader != 0).collect();
     if leaders.len() < 2 {
@@ -133,7 +136,7 @@ pub fn leaders_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
     let ids = cluster
         .alive()
         .map(|(_, status)| status.header.unwrap_or_default().cluster_id);
@@ -149,7 +152,7 @@ pub fn clusters_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     let Some(Err(problem)) = &cluster.read else {
         return Vec::new();
     };
@@ -166,7 +169,7 @@ pub fn no_agreement(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
     const SLOW_READ: Duration = Duration::from_millis(500);
     let Some(Ok(took)) = cluster.read else {
         return Vec::new();
@@ -182,7 +185,7 @@ pub fn slow_agreement(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn elections(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn elections(cluster: &Cluster) -> Vec<Finding> {
     const CHANGES_PER_HOUR: f64 = 3.0;
     each(cluster, |node, _, name| {
         let changes = node.metrics.get("etcd_server_leader_changes_seen_total")?;
@@ -205,7 +208,7 @@ pub fn elections(cluster: &Cluster) -> Vec<Finding> {
     .collect()
 }
 
-pub fn proposals_fail(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn proposals_fail(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let failing = node.rate("etcd_server_proposals_failed_total")?;
         (failing > 0.0).then(|| {

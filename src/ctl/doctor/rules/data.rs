@@ -59,7 +59,7 @@ fn replacement(cluster: &Cluster) -> String {
     )
 }
 
-pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn no_space(cluster: &Cluster) -> Vec<Finding> {
     let mut names = alarm(cluster, AlarmType::Nospace);
     // Skip members whose disk is full: the quota did not cause their NOSPACE alarm, and the rule `disk_full` reports
     // them.
@@ -82,7 +82,7 @@ pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn corrupt(cluster: &Cluster) -> Vec<Finding> {
     let names = alarm(cluster, AlarmType::Corrupt);
     if names.is_empty() {
         return Vec::new();
@@ -99,9 +99,13 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Finds members that have damaged records, or whose damaged data was replaced within the last day.
-pub fn damaged(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn damaged(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, status, name| {
-        if let Some(error) = status.errors.iter().find(|error| error.contains("damaged data")) {
+        if let Some(error) = status
+            .errors
+            .iter()
+            .find(|error| error.contains("damaged data"))
+        {
             let problem = format!("{name} has damaged data");
             let fix = "Follow this guide:  docs/guides/damage.md";
             return Some(finding(Level::Broken, problem, error, fix));
@@ -122,7 +126,7 @@ pub fn damaged(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Explains the CORRUPT alarms that `kv adopt follow` raises on purpose, to block writes during a migration.
-pub fn migration(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn migration(cluster: &Cluster) -> Vec<Finding> {
     let stages = cluster
         .alarms
         .iter()
@@ -149,17 +153,28 @@ pub fn migration(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Finds members whose hashes differ at the same revision.
-pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     let hashes = cluster.hashes.iter();
     let hashes: Vec<(u64, &HashKvResponse)> = hashes
         .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
         .collect();
     // Hashes are comparable only after the same compaction, and members do not all compact at the same moment.
-    let compactions: BTreeSet<i64> = hashes.iter().map(|(_, response)| response.compact_revision).collect();
+    let compactions: BTreeSet<i64> = hashes
+        .iter()
+        .map(|(_, response)| response.compact_revision)
+        .collect();
     let clusters = cluster.alive().filter_map(|(_, status)| status.header);
     let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
-    let agree = |hash: u32| hashes.iter().filter(|(_, response)| response.hash == hash).count();
-    let most = hashes.iter().map(|(_, response)| agree(response.hash)).max();
+    let agree = |hash: u32| {
+        hashes
+            .iter()
+            .filter(|(_, response)| response.hash == hash)
+            .count()
+    };
+    let most = hashes
+        .iter()
+        .map(|(_, response)| agree(response.hash))
+        .max();
     let most = most.unwrap_or_default();
     if compactions.len() != 1 || clusters.len() != 1 || most == hashes.len() {
         return Vec::new();
@@ -171,7 +186,9 @@ pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
             response.hash, response.hash_revision
         )
     });
-    let wrong = hashes.iter().filter(|(_, response)| agree(response.hash) < most);
+    let wrong = hashes
+        .iter()
+        .filter(|(_, response)| agree(response.hash) < most);
     let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
     let (problem, fix) = match most > cluster.members.len() / 2 {
         true => (
@@ -189,7 +206,7 @@ pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
-pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     let failed = cluster.hashes.iter();
     let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
     let lines: Vec<String> = failed
@@ -217,7 +234,7 @@ pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |_, status, name| {
         let (used, quota) = (status.db_size_in_use.max(0), status.db_size_quota);
         let near = quota > 0 && used > quota / 5 * 4;
@@ -236,7 +253,7 @@ pub fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn unused_space(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn unused_space(cluster: &Cluster) -> Vec<Finding> {
     const UNUSED_BYTES: i64 = 100 << 20;
     each(cluster, |node, status, name| {
         let unused = status.db_size - status.db_size_in_use;
@@ -253,7 +270,7 @@ pub fn unused_space(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
     const REVISIONS_KEPT: i64 = 100_000;
     const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
     each(cluster, |node, status, _| {
@@ -291,7 +308,7 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
     .collect()
 }
 
-pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
     let fails = !alarm(cluster, AlarmType::Nospace).is_empty();
     let report = |node: &Node| {
@@ -322,7 +339,7 @@ pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     cluster.running().filter_map(report).collect()
 }
 
-pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
     let report = |(prefix, keys, all): &(String, i64, i64)| {
         finding(
             Level::Note,

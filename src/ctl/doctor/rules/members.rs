@@ -12,7 +12,7 @@ use crate::doctor::cluster::Cluster;
 use crate::doctor::cluster::age;
 use kv_api::etcdserverpb::Member;
 
-pub fn single_member(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn single_member(cluster: &Cluster) -> Vec<Finding> {
     if cluster.voters().count() != 1 {
         return Vec::new();
     }
@@ -24,7 +24,7 @@ pub fn single_member(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn even_members(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn even_members(cluster: &Cluster) -> Vec<Finding> {
     let all = cluster.voters().count();
     if all == 0 || all % 2 == 1 {
         return Vec::new();
@@ -37,7 +37,7 @@ pub fn even_members(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn never_started(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn never_started(cluster: &Cluster) -> Vec<Finding> {
     let absent = cluster
         .members
         .iter()
@@ -59,7 +59,7 @@ pub fn never_started(cluster: &Cluster) -> Vec<Finding> {
     absent.map(report).collect()
 }
 
-pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn same_name(cluster: &Cluster) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let named = cluster
         .members
@@ -77,7 +77,7 @@ pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
     again.map(report).collect()
 }
 
-pub fn learner(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
     let learners = cluster.members.iter().filter(|member| member.is_learner);
     let report = |member: &Member| {
         finding(
@@ -96,7 +96,7 @@ pub fn learner(cluster: &Cluster) -> Vec<Finding> {
     learners.map(report).collect()
 }
 
-pub fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
     let versions: BTreeSet<&str> = cluster
         .alive()
         .map(|(_, status)| &status.version[..])
@@ -112,7 +112,7 @@ pub fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn downgrade(cluster: &Cluster) -> Vec<Finding> {
     let downgrades = cluster
         .alive()
         .filter_map(|(_, status)| status.downgrade_info.as_ref());
@@ -132,7 +132,7 @@ pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Finds members that restarted while others kept running. A recent start of the whole cluster is not reported.
-pub fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
     const JUST_STARTED: Duration = Duration::from_secs(60);
     let ages = cluster.alive().filter_map(|(node, _)| {
         let start = node.metrics.get("process_start_time_seconds")?;

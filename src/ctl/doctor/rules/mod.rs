@@ -19,7 +19,7 @@ use kv_api::etcdserverpb::StatusResponse;
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Level {
+pub(crate) enum Level {
     /// Requests fail now.
     Broken,
     /// Requests will fail after the next fault, or when a limit is reached.
@@ -29,7 +29,7 @@ pub enum Level {
 }
 
 impl Level {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Level::Broken => "broken",
             Level::Risk => "risk",
@@ -40,11 +40,11 @@ impl Level {
 
 /// One problem that `doctor` has found. Its evidence and its fix may each have several lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
-    pub level: Level,
-    pub problem: String,
-    pub evidence: String,
-    pub fix: String,
+pub(crate) struct Finding {
+    pub(crate) level: Level,
+    pub(crate) problem: String,
+    pub(crate) evidence: String,
+    pub(crate) fix: String,
 }
 
 fn finding(
@@ -65,7 +65,7 @@ type Rule = fn(&Cluster) -> Vec<Finding>;
 
 /// Every rule, with its name in the JSON output. Findings of equal urgency appear in this order, so causes are listed
 /// before their consequences.
-pub const RULES: &[(&str, Rule)] = &[
+pub(crate) const RULES: &[(&str, Rule)] = &[
     ("clusters-differ", consensus::clusters_differ),
     ("tls", addresses::tls),
     ("unknown-caller", addresses::unknown_caller),
@@ -122,7 +122,7 @@ pub const RULES: &[(&str, Rule)] = &[
 ];
 
 /// All findings, the most urgent first.
-pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
+pub(crate) fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     let found = RULES.iter().flat_map(|(name, rule)| {
         let findings = rule(cluster).into_iter();
         findings.map(move |finding| (*name, finding))

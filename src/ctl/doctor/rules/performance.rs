@@ -49,7 +49,7 @@ fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> V
     })
 }
 
-pub fn slow_log(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn slow_log(cluster: &Cluster) -> Vec<Finding> {
     slow(
         cluster,
         "etcd_disk_wal_fsync_duration_seconds",
@@ -59,7 +59,7 @@ pub fn slow_log(cluster: &Cluster) -> Vec<Finding> {
     )
 }
 
-pub fn slow_storage(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn slow_storage(cluster: &Cluster) -> Vec<Finding> {
     slow(
         cluster,
         "etcd_disk_backend_commit_duration_seconds",
@@ -69,7 +69,7 @@ pub fn slow_storage(cluster: &Cluster) -> Vec<Finding> {
     )
 }
 
-pub fn slow_network(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn slow_network(cluster: &Cluster) -> Vec<Finding> {
     slow(
         cluster,
         "etcd_network_peer_round_trip_time_seconds",
@@ -79,7 +79,7 @@ pub fn slow_network(cluster: &Cluster) -> Vec<Finding> {
     )
 }
 
-pub fn lagging(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn lagging(cluster: &Cluster) -> Vec<Finding> {
     const ENTRIES_BEHIND: u64 = 1000;
     let newest = cluster
         .alive()
@@ -99,7 +99,7 @@ pub fn lagging(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn slow_apply(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn slow_apply(cluster: &Cluster) -> Vec<Finding> {
     const ENTRIES_UNAPPLIED: u64 = 5000;
     each(cluster, |_, status, name| {
         let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
@@ -114,7 +114,7 @@ pub fn slow_apply(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
     const PROPOSALS_WAITING: f64 = 1000.0;
     each(cluster, |node, _, name| {
         let waiting = node.metrics.get("etcd_server_proposals_pending")?;
@@ -129,7 +129,7 @@ pub fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn watchers_behind(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn watchers_behind(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let slow = node.metrics.get("etcd_debugging_mvcc_slow_watcher_total")?;
         let all = node.metrics.get("etcd_debugging_mvcc_watcher_total")?;
@@ -144,7 +144,7 @@ pub fn watchers_behind(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn lease_storm(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn lease_storm(cluster: &Cluster) -> Vec<Finding> {
     const GRANTS_PER_SECOND: f64 = 500.0;
     each(cluster, |node, status, name| {
         let granted = node.rate("etcd_debugging_lease_granted_total")?;
@@ -160,7 +160,7 @@ pub fn lease_storm(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn low_file_limit(cluster: &Cluster) -> Vec<Finding> {
+pub(crate) fn low_file_limit(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let open = node.metrics.get("process_open_fds")?;
         let most = node.metrics.get("process_max_fds")?;

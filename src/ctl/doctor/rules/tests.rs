@@ -178,7 +178,8 @@ fn each_rule_detects_its_condition() {
         }),
         (&[], |c| {
             let mut own = [issued_by("m1"), issued_by("m2")];
-            own.iter_mut().for_each(|certificate| certificate.is_self_signed = true);
+            own.iter_mut()
+                .for_each(|certificate| certificate.is_self_signed = true);
             c.peer_certificates = (1..).zip(own).collect();
         }),
         (&["unknown-caller", "no-redundancy"], |c| {

@@ -58,7 +58,7 @@ const EVENTS_PER_YIELD: usize = 100_000;
 /// A progress request and its response visit all watchers of the stream. This many take less than a millisecond.
 const WATCHERS_PER_MILLISECOND: usize = 1000;
 
-pub struct Watchers {
+pub(crate) struct Watchers {
     hub: Arc<Hub>,
     caller: Caller,
     remote: Arc<Remote>,
@@ -130,7 +130,7 @@ struct PendingProgress {
 }
 
 impl Watchers {
-    pub fn new(
+    pub(crate) fn new(
         hub: Arc<Hub>,
         caller: Caller,
         remote: Arc<Remote>,
@@ -158,13 +158,13 @@ impl Watchers {
     }
 
     /// Returns true if the client's next request can be handled, unless the client is behind.
-    pub fn takes_requests(&self) -> bool {
+    pub(crate) fn takes_requests(&self) -> bool {
         self.held.is_none() && self.creating.len() < MAX_CREATING
     }
 
     /// Returns how long the stream reads no further request after `request`. Otherwise the progress requests of a
     /// stream with very many watchers would occupy the thread.
-    pub fn pause_after(&self, request: &WatchRequest) -> Option<Duration> {
+    pub(crate) fn pause_after(&self, request: &WatchRequest) -> Option<Duration> {
         let is_progress = matches!(
             request.request_union,
             Some(RequestUnion::ProgressRequest(_))
@@ -173,21 +173,21 @@ impl Watchers {
         (is_progress && millis > 0).then(|| Duration::from_millis(millis))
     }
 
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.unread.is_full()
     }
 
-    pub fn next_piece(&mut self) -> Option<Piece> {
+    pub(crate) fn next_piece(&mut self) -> Option<Piece> {
         self.unread.pop()
     }
 
     /// The size of the next response for the client, in bytes.
-    pub fn next_size(&self) -> Option<usize> {
+    pub(crate) fn next_size(&self) -> Option<usize> {
         self.unread.next_size()
     }
 
     /// Waits for the next response on this client's own stream to the cluster.
-    pub async fn recv(&mut self) -> kv_client::Result<WatchResponse> {
+    pub(crate) async fn recv(&mut self) -> kv_client::Result<WatchResponse> {
         match &mut self.own {
             Some(own) => own
                 .responses
@@ -199,7 +199,7 @@ impl Watchers {
     }
 
     /// Handles a request from the client.
-    pub fn handle_request(&mut self, mut request: WatchRequest) -> Result<(), Status> {
+    pub(crate) fn handle_request(&mut self, mut request: WatchRequest) -> Result<(), Status> {
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
             reduce_filters(create);
         }
@@ -257,7 +257,7 @@ impl Watchers {
     }
 
     /// Handles a response on this client's own stream to the cluster. An error ends the client's stream.
-    pub fn handle_response(
+    pub(crate) fn handle_response(
         &mut self,
         response: kv_client::Result<WatchResponse>,
     ) -> Result<(), Status> {
@@ -455,7 +455,7 @@ impl Watchers {
 
     /// Queues new events from the feeds, until there are no more events or the client's queue is full. Returns true if
     /// there may be more.
-    pub fn read(&mut self) -> Result<bool, Status> {
+    pub(crate) fn read(&mut self) -> Result<bool, Status> {
         self.events_read = 0;
         while !self.is_behind() && self.events_read < EVENTS_PER_YIELD {
             match self.notifier.next() {
@@ -536,13 +536,17 @@ impl Watchers {
 impl Watchers {
     /// Returns true if a watcher with an unshared watch on the cluster could share one with other watchers of its
     /// range.
-    pub fn may_share(&self) -> bool {
+    pub(crate) fn may_share(&self) -> bool {
         let mut numbers = self.numbers.values();
-        numbers.any(|id| self.all.get(id).is_some_and(|watcher| watcher.group.is_shared()))
+        numbers.any(|id| {
+            self.all
+                .get(id)
+                .is_some_and(|watcher| watcher.group.is_shared())
+        })
     }
 
     /// Requests progress for the client's unshared watches. The response lets synced watchers move to a shared feed.
-    pub fn request_dedicated_progress(&self) {
+    pub(crate) fn request_dedicated_progress(&self) {
         if let Some(own) = &self.own {
             own.watch.request_progress();
         }
@@ -658,7 +662,11 @@ impl Watchers {
 
     /// Returns true if `revision` can be reported as progress: no newer event was sent, and no watcher starts later.
     fn is_done(&self, revision: i64) -> bool {
-        self.sent <= revision && self.all.values().all(|watcher| watcher.from <= revision + 1)
+        self.sent <= revision
+            && self
+                .all
+                .values()
+                .all(|watcher| watcher.from <= revision + 1)
     }
 }
 

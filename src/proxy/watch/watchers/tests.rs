@@ -118,7 +118,12 @@ async fn slow_client_gets_no_progress_before_its_events() {
             break;
         }
         assert!(received.iter().all(|response| response.watch_id == 1));
-        seen.extend(received.iter().flat_map(|response| &response.events).map(revision));
+        seen.extend(
+            received
+                .iter()
+                .flat_map(|response| &response.events)
+                .map(revision),
+        );
     }
     assert_eq!(seen, (NOW + 1..=last).collect::<Vec<_>>());
     watchers.request_progress();

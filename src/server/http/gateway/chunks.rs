@@ -29,13 +29,13 @@ const STEP_BYTES: usize = 32 << 10;
 const CHUNK_BYTES: usize = 5 << 20;
 
 /// A text in pieces of a few kilobytes. A piece is `None` if the message is malformed.
-pub type Pieces = Box<dyn Iterator<Item = Option<String>> + Send>;
+pub(crate) type Pieces = Box<dyn Iterator<Item = Option<String>> + Send>;
 
 /// The chunks of a response body, each with its memory charge.
-pub type Texts = Pin<Box<dyn Stream<Item = Result<Data, Status>> + Send>>;
+pub(crate) type Texts = Pin<Box<dyn Stream<Item = Result<Data, Status>> + Send>>;
 
 /// The part of a message's text that is not built yet.
-pub struct Chunks {
+pub(crate) struct Chunks {
     pieces: Pieces,
     /// The charge for the message. The last chunk takes it over.
     source: Charge,
@@ -44,7 +44,7 @@ pub struct Chunks {
 }
 
 impl Chunks {
-    pub fn new(pieces: Pieces, source: Charge, kind: Kind) -> Chunks {
+    pub(crate) fn new(pieces: Pieces, source: Charge, kind: Kind) -> Chunks {
         Chunks {
             pieces,
             source,
@@ -71,12 +71,12 @@ impl Chunks {
         }
     }
 
-    pub fn texts(self) -> Texts {
+    pub(crate) fn texts(self) -> Texts {
         Box::pin(stream::try_unfold(Some(self), next_chunk))
     }
 
     /// Returns the text as a whole response body. Its length is known only if it has a single chunk.
-    pub async fn body(self) -> Result<Body, Status> {
+    pub(crate) async fn body(self) -> Result<Body, Status> {
         Ok(match self.split().await? {
             (whole, None) => Body::Text(Some(whole)),
             (first, Some(rest)) => streamed(first, rest.texts()),
@@ -96,7 +96,7 @@ fn finish(mut text: String, charge: Charge) -> Data {
     Data::from(Bytes::from(text)).charged_frame(charge)
 }
 
-pub fn streamed(first: Data, rest: Texts) -> Body {
+pub(crate) fn streamed(first: Data, rest: Texts) -> Body {
     let all = stream::iter([Ok::<Data, Status>(first)]).chain(rest);
     Body::Stream(StreamBody::new(all.map_ok(Frame::data)).boxed_unsync())
 }

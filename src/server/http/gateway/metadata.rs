@@ -16,7 +16,7 @@ use kv_net::rpc::head;
 const PREFIX: &str = "grpc-metadata-";
 
 /// Returns the metadata of the gRPC call for an HTTP request.
-pub fn of(headers: &HeaderMap) -> HeaderMap {
+pub(crate) fn of(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::with_capacity(2);
     metadata.insert(VIA_GATEWAY, HeaderValue::from_static(""));
     for (name, value) in headers {
@@ -38,7 +38,7 @@ fn is_reserved(name: &str) -> bool {
 }
 
 /// Parses the `grpc-timeout` header.
-pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
+pub(crate) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);
     };

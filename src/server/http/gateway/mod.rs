@@ -3,7 +3,7 @@
 //! No gRPC client is involved: a request is converted to a gRPC frame and handled like any other call, with the same
 //! permission checks. Only its token identifies the user, never a certificate of the server or the client.
 
-pub mod chunks;
+pub(crate) mod chunks;
 mod metadata;
 mod stream;
 mod values;
@@ -51,23 +51,23 @@ use kv_net::rpc::paths;
 use kv_net::rpc::paths::Route;
 
 /// A request body, from HTTP or from a WebSocket.
-pub type Input = UnsyncBoxBody<Bytes, Failure>;
-pub type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Input = UnsyncBoxBody<Bytes, Failure>;
+pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Requests and v2 responses with this many bytes or more are converted on a blocking thread.
-pub const LARGE_BYTES: usize = 128 << 10;
+pub(crate) const LARGE_BYTES: usize = 128 << 10;
 
 /// Maximum number of WebSockets that are open at the same time.
 const MAX_SOCKETS: usize = 4096;
 
-pub struct Gateway {
+pub(crate) struct Gateway {
     member: Arc<Member>,
     grpc: Arc<Grpc>,
     sockets: Slots,
 }
 
 /// Answers a request whose path begins with `/v3/`.
-pub async fn serve(
+pub(crate) async fn serve(
     gateway: &Arc<Gateway>,
     path: String,
     request: Request<RequestBody>,
@@ -81,7 +81,7 @@ pub async fn serve(
 }
 
 impl Gateway {
-    pub fn new(member: Arc<Member>, grpc: Arc<Grpc>) -> Gateway {
+    pub(crate) fn new(member: Arc<Member>, grpc: Arc<Grpc>) -> Gateway {
         Gateway {
             member,
             grpc,
@@ -203,7 +203,7 @@ fn reply(body: Body) -> Response<Body> {
 }
 
 /// Returns the gateway's HTTP response for a gRPC error.
-pub fn refuse(status: &Status) -> Response<Body> {
+pub(crate) fn refuse(status: &Status) -> Response<Body> {
     let mut response = answer(
         status_code(status.code()),
         JSON,

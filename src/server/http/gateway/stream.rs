@@ -56,7 +56,7 @@ use kv_runtime::task::Boxed;
 use kv_runtime::task::boxed;
 
 /// Runs a streaming call and returns its HTTP response.
-pub async fn call(
+pub(crate) async fn call(
     gateway: &Gateway,
     route: &'static Route,
     headers: HeaderMap,

@@ -30,7 +30,7 @@ const MAX_TIMES_LONGEST: usize = 16;
 /// Only a line break and the end of the body usually follow the value of a unary call.
 const MAX_TRAILING_FRAMES: usize = 8;
 
-pub struct Values {
+pub(crate) struct Values {
     body: Input,
     ended: bool,
     /// The bytes of the request body that were received but not returned yet. They start with the next JSON value.
@@ -46,7 +46,7 @@ pub struct Values {
 
 impl Values {
     /// Creates a reader for the JSON values in `body`. `longest` is the size limit for a protobuf message, in bytes.
-    pub fn new(body: Input, longest: usize, charge: Charge) -> Values {
+    pub(crate) fn new(body: Input, longest: usize, charge: Charge) -> Values {
         Values {
             body,
             ended: false,
@@ -59,18 +59,18 @@ impl Values {
         }
     }
 
-    pub fn account(&self) -> &Arc<Account> {
+    pub(crate) fn account(&self) -> &Arc<Account> {
         self.charge.account()
     }
 
     /// Waits for the first value, with a timeout.
-    pub async fn first(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn first(&mut self) -> Result<Option<Bytes>, Status> {
         let first = poll_fn(|cx| self.poll_next(cx));
         within(async { first.await.transpose() }).await
     }
 
     /// Reads the body to its end. Only then does hyper notice that an HTTP/1 client has disconnected, and cancel its call.
-    pub async fn discard_rest(mut self) -> Result<(), Status> {
+    pub(crate) async fn discard_rest(mut self) -> Result<(), Status> {
         self.forget();
         for _ in 0..MAX_TRAILING_FRAMES {
             if self.ended {
@@ -84,7 +84,10 @@ impl Values {
 
     /// Returns the next JSON value of the body. If the body ends in the middle of a value, returns that incomplete
     /// value.
-    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    pub(crate) fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(end) = self.extent.scan(&self.text[self.seen..]) {
                 return Poll::Ready(Some(self.take(end)));

@@ -77,7 +77,7 @@ const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
 const FEW_SOCKETS: usize = 8;
 
 /// Limits the number of open WebSockets.
-pub struct Slots {
+pub(crate) struct Slots {
     limit: usize,
     /// The WebSockets, oldest first. A WebSocket is open while its task holds a second reference.
     open: Mutex<Vec<Arc<Slot>>>,
@@ -90,7 +90,7 @@ struct Slot {
 }
 
 impl Slots {
-    pub fn new(limit: usize) -> Slots {
+    pub(crate) fn new(limit: usize) -> Slots {
         let open = Mutex::default();
         Slots { limit, open }
     }
@@ -128,7 +128,7 @@ impl Slots {
 }
 
 /// Returns true if the request asks for an upgrade to a WebSocket.
-pub fn is_wanted(headers: &HeaderMap) -> bool {
+pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     lists(headers, header::CONNECTION, "upgrade") && lists(headers, header::UPGRADE, "websocket")
 }
 
@@ -141,7 +141,7 @@ fn lists(headers: &HeaderMap, name: header::HeaderName, word: &str) -> bool {
 }
 
 /// Accepts a WebSocket and calls the method at `path` over it.
-pub fn accept(
+pub(crate) fn accept(
     gateway: &Arc<Gateway>,
     path: String,
     mut request: Request<RequestBody>,

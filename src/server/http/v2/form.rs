@@ -19,16 +19,19 @@ const MAX_PARAMETERS: usize = 10_000;
 
 /// The names and values of a request's parameters, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Form(Vec<(String, String)>);
+pub(crate) struct Form(Vec<(String, String)>);
 
 /// Returns true if the query of a read has `quorum=true`. etcd's client sends `quorum=false` with all other reads.
-pub fn asks_for_quorum(query: &str) -> bool {
+pub(crate) fn asks_for_quorum(query: &str) -> bool {
     Form::parse(b"", query).is_ok_and(|form| form.bool("quorum").unwrap_or(false))
 }
 
 impl Form {
     /// Reads the parameters from the query, and from the body if it is a form.
-    pub async fn read(request: &BufferedRequest, client: &Arc<Account>) -> Result<Form, Refusal> {
+    pub(crate) async fn read(
+        request: &BufferedRequest,
+        client: &Arc<Account>,
+    ) -> Result<Form, Refusal> {
         let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
         let query = request.uri().query().unwrap_or_default().to_string();
         let body = match has_form(request) {
@@ -63,17 +66,17 @@ impl Form {
     }
 
     /// The first value of a parameter.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let found = self.0.iter().find(|(key, _)| key == name);
         found.map(|(_, value)| value.as_str())
     }
 
-    pub fn text(&self, name: &str) -> &str {
+    pub(crate) fn text(&self, name: &str) -> &str {
         self.get(name).unwrap_or_default()
     }
 
     /// Parses a boolean parameter. It is false if absent.
-    pub fn bool(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) fn bool(&self, name: &str) -> Result<bool, Refusal> {
         let Some(value) = self.get(name) else {
             return Ok(false);
         };
@@ -88,7 +91,7 @@ impl Form {
     }
 
     /// Parses a numeric parameter. It is 0 if absent.
-    pub fn number(&self, name: &str, code: Code) -> Result<u64, Refusal> {
+    pub(crate) fn number(&self, name: &str, code: Code) -> Result<u64, Refusal> {
         let Some(value) = self.get(name) else {
             return Ok(0);
         };
@@ -107,7 +110,7 @@ fn has_form(request: &BufferedRequest) -> bool {
 }
 
 /// Decodes percent escapes. With `plus`, also decodes `+` as a space.
-pub fn decode(text: &str, plus: bool) -> Result<String, String> {
+pub(crate) fn decode(text: &str, plus: bool) -> Result<String, String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {

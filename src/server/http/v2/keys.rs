@@ -86,7 +86,7 @@ enum QueuedEvent {
     InHistory(Weak<V2Event>),
 }
 
-pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
+pub(crate) async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
     let method = request.method().clone();
     let known = matches!(
         method,
@@ -112,7 +112,7 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<B
     }
 }
 
-pub fn refuse(refusal: &Refusal) -> Response<Body> {
+pub(crate) fn refuse(refusal: &Refusal) -> Response<Body> {
     let status = StatusCode::from_u16(refusal.code.status());
     let status = status.expect("the table has only valid HTTP status codes");
     let mut response = answer(status, JSON, format!("{refusal}\n"));
@@ -325,7 +325,10 @@ async fn get(
     account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     // Thousands of directory listings can start at once. Wait first, because a listing keeps old nodes in memory.
-    if member.node.query_local(|machine| machine.v2.read(path).is_none()) {
+    if member
+        .node
+        .query_local(|machine| machine.v2.read(path).is_none())
+    {
         account.next_step().await;
     }
     let now_ms = member.node.clock().wall_ms();

@@ -36,7 +36,7 @@ use kv_state::cluster;
 type HttpError = (StatusCode, String);
 
 /// Lists the client URLs of all members. Clients of etcd 2.x use this to find the members.
-pub fn machines(member: &Member, method: &Method) -> Response<Body> {
+pub(crate) fn machines(member: &Member, method: &Method) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET,HEAD");
     }
@@ -48,7 +48,11 @@ pub fn machines(member: &Member, method: &Method) -> Response<Body> {
 }
 
 /// Handles requests under `/v2/members`.
-pub async fn serve(member: &Arc<Member>, request: BufferedRequest, id: &str) -> Response<Body> {
+pub(crate) async fn serve(
+    member: &Arc<Member>,
+    request: BufferedRequest,
+    id: &str,
+) -> Response<Body> {
     let method = request.method().clone();
     let known = matches!(
         method,
@@ -156,7 +160,10 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
 
 fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
-    match member.node.query_local(|machine| machine.cluster.is_removed(number)) {
+    match member
+        .node
+        .query_local(|machine| machine.cluster.is_removed(number))
+    {
         true => (
             StatusCode::GONE,
             format!("Member permanently removed: {id}"),

@@ -13,7 +13,7 @@ mod auth;
 mod form;
 mod keys;
 mod members;
-pub mod registry;
+pub(crate) mod registry;
 mod stats;
 
 use bytes::Bytes;
@@ -25,7 +25,7 @@ use http::Response;
 use http::StatusCode;
 use serde_json::json;
 
-pub use self::auth::is_v2_root;
+pub(crate) use self::auth::is_v2_root;
 use super::JSON;
 use super::answer;
 use super::method_not_allowed;
@@ -54,17 +54,20 @@ use std::sync::Arc;
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
 /// Go's size limit for a form body.
-pub const MAX_FORM_BYTES: usize = 10 << 20;
+pub(crate) const MAX_FORM_BYTES: usize = 10 << 20;
 
 /// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short
 /// strings takes many times its size when it is parsed.
 const MAX_JSON_BYTES: usize = 64 << 10;
 
 /// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
-pub type BufferedRequest = Request<Option<Bytes>>;
+pub(crate) type BufferedRequest = Request<Option<Bytes>>;
 
 /// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
-pub async fn read_request(request: Request<RequestBody>, remote: &Remote) -> BufferedRequest {
+pub(crate) async fn read_request(
+    request: Request<RequestBody>,
+    remote: &Remote,
+) -> BufferedRequest {
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
@@ -85,7 +88,7 @@ fn charge_invalid_text(body: Bytes, account: &Arc<Account>) -> Option<Bytes> {
 }
 
 /// Routes requests under `/v2`.
-pub async fn route(
+pub(crate) async fn route(
     member: &Arc<Member>,
     mut request: BufferedRequest,
     remote: Arc<Remote>,
@@ -162,7 +165,7 @@ fn check_json_size(json: &[u8]) -> Result<(), (StatusCode, String)> {
 }
 
 /// Builds the response to a request for which the memory budget has no memory.
-pub fn unavailable(error: ApiError) -> Response<Body> {
+pub(crate) fn unavailable(error: ApiError) -> Response<Body> {
     error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
 }
 

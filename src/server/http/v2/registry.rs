@@ -51,9 +51,10 @@ const MAX_CLUSTERS: usize = 10_000;
 const DIRECTORY_TTL_SECONDS: u64 = 7 * 24 * 3600;
 
 /// Returns true if the path belongs to the discovery service.
-pub fn has(path: &str) -> bool {
+pub(crate) fn has(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
-    let is_token = first.len() == TOKEN_DIGITS && first.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_token =
+        first.len() == TOKEN_DIGITS && first.bytes().all(|byte| byte.is_ascii_hexdigit());
     // Reject paths that could escape from the token's directory.
     let is_below = !path.contains('%') && path.split('/').all(|part| part != "..");
     path == "/new" || is_token && is_below
@@ -61,13 +62,13 @@ pub fn has(path: &str) -> bool {
 
 /// Returns true for the directories that list all tokens. They must stay unreadable, because the token is the only
 /// protection of a cluster's directory.
-pub fn is_list(path: &str) -> bool {
+pub(crate) fn is_list(path: &str) -> bool {
     let node_path = NodePath::new(path);
     let lists = ["/_etcd", DIRECTORY].map(|list| NodePath::new(&format!("{}{list}", v2::KEYS)));
     lists.contains(&node_path)
 }
 
-pub async fn serve(
+pub(crate) async fn serve(
     member: &Arc<Member>,
     request: Request<RequestBody>,
     remote: Arc<Remote>,
@@ -122,7 +123,9 @@ async fn may_write_entry(member: &Arc<Member>, client: &Account, path: &str) -> 
     };
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
     let entry = format!("{directory}/{name}");
-    let exists = member.node.query_local(|machine| machine.v2.read(&entry).is_some());
+    let exists = member
+        .node
+        .query_local(|machine| machine.v2.read(&entry).is_some());
     let is_member = !name.is_empty() && !name.starts_with('_');
     is_member && (exists || !has_more(member, client, directory, MAX_MEMBERS as usize).await)
 }
@@ -131,7 +134,9 @@ async fn may_write_entry(member: &Arc<Member>, client: &Account, path: &str) -> 
 /// send thousands of requests at once.
 async fn has_more(member: &Arc<Member>, client: &Account, directory: String, count: usize) -> bool {
     let has_more = move |member: &Member| {
-        let mut names = member.node.query_local(|machine| machine.v2.names(&directory));
+        let mut names = member
+            .node
+            .query_local(|machine| machine.v2.names(&directory));
         names.nth(count).is_some()
     };
     read_many(member, client, has_more).await
@@ -141,7 +146,11 @@ async fn has_more(member: &Arc<Member>, client: &Account, directory: String, cou
 async fn token_exists(member: &Member, path: &str) -> bool {
     let token = path.split('/').nth(1).unwrap_or_default();
     let size = format!("{}{DIRECTORY}/{token}/_config/size", v2::KEYS);
-    let is_known = || member.node.query_local(|machine| machine.v2.read(&size).is_some());
+    let is_known = || {
+        member
+            .node
+            .query_local(|machine| machine.v2.read(&size).is_some())
+    };
     is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 

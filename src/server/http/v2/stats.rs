@@ -17,7 +17,7 @@ use crate::http::not_found;
 use crate::member::Member;
 use kv_base::text;
 
-pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
+pub(crate) fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     if !matches!(page, "self" | "store" | "leader") {
         return not_found();
     }

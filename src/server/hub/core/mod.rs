@@ -65,7 +65,7 @@ const EVENTS_PER_WATCHER: usize = 10;
 const MAX_PAIRS: usize = 1_000_000;
 
 /// The previous values of a revision with more events are loaded as history, because that may take seconds.
-pub const MAX_SYNCED_PREVIOUS: usize = 8192;
+pub(crate) const MAX_SYNCED_PREVIOUS: usize = 8192;
 
 /// A slice of history that takes this long is slow.
 const SLOW_SLICE: Duration = Duration::from_millis(50);
@@ -108,14 +108,14 @@ struct Served {
 }
 
 /// A slice of history that is still being read while another one is sent.
-pub struct Interrupted {
+pub(crate) struct Interrupted {
     queue: usize,
     served: Option<Vec<Served>>,
     lacks_memory: bool,
 }
 
 /// Returns the events before `revision`.
-pub fn before(events: &[Arc<Event>], revision: i64) -> &[Arc<Event>] {
+pub(crate) fn before(events: &[Arc<Event>], revision: i64) -> &[Arc<Event>] {
     &events[..events.partition_point(|event| event.revision() < revision)]
 }
 
@@ -144,7 +144,7 @@ fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: S
     }
 }
 
-pub struct Core {
+pub(crate) struct Core {
     identity: ResponseHeader,
     fragment_bytes: usize,
     tip: i64,
@@ -180,7 +180,7 @@ pub struct Core {
 impl Core {
     /// Creates a core without watchers at the store's revision `tip`. `identity` is the template for response headers:
     /// all fields except the revision.
-    pub fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
+    pub(crate) fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
         Core {
             identity,
             fragment_bytes,
@@ -201,22 +201,22 @@ impl Core {
         }
     }
 
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.watchers.is_empty()
     }
 
     /// The last revision that was dispatched to the synced watchers.
-    pub fn tip(&self) -> i64 {
+    pub(crate) fn tip(&self) -> i64 {
         self.tip
     }
 
     /// Sets the term and the leader in the headers of responses.
-    pub fn set_term(&mut self, term: u64, leader: u64) {
+    pub(crate) fn set_term(&mut self, term: u64, leader: u64) {
         self.identity.raft_term = term;
         self.identity.leader_id = leader;
     }
 
-    pub fn set_compacted(&mut self, compacted: i64) {
+    pub(crate) fn set_compacted(&mut self, compacted: i64) {
         self.compacted = compacted;
     }
 
@@ -227,7 +227,7 @@ impl Core {
         })
     }
 
-    pub fn open(&mut self, stream: u64, outbox: Arc<Outbox>) {
+    pub(crate) fn open(&mut self, stream: u64, outbox: Arc<Outbox>) {
         let opened = Stream {
             outbox,
             ids: BTreeMap::new(),
@@ -238,7 +238,7 @@ impl Core {
         self.streams.insert(stream, opened);
     }
 
-    pub async fn close(&mut self, stream: u64) {
+    pub(crate) async fn close(&mut self, stream: u64) {
         if let Some(closed) = self.streams.remove(&stream) {
             for id in closed.ids.into_values() {
                 self.forget(id);
@@ -269,7 +269,7 @@ impl Core {
     ///
     /// `now` is the store's revision when the request arrived. It may be before or after the last dispatched revision.
     /// A watch without a start revision reports exactly the writes after `now`.
-    pub fn create(
+    pub(crate) fn create(
         &mut self,
         stream: u64,
         request: &WatchCreateRequest,
@@ -311,7 +311,7 @@ impl Core {
     }
 
     /// Rejects a create request.
-    pub fn refuse(&mut self, stream: u64, reason: &str, now: i64) {
+    pub(crate) fn refuse(&mut self, stream: u64, reason: &str, now: i64) {
         let header = self.header(now);
         if let Some(of) = self.streams.get(&stream) {
             let refusal = WatchResponse {
@@ -328,7 +328,7 @@ impl Core {
     ///
     /// A watch without permission is cancelled. If its user is no longer known, the whole stream ends: clients then
     /// open another one, and authenticate again.
-    pub async fn recheck_permissions(
+    pub(crate) async fn recheck_permissions(
         &mut self,
         may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>,
     ) {
@@ -388,7 +388,7 @@ impl Core {
         debug_assert!(is_new, "watcher {id} is already listed");
     }
 
-    pub fn cancel(&mut self, stream: u64, watch_id: i64) {
+    pub(crate) fn cancel(&mut self, stream: u64, watch_id: i64) {
         self.cancel_with(stream, watch_id, String::new());
     }
 
@@ -409,7 +409,7 @@ impl Core {
     }
 
     /// Responds to a progress request, if all watchers of the stream have received all dispatched events.
-    pub fn progress(&mut self, stream: u64) {
+    pub(crate) fn progress(&mut self, stream: u64) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get(&stream) else {
             return;
@@ -424,7 +424,7 @@ impl Core {
     }
 
     /// Sends a progress notification to each idle watcher of a stream that has requested them.
-    pub fn tick(&mut self, stream: u64) {
+    pub(crate) fn tick(&mut self, stream: u64) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get(&stream) else {
             return;
@@ -446,7 +446,7 @@ impl Core {
 
     /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
     /// remaining events are included without a check.
-    pub async fn with_previous<'a>(
+    pub(crate) async fn with_previous<'a>(
         &mut self,
         events: impl IntoIterator<Item = &'a Arc<Event>>,
     ) -> Vec<Arc<Event>> {
@@ -482,7 +482,7 @@ impl Core {
 
     /// Chooses the watchers that get the `events` before revision `to`, and returns the events whose previous values
     /// they need. [`Core::catch_up`] must follow, with the same events.
-    pub async fn with_previous_behind(
+    pub(crate) async fn with_previous_behind(
         &mut self,
         events: &[Arc<Event>],
         to: i64,
@@ -511,7 +511,7 @@ impl Core {
     }
 
     /// Yields to other tasks if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded.
-    pub async fn yield_if_due(&mut self) {
+    pub(crate) async fn yield_if_due(&mut self) {
         if self.pairs >= PAIRS_PER_YIELD {
             self.pairs = 0;
             tokio::task::yield_now().await;
@@ -528,12 +528,12 @@ impl Core {
     }
 
     /// Sets the revisions that lack previous values in the next calls of [`Core::dispatch`].
-    pub fn set_incomplete(&mut self, revisions: &[i64]) {
+    pub(crate) fn set_incomplete(&mut self, revisions: &[i64]) {
         revisions.clone_into(&mut self.incomplete);
     }
 
     /// Sends a change to the synced watchers, with one response for each revision.
-    pub async fn dispatch(
+    pub(crate) async fn dispatch(
         &mut self,
         events: &[Arc<Event>],
         revision: i64,
@@ -605,7 +605,7 @@ impl Core {
 
     /// Skips to revision `tip` without dispatching the changes. All synced watchers become unsynced, and catch up from
     /// the history.
-    pub async fn fall_behind(&mut self, tip: i64) {
+    pub(crate) async fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
         for id in self.matching.ids() {
@@ -651,15 +651,17 @@ impl Core {
     }
 
     /// Resumes sending history to the streams whose response queues were full and have now drained.
-    pub fn resume(&mut self, streams: &[u64]) {
+    pub(crate) fn resume(&mut self, streams: &[u64]) {
         for stream in streams {
-            self.behind.iter_mut().for_each(|queue| queue.resume(*stream));
+            self.behind
+                .iter_mut()
+                .for_each(|queue| queue.resume(*stream));
         }
     }
 
     /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
     /// if no watcher can receive history now.
-    pub fn wanted(&mut self) -> Option<i64> {
+    pub(crate) fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
             self.current_queue = (self.current_queue + 1) % self.behind.len();
             let is_alone = self.behind.iter().filter(|queue| !queue.is_empty()).count() <= 1;
@@ -675,7 +677,7 @@ impl Core {
     }
 
     /// Selects a stream of the current queue, and returns the first revision that it needs.
-    pub fn select(&mut self) -> Option<i64> {
+    pub(crate) fn select(&mut self) -> Option<i64> {
         let behind = &mut self.behind[self.current_queue];
         while let Some((next, stream)) = behind.select() {
             let of = self.streams.get(&stream);
@@ -690,7 +692,7 @@ impl Core {
 
     /// Interrupts the current slice if watchers with a short history wait for it, and makes their queue the current one.
     /// Their slice must be complete before [`Core::restore`].
-    pub fn interrupt(&mut self) -> Option<Interrupted> {
+    pub(crate) fn interrupt(&mut self) -> Option<Interrupted> {
         if self.current_queue == SHORT_HISTORY || self.behind[SHORT_HISTORY].is_empty() {
             return None;
         }
@@ -701,14 +703,14 @@ impl Core {
         })
     }
 
-    pub fn restore(&mut self, slice: Interrupted) {
+    pub(crate) fn restore(&mut self, slice: Interrupted) {
         (self.current_queue, self.served) = (slice.queue, slice.served);
         self.lacks_memory = slice.lacks_memory;
     }
 
     /// Moves the watchers that need `previous` values out of the queue for short histories, if these take long to load.
     /// Returns true if the others can get the `events` before revision `to` without any.
-    pub async fn defer_previous(
+    pub(crate) async fn defer_previous(
         &mut self,
         events: &[Arc<Event>],
         to: i64,
@@ -733,17 +735,17 @@ impl Core {
     }
 
     /// Records the time that the last slice has taken. If it was slow, the other queues get as much time.
-    pub fn note_slice(&mut self, took: Duration) {
+    pub(crate) fn note_slice(&mut self, took: Duration) {
         self.rests[self.current_queue] = (took >= SLOW_SLICE).then(|| Instant::now() + took);
     }
 
     /// The next time at which a queue ends its rest.
-    pub fn rest_end(&self) -> Option<Instant> {
+    pub(crate) fn rest_end(&self) -> Option<Instant> {
         self.rests.into_iter().flatten().min()
     }
 
     /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
-    pub fn lacks_memory(&self) -> bool {
+    pub(crate) fn lacks_memory(&self) -> bool {
         self.lacks_memory
     }
 
@@ -780,7 +782,7 @@ impl Core {
     /// Keeps `revision`, the first of the current slice, from the watchers that need a previous value that is not loaded.
     /// They try again, unless no watcher has all its previous values. Then those with the most `loaded` bytes are
     /// cancelled, as after a compaction.
-    pub fn hold_back(
+    pub(crate) fn hold_back(
         &mut self,
         events: &[Arc<Event>],
         revision: i64,
@@ -812,7 +814,11 @@ impl Core {
                     && watcher.outbox.has_capacity();
                 !is_held
             });
-        let most = held.iter().max().filter(|_| !has_progress).map(|largest| largest.0);
+        let most = held
+            .iter()
+            .max()
+            .filter(|_| !has_progress)
+            .map(|largest| largest.0);
         for (bytes, id) in held {
             match most.is_some_and(|most| bytes >= most / 2) {
                 true => self.end_compacted(id, revision + 1),
@@ -829,7 +835,12 @@ impl Core {
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
     /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent.
-    pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
+    pub(crate) async fn catch_up(
+        &mut self,
+        events: &[Arc<Event>],
+        to: i64,
+        previous: &mut Previous<'_>,
+    ) {
         let served = match self.served.take() {
             Some(served) => served,
             None => self.take_behind(events, to).await,
@@ -890,7 +901,7 @@ impl Core {
 
     /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
     /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
-    pub async fn end_before(&mut self, next: i64) {
+    pub(crate) async fn end_before(&mut self, next: i64) {
         while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
             self.end_compacted(id, next);
             self.yield_if_due().await;
@@ -899,7 +910,7 @@ impl Core {
 
     /// Skips the first revision of the current slice, which does not fit into memory. Its keys are within `keys`. The
     /// watchers of these keys are cancelled, as after a compaction.
-    pub async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
+    pub(crate) async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
         self.large = self.large.max(revision);
         let mut cancelled = 0;
         while let Some((_, id)) = self.behind[self.current_queue].pop(revision + 1) {
@@ -940,16 +951,16 @@ impl Core {
         watcher.outbox.push(ended);
     }
 
-    pub fn has_backlog(&self) -> bool {
+    pub(crate) fn has_backlog(&self) -> bool {
         !self.behind.iter().all(Backlog::is_empty)
     }
 
     /// The number of watchers that are unsynced or dead.
-    pub fn unsynced(&self) -> usize {
+    pub(crate) fn unsynced(&self) -> usize {
         self.watchers.len() - self.matching.len()
     }
 
-    pub fn measure(&self) {
+    pub(crate) fn measure(&self) {
         metrics::WATCH_STREAMS.set(self.streams.len() as i64);
         metrics::WATCHERS.set(self.watchers.len() as i64);
         metrics::SLOW_WATCHERS.set(self.unsynced() as i64);

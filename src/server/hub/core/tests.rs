@@ -805,7 +805,12 @@ fn a_revision_that_is_too_large_cancels_only_the_watchers_of_its_keys() {
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.skip_revision(2, &KeyRange::new(b"w", b"y")));
     bench.catch_up(10);
-    let states: Vec<State> = bench.core.watchers.iter().map(|(_, watcher)| watcher.state).collect();
+    let states: Vec<State> = bench
+        .core
+        .watchers
+        .iter()
+        .map(|(_, watcher)| watcher.state)
+        .collect();
     assert_eq!(states, [State::Dead, State::Synced]);
     assert_eq!(heard(&bench.read())[&1], [3]);
 }
@@ -869,7 +874,12 @@ fn previous_values_of_a_large_deletion_are_loaded_as_history() {
     bench.core.create(1, &request, None, 1);
     bench.create("", 0);
     bench.write(&descending_deletions(MAX_SYNCED_PREVIOUS + 1).join(" "));
-    let states: Vec<State> = bench.core.watchers.iter().map(|(_, watcher)| watcher.state).collect();
+    let states: Vec<State> = bench
+        .core
+        .watchers
+        .iter()
+        .map(|(_, watcher)| watcher.state)
+        .collect();
     assert_eq!(states, [State::Unsynced, State::Synced]);
 }
 
@@ -886,15 +896,15 @@ fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
     }
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
-    bench
-        .core
-        .hold_back(&bench.history, 2, |event| (event.kv.key == "a").then_some(9));
+    bench.core.hold_back(&bench.history, 2, |event| {
+        (event.kv.key == "a").then_some(9)
+    });
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     assert_eq!(bench.core.wanted(), Some(2), "the first one tries again");
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));
-    bench
-        .core
-        .hold_back(&bench.history, 2, |event| (event.kv.key == "a").then_some(9));
+    bench.core.hold_back(&bench.history, 2, |event| {
+        (event.kv.key == "a").then_some(9)
+    });
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     let expected = [
         "1 -a@2 rev 2",

@@ -164,6 +164,7 @@ pub fn try_read<E: From<Fault> + From<io::Error>>(
 }
 
 /// Verifies a whole snapshot, without its digest, and returns its summary.
+#[cfg(any(test, feature = "testing"))]
 pub fn status(source: &mut dyn io::Read) -> Result<Status, ReadError> {
     read(source, &mut |_| Ok(()))
 }

@@ -16,10 +16,10 @@ use kv_base::tables::Write;
 /// The contents of the tables in [`SMALL_TABLES`], as a map from a table's position in that list and a key to the
 /// value. Clones share the map until one of them changes.
 #[derive(Clone)]
-pub struct SmallTables(Arc<BTreeMap<(usize, Bytes), Bytes>>);
+pub(crate) struct SmallTables(Arc<BTreeMap<(usize, Bytes), Bytes>>);
 
 impl SmallTables {
-    pub fn restore(view: &dyn View) -> tables::Result<SmallTables> {
+    pub(crate) fn restore(view: &dyn View) -> tables::Result<SmallTables> {
         let mut all = BTreeMap::new();
         for (position, table) in SMALL_TABLES.into_iter().enumerate() {
             let pairs = tables::whole_table(view, table)?.into_iter();
@@ -29,9 +29,12 @@ impl SmallTables {
     }
 
     /// Applies those writes of `batch` that go to a small table.
-    pub fn apply(&mut self, batch: &Batch) {
+    pub(crate) fn apply(&mut self, batch: &Batch) {
         for write in &batch.writes {
-            let Some(position) = SMALL_TABLES.iter().position(|table| *table == write.table()) else {
+            let Some(position) = SMALL_TABLES
+                .iter()
+                .position(|table| *table == write.table())
+            else {
                 continue;
             };
             let (all, key) = (Arc::make_mut(&mut self.0), (position, write.key().clone()));

@@ -1320,7 +1320,10 @@ fn a_damaged_snapshot_is_refused() {
 fn expiry_spares_a_lease_that_was_granted_again_with_the_same_id() {
     let grant = |generation| {
         let mut grant = proposal(Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }));
-        let header = grant.request.as_mut().and_then(|request| request.header.as_mut());
+        let header = grant
+            .request
+            .as_mut()
+            .and_then(|request| request.header.as_mut());
         header.expect("a header").generation = generation;
         grant
     };
@@ -1359,7 +1362,10 @@ fn a_large_deletion_is_rejected_after_another_one() {
         proposal
     };
     let outcomes = member.apply(&[put("a"), put("b"), delete("a"), delete("b")]);
-    let applied: Vec<bool> = outcomes.iter().map(|outcome| outcome.reply.is_ok()).collect();
+    let applied: Vec<bool> = outcomes
+        .iter()
+        .map(|outcome| outcome.reply.is_ok())
+        .collect();
     assert_eq!(applied, [true, true, true, false]);
 }
 
@@ -1405,7 +1411,12 @@ fn puts_on_leases_with_keys_in_many_permitted_ranges_are_heavy() {
     commands.push(Command::AuthEnable(AuthEnableRequest {}));
     let mut member = Member::new(Options::default());
     let proposals: Vec<_> = commands.into_iter().map(proposal).collect();
-    assert!(member.apply(&proposals).iter().all(|outcome| outcome.reply.is_ok()));
+    assert!(
+        member
+            .apply(&proposals)
+            .iter()
+            .all(|outcome| outcome.reply.is_ok())
+    );
     let txn = |leases: i64| {
         let op = |id| RequestOp {
             request: Some(Request::RequestPut(put(format!("0/{id}"), id))),

@@ -14,7 +14,7 @@ use super::node::Node;
 use super::stamp::Stamp;
 
 /// Builds an index from versions that are sorted by key, then by revision.
-pub struct Builder<const N: usize = 64> {
+pub(crate) struct Builder<const N: usize = 64> {
     keys: Keys,
     entries: Vec<Entry>,
     /// The last key of the previous leaf.
@@ -46,7 +46,7 @@ impl<const N: usize> Builder<N> {
 
     /// Adds a version. Returns false and changes nothing if it is out of order or its numbers are out of range.
     #[must_use]
-    pub fn push(&mut self, key: &[u8], version: Version) -> bool {
+    pub(crate) fn push(&mut self, key: &[u8], version: Version) -> bool {
         if !Stamp::fits(&version) {
             return false;
         }
@@ -74,7 +74,7 @@ impl<const N: usize> Builder<N> {
     }
 
     /// Returns the index of all pushed versions. Revisions before `compacted` must not be read.
-    pub fn finish(mut self, compacted: i64) -> Index<N> {
+    pub(crate) fn finish(mut self, compacted: i64) -> Index<N> {
         if self.keys.len() > 0 {
             self.close_leaf(self.keys.len());
         }
@@ -109,7 +109,11 @@ impl<const N: usize> Builder<N> {
         let mut entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
         self.entries.extend(entries.drain(count..));
         let rest = self.keys.split_off(count);
-        for (index, _) in entries.iter().enumerate().filter(|(_, entry)| entry.is_live()) {
+        for (index, _) in entries
+            .iter()
+            .enumerate()
+            .filter(|(_, entry)| entry.is_live())
+        {
             self.long_keys.add(self.keys.get(index), 1);
         }
         let separator = match self.row.is_empty() {

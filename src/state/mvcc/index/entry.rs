@@ -271,7 +271,7 @@ impl Entry {
 }
 
 /// Versions of one key, oldest first.
-pub struct Versions<'a> {
+pub(crate) struct Versions<'a> {
     entry: &'a Entry,
     next: usize,
     end: usize,
@@ -279,13 +279,13 @@ pub struct Versions<'a> {
 
 impl Versions<'_> {
     /// Advances this iterator past the versions that were written at or before `at`.
-    pub fn skip_to_after(&mut self, at: Revision) {
+    pub(crate) fn skip_to_after(&mut self, at: Revision) {
         let range = self.next..self.end;
         self.next = super::bytes::bisect(range, |i| self.entry.get(i).modified() <= at);
     }
 
     /// Returns the last version that is older than `at`, with its cache handle if it is the key's newest version.
-    pub fn last_before(&self, at: Revision) -> (Version, Handle) {
+    pub(crate) fn last_before(&self, at: Revision) -> (Version, Handle) {
         let range = self.next..self.end;
         let end = super::bytes::bisect(range, |i| self.entry.get(i).modified() < at);
         let handle = match end == self.entry.len() {

@@ -22,8 +22,8 @@ mod tests;
 
 use std::ops::ControlFlow;
 
-pub use self::build::Builder;
-pub use self::entry::Versions;
+pub(crate) use self::build::Builder;
+pub(crate) use self::entry::Versions;
 use self::node::Allowance;
 use self::node::Node;
 use self::node::Span;
@@ -33,19 +33,19 @@ use crate::mvcc::Revision;
 use kv_api::KeyRange;
 
 /// The callback of a walk over the index, called for each key. `Break` ends the walk.
-pub type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
+pub(crate) type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
 
 /// The callback of an export of the index, called for each key with its versions.
-pub type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> + 'a;
+pub(crate) type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> + 'a;
 
 /// The callback of a range deletion, called for each key with the cache handle of its value before this revision.
-pub type Deleted<'a> = dyn FnMut(&[u8], Handle) + 'a;
+pub(crate) type Deleted<'a> = dyn FnMut(&[u8], Handle) + 'a;
 
 /// A version that a compaction has removed from the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Freed {
-    pub at: Revision,
-    pub tombstone: bool,
+pub(crate) struct Freed {
+    pub(crate) at: Revision,
+    pub(crate) tombstone: bool,
 }
 
 /// One version of a key. `version` 0 is a tombstone, which has no `created` either.
@@ -69,24 +69,25 @@ pub struct Handle(u64);
 
 impl Handle {
     /// The handle of a key whose cache location and lease are unknown.
-    pub const NONE: Handle = Handle(u64::MAX);
+    pub(crate) const NONE: Handle = Handle(u64::MAX);
 
     /// The handle of a key that is not cached and has no lease. A restored key has this handle until
     /// [`Index::set_handle`] is called.
-    pub const BARE: Handle = Handle(0);
+    pub(crate) const BARE: Handle = Handle(0);
 
     #[inline]
-    pub fn new(raw: u64) -> Handle {
+    pub(crate) fn new(raw: u64) -> Handle {
         Handle(raw)
     }
 
     #[inline]
-    pub fn get(self) -> u64 {
+    pub(crate) fn get(self) -> u64 {
         self.0
     }
 
     #[inline]
-    pub fn is_none(self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_none(self) -> bool {
         self == Handle::NONE
     }
 }
@@ -133,33 +134,33 @@ impl<const N: usize> Index<N> {
 
     /// The version of `key` that was live at `revision`, with a handle if it is the newest.
     #[inline]
-    pub fn get_at(&self, key: &[u8], revision: i64) -> Option<(Version, Handle)> {
+    pub(crate) fn get_at(&self, key: &[u8], revision: i64) -> Option<(Version, Handle)> {
         self.root.entry(key)?.at(revision)
     }
 
     /// The last version of `key` up to `revision`, which may be a tombstone.
-    pub fn last_change(&self, key: &[u8], revision: i64) -> Option<Version> {
+    pub(crate) fn last_change(&self, key: &[u8], revision: i64) -> Option<Version> {
         let stamp = self.root.entry(key)?.stamp_at(revision)?;
         Some(stamp.version())
     }
 
     /// Adds a new version of `key` at revision `at`. Returns that version, and the cache handle of the key's value
     /// before this revision.
-    pub fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
+    pub(crate) fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
         let made = self.write(key, Change::Put { at, value });
         made.expect("a put always makes a version")
     }
 
     /// Adds a tombstone for `key`. Returns the cache handle of the key's value before this revision. If the key does
     /// not exist, returns `None` and changes nothing.
-    pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
+    pub(crate) fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let (_, before) = self.write(key, Change::Delete { at })?;
         Some(before)
     }
 
     /// Like [`Index::delete`] for each live key of `range` in ascending order, but visits each node only once. The
     /// tombstones get consecutive sub-revisions from `at` on. Returns their number.
-    pub fn delete_range(
+    pub(crate) fn delete_range(
         &mut self,
         range: &KeyRange,
         mut at: Revision,
@@ -181,7 +182,7 @@ impl<const N: usize> Index<N> {
 
     /// Stores the cache handle of the version of `key` that was written at `modified`, if that is still the newest
     /// version.
-    pub fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
+    pub(crate) fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
         if let Some(entry) = self.root.entry_mut(key) {
             entry.set_value(modified, value);
         }
@@ -217,7 +218,7 @@ impl<const N: usize> Index<N> {
     }
 
     /// How many keys of `range` were live at `revision`, which must not be compacted.
-    pub fn count(&self, range: &KeyRange, revision: i64) -> u64 {
+    pub(crate) fn count(&self, range: &KeyRange, revision: i64) -> u64 {
         match range.is_empty() {
             true => 0,
             false => self.root.count(span(range), revision, false),
@@ -225,7 +226,7 @@ impl<const N: usize> Index<N> {
     }
 
     /// Visits the keys of `range` that were live at `revision`, in ascending order.
-    pub fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
+    pub(crate) fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         self.walk_stepwise(range, revision, &mut |key, version, handle| {
             if version.is_tombstone() {
                 return ControlFlow::Continue(());
@@ -236,7 +237,7 @@ impl<const N: usize> Index<N> {
 
     /// Like [`Index::walk`], but also visits a key with a tombstone in each searched leaf that had no live key. The
     /// caller can pause there: at an old revision, thousands of other keys can lie between two live keys.
-    pub fn walk_stepwise(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
+    pub(crate) fn walk_stepwise(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         if !range.is_empty() {
             // Ignore the result: it only says whether the visitor stopped early, which the caller already knows.
             let _ = self
@@ -247,7 +248,7 @@ impl<const N: usize> Index<N> {
 
     /// Visits the keys of `range` in ascending order, each with its last version that is older than `before`. A key
     /// that did not exist then is visited with a tombstone.
-    pub fn walk_before(&self, range: &KeyRange, before: Revision, visit: &mut Visit<'_>) {
+    pub(crate) fn walk_before(&self, range: &KeyRange, before: Revision, visit: &mut Visit<'_>) {
         self.export(&range.start, before.main, &mut |key, versions| {
             if !range.contains(key) {
                 return ControlFlow::Break(());
@@ -261,7 +262,7 @@ impl<const N: usize> Index<N> {
     ///
     /// Adds the versions the engine may drop to `freed`. Returns true when nothing is left to free.
     /// Call it again to continue: the tree itself records what is left.
-    pub fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
+    pub(crate) fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
         self.compacted = self.compacted.max(revision);
         let leaves = leaves.max(1);
         let mut allowed = Allowance {
@@ -283,13 +284,13 @@ impl<const N: usize> Index<N> {
     }
 
     /// Returns true if the index has the version of `key` written at `at`.
-    pub fn holds(&self, key: &[u8], at: Revision) -> bool {
+    pub(crate) fn holds(&self, key: &[u8], at: Revision) -> bool {
         self.root.entry(key).is_some_and(|entry| entry.holds(at))
     }
 
     /// Visits the keys from `from` on in ascending order, each with its versions up to `revision`. A key may have no
     /// such version.
-    pub fn export(&self, from: &[u8], revision: i64, visit: &mut Export<'_>) {
+    pub(crate) fn export(&self, from: &[u8], revision: i64, visit: &mut Export<'_>) {
         let range = Span {
             from: Some(from),
             to: None,
@@ -304,12 +305,12 @@ impl<const N: usize> Index<N> {
         self.live
     }
 
-    pub fn long_keys(&self) -> LongKeys {
+    pub(crate) fn long_keys(&self) -> LongKeys {
         self.long_keys
     }
 
     /// Estimates the memory of the index, given the number of its versions. Shared prefixes make it smaller.
-    pub fn bytes(&self, versions: usize) -> usize {
+    pub(crate) fn bytes(&self, versions: usize) -> usize {
         self.key_bytes + versions * VERSION_BYTES
     }
 }
@@ -333,11 +334,11 @@ const LONG_KEY_BYTES: usize = 1 << 10;
 
 /// Sums over the live keys that are not short.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LongKeys {
+pub(crate) struct LongKeys {
     /// The bytes between [`SHORT_KEY_BYTES`] and [`LONG_KEY_BYTES`].
     middle: u64,
     /// The sum of [`excess_bytes`].
-    pub excess: u64,
+    pub(crate) excess: u64,
 }
 
 impl LongKeys {
@@ -350,7 +351,7 @@ impl LongKeys {
 
     /// An upper bound for the memory that the deletion of any `keys` keys takes, without their [`excess_bytes`]. A short
     /// key takes 512 bytes until its event and its record are written. The rest of a key is copied three times.
-    pub fn deletion_bytes(self, keys: usize) -> usize {
+    pub(crate) fn deletion_bytes(self, keys: usize) -> usize {
         let most = keys * (LONG_KEY_BYTES - SHORT_KEY_BYTES);
         keys * 512 + 3 * most.min(self.middle as usize)
     }

@@ -501,6 +501,7 @@ impl Found {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
 impl Store {
     /// Runs a Range in a single call.
     pub fn range(&self, view: &dyn View, request: &RangeRequest) -> Result<RangeResponse, Error> {

@@ -19,19 +19,19 @@ use kv_base::tables::Pair;
 use kv_base::tables::Table;
 use kv_storage::engine::memory::Memory;
 
-pub struct Bench {
-    pub tables: Memory,
-    pub store: Store,
+pub(crate) struct Bench {
+    pub(crate) tables: Memory,
+    pub(crate) store: Store,
 }
 
 impl Bench {
     /// A store of `keys` keys with the value `old`, none of which is cached.
-    pub fn new(keys: usize) -> Bench {
+    pub(crate) fn new(keys: usize) -> Bench {
         Bench::caching(0, keys)
     }
 
     /// Like [`Bench::new`], with a value cache of `bytes`.
-    pub fn caching(bytes: usize, keys: usize) -> Bench {
+    pub(crate) fn caching(bytes: usize, keys: usize) -> Bench {
         let tables = Memory::new();
         let store = Store::restore(&tables, bytes).expect("an empty store");
         let mut bench = Bench { tables, store };
@@ -39,11 +39,11 @@ impl Bench {
         bench
     }
 
-    pub fn put_all(&mut self, keys: usize, value: &[u8]) {
+    pub(crate) fn put_all(&mut self, keys: usize, value: &[u8]) {
         self.put(0..keys, value);
     }
 
-    pub fn put(&mut self, keys: impl Iterator<Item = usize>, value: &[u8]) {
+    pub(crate) fn put(&mut self, keys: impl Iterator<Item = usize>, value: &[u8]) {
         let mut batch = Batch::default();
         for key in keys {
             let request = PutRequest {
@@ -61,7 +61,7 @@ impl Bench {
     }
 
     /// Damages the first record of a revision.
-    pub fn damage(&self, revision: i64) {
+    pub(crate) fn damage(&self, revision: i64) {
         let mut damage = Batch::default();
         let key = record::first_key(revision).to_vec();
         damage.put(Table::Revisions, key, Bytes::new());
@@ -69,12 +69,12 @@ impl Bench {
     }
 
     /// Replaces the store, as a snapshot does.
-    pub fn exchange(&mut self) {
+    pub(crate) fn exchange(&mut self) {
         self.store.void_pins();
         self.store = Store::restore(&self.tables, 0).expect("sound tables");
     }
 
-    pub fn compact(&mut self) -> Progress {
+    pub(crate) fn compact(&mut self) -> Progress {
         let mut batch = Batch::default();
         let now = self.store.revision();
         self.store.compact(&mut batch, now).expect("a new revision");
@@ -89,7 +89,7 @@ impl Bench {
     }
 }
 
-pub fn everything() -> RangeRequest {
+pub(crate) fn everything() -> RangeRequest {
     RangeRequest {
         key: vec![0],
         range_end: vec![0],
@@ -98,7 +98,7 @@ pub fn everything() -> RangeRequest {
 }
 
 /// Returns a store of 48,000 keys, and a request for a revision at which only 96 evenly spread keys existed.
-pub fn sparse_history() -> (Bench, RangeRequest) {
+pub(crate) fn sparse_history() -> (Bench, RangeRequest) {
     let mut bench = Bench::new(0);
     bench.put((0..48_000).step_by(500), b"old");
     let request = RangeRequest {
@@ -399,15 +399,15 @@ fn a_single_key_that_is_found_stays_readable() {
 }
 
 /// Counts the records that are read, and how often a read goes back to an earlier revision.
-pub struct Counted<'a> {
+pub(crate) struct Counted<'a> {
     tables: &'a dyn View,
     last: Cell<Vec<u8>>,
-    pub reads: Cell<usize>,
-    pub passes: Cell<usize>,
+    pub(crate) reads: Cell<usize>,
+    pub(crate) passes: Cell<usize>,
 }
 
 impl Counted<'_> {
-    pub fn new(tables: &dyn View) -> Counted<'_> {
+    pub(crate) fn new(tables: &dyn View) -> Counted<'_> {
         Counted {
             tables,
             last: Cell::default(),

@@ -3,14 +3,14 @@
 use std::str::FromStr;
 
 /// A command name and the arguments that have not been consumed yet.
-pub struct Line {
-    pub command: String,
+pub(crate) struct Line {
+    pub(crate) command: String,
     words: Vec<String>,
 }
 
 impl Line {
     /// Splits at spaces. Double quotes keep spaces together and may be empty: `put a="b c"`.
-    pub fn parse(text: &str) -> Line {
+    pub(crate) fn parse(text: &str) -> Line {
         let mut words = Vec::new();
         let mut word: Option<String> = None;
         let mut quoted = false;
@@ -30,7 +30,7 @@ impl Line {
     }
 
     /// Builds a command from words that are already split.
-    pub fn of(mut words: Vec<String>) -> Line {
+    pub(crate) fn of(mut words: Vec<String>) -> Line {
         assert!(!words.is_empty(), "an empty command");
         Line {
             command: words.remove(0),
@@ -39,12 +39,12 @@ impl Line {
     }
 
     /// Takes the next word.
-    pub fn word(&mut self) -> Option<String> {
+    pub(crate) fn word(&mut self) -> Option<String> {
         (!self.words.is_empty()).then(|| self.words.remove(0))
     }
 
     /// Takes the next word and parses it. Panics if it is missing or invalid.
-    pub fn need<T: FromStr>(&mut self) -> T {
+    pub(crate) fn need<T: FromStr>(&mut self) -> T {
         let word = self
             .word()
             .unwrap_or_else(|| panic!("{}: a word is missing", self.command));
@@ -52,7 +52,7 @@ impl Line {
     }
 
     /// Takes the word `name=value` from any position.
-    pub fn option<T: FromStr>(&mut self, name: &str) -> Option<T> {
+    pub(crate) fn option<T: FromStr>(&mut self, name: &str) -> Option<T> {
         let at = self.words.iter().position(|word| {
             word.strip_prefix(name)
                 .is_some_and(|rest| rest.starts_with('='))
@@ -62,13 +62,13 @@ impl Line {
     }
 
     /// Takes the bare word `name` from any position.
-    pub fn flag(&mut self, name: &str) -> bool {
+    pub(crate) fn flag(&mut self, name: &str) -> bool {
         let at = self.words.iter().position(|word| word == name);
         at.map(|at| self.words.remove(at)).is_some()
     }
 
     /// Takes all words that are left.
-    pub fn rest(&mut self) -> Vec<String> {
+    pub(crate) fn rest(&mut self) -> Vec<String> {
         std::mem::take(&mut self.words)
     }
 
@@ -79,7 +79,7 @@ impl Line {
 }
 
 /// Decodes the escapes `\xHH`, `\n` and `\\`.
-pub fn unescape(word: &str) -> Vec<u8> {
+pub(crate) fn unescape(word: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = word.as_bytes();
     while let Some((&first, tail)) = rest.split_first() {

@@ -238,7 +238,7 @@ pub fn cost(request: &TxnRequest) -> u64 {
 }
 
 /// Returns how many puts with `ignore_value` a transaction may run. Each of them writes a stored value again.
-pub fn kept(request: &TxnRequest) -> u64 {
+pub(crate) fn kept(request: &TxnRequest) -> u64 {
     sum_puts(request, |put| u64::from(put.ignore_value))
 }
 
@@ -258,8 +258,9 @@ pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) 
 
 /// Estimates the work of a transaction from its range reads and the stored values that it needs. The transactions in
 /// one log entry may total [`ENTRY_WEIGHT`]. A comparison of the values of a key range costs that whole amount.
-pub fn weight(request: &TxnRequest) -> usize {
-    let compare = |compare: &Compare| match (compares_stored(compare), compare.range_end.is_empty()) {
+pub(crate) fn weight(request: &TxnRequest) -> usize {
+    let compare = |compare: &Compare| match (compares_stored(compare), compare.range_end.is_empty())
+    {
         (true, false) => ENTRY_WEIGHT,
         (true, true) => VALUE_WEIGHT,
         (false, false) => RANGE_WEIGHT,
@@ -274,7 +275,7 @@ pub fn weight(request: &TxnRequest) -> usize {
 }
 
 /// Estimates the work of a put that reads its key's previous value, in the units of [`weight`]. Any other put costs 0.
-pub fn put_weight(request: &PutRequest) -> usize {
+pub(crate) fn put_weight(request: &PutRequest) -> usize {
     let values = stored_by_put(request).into_iter().count();
     usize::from(request.prev_kv) + values * VALUE_WEIGHT
 }
@@ -282,7 +283,10 @@ pub fn put_weight(request: &PutRequest) -> usize {
 /// Returns the key ranges whose stored values may affect the outcome of a transaction, as `(key, range_end)`. Includes
 /// all branches, because an earlier command of the same log entry may change which branches are taken.
 pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
-    let compared = request.compare.iter().filter(|compare| compares_stored(compare));
+    let compared = request
+        .compare
+        .iter()
+        .filter(|compare| compares_stored(compare));
     let mut ranges: Vec<_> = compared
         .map(|compare| (&compare.key[..], &compare.range_end[..]))
         .collect();
@@ -297,7 +301,7 @@ pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
 }
 
 /// Returns the key of a put if the put needs its stored value or lease: see [`stored`].
-pub fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
+pub(crate) fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
     let reuses = request.ignore_value || request.ignore_lease;
     reuses.then_some((&request.key, &[]))
 }

@@ -7,12 +7,12 @@ use aws_lc_rs::digest;
 
 use kv_base::tables::Table;
 
-pub const WHOLE: u8 = 0;
+pub(crate) const WHOLE: u8 = 0;
 const LARGE_CHUNKS: u8 = 1;
 const SMALL_CHUNKS: u8 = 2;
 
 /// The size of a chunk in bytes. With 8 pairs in a leaf, this bounds the size of a leaf.
-pub const CHUNK_BYTES: usize = 32 << 10;
+pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
 /// The chunks of a v2 value grow with its length, from this size. v2 writes are scattered over the table, so each one loads
 /// other leaves, which must not be much larger than the value.
@@ -25,18 +25,18 @@ const MAX_SMALL_CHUNKS: usize = 16;
 const MAX_REPEATED_BYTES: usize = 128;
 
 /// The first byte of chunk keys. It sorts before every table's tag.
-pub const CHUNK_TAG: u8 = 1;
+pub(crate) const CHUNK_TAG: u8 = 1;
 
 /// The chunks of one value.
-pub struct Chunks {
+pub(crate) struct Chunks {
     tag: u8,
     /// The length of the whole value.
-    pub length: usize,
+    pub(crate) length: usize,
 }
 
 impl Chunks {
     /// Returns the chunks for a new value, or `None` if it is short.
-    pub fn for_value(table: Table, length: usize) -> Option<Chunks> {
+    pub(crate) fn for_value(table: Table, length: usize) -> Option<Chunks> {
         let tag = match table {
             Table::V2 => SMALL_CHUNKS,
             _ => LARGE_CHUNKS,
@@ -45,7 +45,7 @@ impl Chunks {
     }
 
     /// Parses a [header](Chunks::header). Returns `None` for any other stored value.
-    pub fn parse(stored: &[u8]) -> Option<Chunks> {
+    pub(crate) fn parse(stored: &[u8]) -> Option<Chunks> {
         let &[tag @ (LARGE_CHUNKS | SMALL_CHUNKS), a, b, c, d] = stored else {
             return None;
         };
@@ -54,11 +54,11 @@ impl Chunks {
     }
 
     /// What is stored under the key of the value.
-    pub fn header(&self) -> Vec<u8> {
+    pub(crate) fn header(&self) -> Vec<u8> {
         [&[self.tag][..], &(self.length as u32).to_le_bytes()].concat()
     }
 
-    pub fn chunk_bytes(&self) -> usize {
+    pub(crate) fn chunk_bytes(&self) -> usize {
         match self.tag {
             SMALL_CHUNKS => self
                 .length
@@ -74,7 +74,7 @@ impl Chunks {
     }
 
     /// Returns the keys of the chunks. The part number has a fixed length, so the chunks of different keys cannot collide.
-    pub fn keys(&self, key: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
+    pub(crate) fn keys(&self, key: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
         // Chunks of different sizes do not share leaves.
         let class = [CHUNK_TAG, 0, self.chunk_bytes().ilog2() as u8];
         let prefix = match (self.tag, key.split_at_checked(MAX_REPEATED_BYTES)) {
@@ -89,7 +89,7 @@ impl Chunks {
     }
 
     /// Returns how many of these chunks are overwritten by the `new` ones.
-    pub fn overwritten_by(&self, new: Option<Chunks>) -> usize {
+    pub(crate) fn overwritten_by(&self, new: Option<Chunks>) -> usize {
         let new = new.filter(|new| (new.tag, new.chunk_bytes()) == (self.tag, self.chunk_bytes()));
         new.map_or(0, |new| new.count())
     }

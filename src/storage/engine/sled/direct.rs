@@ -41,7 +41,7 @@ pub(super) struct Direct {
 impl Direct {
     /// Finds the leaves in `db`. sled may be open, but must not flush meanwhile. Fails if memory is short: this takes
     /// about 50 bytes for each leaf, and twice that while it is read.
-    pub fn load(db: &Path) -> Result<Direct> {
+    pub(crate) fn load(db: &Path) -> Result<Direct> {
         let metadata = Metadata::read(db, process_memory::spare() / 2)?;
         let mut leaves: Vec<usize> = metadata.offsets().collect();
         leaves.sort_unstable_by_key(|at| (metadata.update(*at).leaf, usize::MAX - at));
@@ -58,7 +58,7 @@ impl Direct {
         })
     }
 
-    pub fn get(&self, key: &[u8]) -> io::Result<Option<InlineArray>> {
+    pub(crate) fn get(&self, key: &[u8]) -> io::Result<Option<InlineArray>> {
         if self.leaves.is_empty() {
             return Ok(None);
         }
@@ -74,7 +74,7 @@ impl Direct {
     }
 
     /// Returns the pairs from the key `from` on, in order.
-    pub fn range(&self, from: &[u8]) -> impl Iterator<Item = io::Result<StoredPair>> {
+    pub(crate) fn range(&self, from: &[u8]) -> impl Iterator<Item = io::Result<StoredPair>> {
         (self.position(from)..self.leaves.len())
             .flat_map(|position| match self.pairs(position) {
                 Some(pairs) => pairs.into_iter().map(Ok).collect(),

@@ -18,23 +18,23 @@ pub(super) struct Metadata(Vec<u8>);
 
 #[derive(Default)]
 pub(super) struct Update<'a> {
-    pub leaf: u64,
-    pub tree: u64,
+    pub(crate) leaf: u64,
+    pub(crate) tree: u64,
     /// `None` if the leaf was removed.
-    pub location: Option<Location>,
-    pub lowest_key: &'a [u8],
+    pub(crate) location: Option<Location>,
+    pub(crate) lowest_key: &'a [u8],
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Location {
     /// The position of the slab file in [`super::slabs::list`].
-    pub class: usize,
-    pub slot: u64,
+    pub(crate) class: usize,
+    pub(crate) slot: u64,
 }
 
 impl Metadata {
     /// Fails if the metadata has more than `most` bytes.
-    pub fn read(db: &Path, most: usize) -> Result<Metadata> {
+    pub(crate) fn read(db: &Path, most: usize) -> Result<Metadata> {
         let invalid = || Fault::damaged(db.display().to_string(), "cannot decode sled's metadata");
         let (compressed, mut updates) = (files::read_frames(db)?, Vec::new());
         zstd::Decoder::with_buffer(&compressed[..])
@@ -51,7 +51,7 @@ impl Metadata {
     }
 
     /// Returns the offset of each update.
-    pub fn offsets(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = usize> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
             let offset = self.0.len() - rest.len();
@@ -60,12 +60,12 @@ impl Metadata {
     }
 
     /// Returns the slots that any update refers to, even if a later one has moved the leaf.
-    pub fn locations(&self) -> impl Iterator<Item = Location> {
+    pub(crate) fn locations(&self) -> impl Iterator<Item = Location> {
         self.offsets().filter_map(|at| self.update(at).location)
     }
 
     /// Returns the update at one of the [`Metadata::offsets`].
-    pub fn update(&self, offset: usize) -> Update<'_> {
+    pub(crate) fn update(&self, offset: usize) -> Update<'_> {
         take_update(&mut &self.0[offset..]).unwrap_or_default()
     }
 }

@@ -116,7 +116,7 @@ const SEQUENCE: &[u8] = &[0, 0];
 
 type Db = sled::Db<FANOUT>;
 
-pub struct Sled {
+pub(crate) struct Sled {
     db: PathBuf,
     /// The open sled handles. `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
@@ -192,7 +192,7 @@ impl Opened {
 }
 
 impl Sled {
-    pub fn open(dir: &Path) -> Result<Sled> {
+    pub(crate) fn open(dir: &Path) -> Result<Sled> {
         limit_threads();
         let engine_files = EngineFiles::claim(Kind::Sled, dir)?;
         let db = engine_files.db.clone();
@@ -610,7 +610,11 @@ impl Upkeep for Sled {
     }
 
     fn condition(&self) -> Condition {
-        let has_direct = || self.direct.try_read().is_some_and(|direct| direct.is_some());
+        let has_direct = || {
+            self.direct
+                .try_read()
+                .is_some_and(|direct| direct.is_some())
+        };
         if (self.handles.is_locked_exclusive() || self.broken.get().is_some()) && !has_direct() {
             Condition::Busy
         } else if self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES) {

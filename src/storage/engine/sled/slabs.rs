@@ -19,9 +19,9 @@ const CLASSES: usize = 78;
 const MIN_HOLE_BYTES: u64 = 8 << 10;
 
 pub(super) struct Slab {
-    pub path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The size of each slot, which is also the file's name.
-    pub slot_bytes: u64,
+    pub(crate) slot_bytes: u64,
 }
 
 /// Truncates every slab file after its last leaf. Read `metadata` right after opening and syncing the directory.
@@ -44,7 +44,10 @@ pub(super) fn trim(db: &Path, metadata: &Metadata) -> Result<()> {
 /// Returns the disk blocks of free slots to the file system. sled shortens a file only after a fifth of it is free, so a
 /// compaction that moves leaves to other classes could otherwise fill the disk. Call this only right after [`trim`].
 pub(super) fn punch_holes(db: &Path, metadata: &Metadata) -> Result<()> {
-    let mut used: Vec<_> = metadata.locations().map(|location| (location.class, location.slot)).collect();
+    let mut used: Vec<_> = metadata
+        .locations()
+        .map(|location| (location.class, location.slot))
+        .collect();
     used.sort_unstable();
     for (class, Slab { path, slot_bytes }) in list(db)?.into_iter().enumerate() {
         let file = fs::File::options().write(true).open(&path);

@@ -38,7 +38,7 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     /// Starts a thread that checks the engine's reads until the watchdog is dropped.
-    pub fn start(db: &Path) -> Arc<Watchdog> {
+    pub(crate) fn start(db: &Path) -> Arc<Watchdog> {
         let watchdog = Arc::new(Watchdog::default());
         let (watched, db) = (Arc::downgrade(&watchdog), db.display().to_string());
         let check = move || {
@@ -63,7 +63,7 @@ impl Watchdog {
 
     /// Runs `read`, and registers it with the watchdog while it runs. `reader` is the index of the sled handle that it
     /// uses.
-    pub fn during<T>(&self, reader: usize, read: impl FnOnce() -> T) -> T {
+    pub(crate) fn during<T>(&self, reader: usize, read: impl FnOnce() -> T) -> T {
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         self.threads[reader].store(THREAD.with(|thread| *thread), Ordering::Relaxed);
         self.in_progress[reader].store(number, Ordering::Relaxed);

@@ -206,7 +206,11 @@ fn damaged_table_prefix_does_not_shorten_a_scan_of_unverified_redb() {
             std::fs::write(&path, bytes).unwrap();
             let engine = Redb::open_unchecked(scratch.path());
             let found = engine.and_then(|engine| engine.scan(Table::Revisions, b"", None, 99));
-            assert_eq!(found.map_or(9, |pairs| pairs.len()), 9, "key {number}, bit {bit}");
+            assert_eq!(
+                found.map_or(9, |pairs| pairs.len()),
+                9,
+                "key {number}, bit {bit}"
+            );
         }
     }
 }

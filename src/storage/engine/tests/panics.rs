@@ -11,7 +11,10 @@ fn panic() {
     };
     std::panic::set_hook(Box::new(|info| {
         let line = super::super::describe_panic(info);
-        println!("said: {}", line.map_or(String::new(), |line| line.to_string()));
+        println!(
+            "said: {}",
+            line.map_or(String::new(), |line| line.to_string())
+        );
     }));
     let engine_files = EngineFiles::claim(kind, &dir).unwrap();
     let metadata = engine_files.db.join("metadata");

@@ -12,7 +12,7 @@ use fastrand::Rng;
 const SECTOR: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Name {
+pub(crate) enum Name {
     Dir,
     /// A file, by its index in `nodes`.
     File(usize),
@@ -20,19 +20,19 @@ pub enum Name {
 
 /// An atomic directory change: paths that are removed, and paths that are added.
 #[derive(Clone, Default)]
-pub struct Rename {
+pub(crate) struct Rename {
     pub removed: Vec<PathBuf>,
     pub added: Vec<(PathBuf, Name)>,
 }
 
 impl Rename {
-    pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &PathBuf> {
         self.removed
             .iter()
             .chain(self.added.iter().map(|(path, _)| path))
     }
 
-    pub fn apply(&self, names: &mut BTreeMap<PathBuf, Name>) {
+    pub(crate) fn apply(&self, names: &mut BTreeMap<PathBuf, Name>) {
         for path in &self.removed {
             names.remove(path);
         }
@@ -41,7 +41,7 @@ impl Rename {
 }
 
 #[derive(Clone, Default)]
-pub struct Node {
+pub(crate) struct Node {
     pub bytes: Vec<u8>,
     pub durable: Vec<u8>,
     /// The versions of each sector since the last sync, oldest first.
@@ -52,7 +52,7 @@ pub struct Node {
 
 impl Node {
     /// A file that holds `bytes`, all of them on the disk.
-    pub fn durable(bytes: Vec<u8>) -> Node {
+    pub(crate) fn durable(bytes: Vec<u8>) -> Node {
         Node {
             durable: bytes.clone(),
             bytes,
@@ -60,7 +60,7 @@ impl Node {
         }
     }
 
-    pub fn write(&mut self, bytes: &[u8], offset: usize) {
+    pub(crate) fn write(&mut self, bytes: &[u8], offset: usize) {
         let end = offset + bytes.len();
         if end > self.bytes.len() {
             self.resize(end);
@@ -74,14 +74,14 @@ impl Node {
         }
     }
 
-    pub fn resize(&mut self, len: usize) {
+    pub(crate) fn resize(&mut self, len: usize) {
         self.bytes.resize(len, 0);
         self.lengths.push(len);
         // Discard the truncated sectors: if the file grows again, they must read as zeros.
         self.dirty.retain(|sector, _| sector * SECTOR < len);
     }
 
-    pub fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         if !self.lengths.is_empty() {
             self.durable.clone_from(&self.bytes);
         }
@@ -95,21 +95,21 @@ impl Node {
     }
 
     /// Simulates eviction from the page cache: reads return the durable contents. Does nothing if the file is dirty.
-    pub fn drop_cached(&mut self) {
+    pub(crate) fn drop_cached(&mut self) {
         if self.dirty.is_empty() && self.lengths.is_empty() {
             self.bytes.clone_from(&self.durable);
         }
     }
 
     /// Simulates a failed sync: some writes become durable, and no later sync writes the others.
-    pub fn sync_in_part(&mut self, fate: &mut CrashOutcome<'_>) {
+    pub(crate) fn sync_in_part(&mut self, fate: &mut CrashOutcome<'_>) {
         self.durable = self.survive(fate);
         self.dirty.clear();
         self.lengths.clear();
     }
 
     /// Returns one possible content of the file after a power cut.
-    pub fn survive(&self, fate: &mut CrashOutcome<'_>) -> Vec<u8> {
+    pub(crate) fn survive(&self, fate: &mut CrashOutcome<'_>) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         if let Some(len) = fate.choose(&self.lengths) {
             bytes.resize(*len, 0);
@@ -128,14 +128,14 @@ impl Node {
 }
 
 /// Randomly decides which unsynced changes survive.
-pub struct CrashOutcome<'a> {
+pub(crate) struct CrashOutcome<'a> {
     rng: &'a mut Rng,
     /// The probability that a change survives, in sixteenths.
     odds: u8,
 }
 
 impl CrashOutcome<'_> {
-    pub fn new(rng: &mut Rng) -> CrashOutcome<'_> {
+    pub(crate) fn new(rng: &mut Rng) -> CrashOutcome<'_> {
         // Cover the cases in which none, few, half, most and all of the changes survive.
         let odds = [0, 1, 4, 8, 12, 15, 16][rng.usize(..7)];
         CrashOutcome { rng, odds }
@@ -152,7 +152,7 @@ impl CrashOutcome<'_> {
 }
 
 /// Applies a random subset of the unsynced changes. If a change is lost, later changes of the same paths are lost too.
-pub fn surviving_names(
+pub(crate) fn surviving_names(
     durable: &BTreeMap<PathBuf, Name>,
     pending: &[Rename],
     fate: &mut CrashOutcome<'_>,

@@ -267,7 +267,11 @@ fn surplus_returns_the_purge_point_for_a_size_limit() {
 fn bytes_after_an_index_include_only_later_entries() {
     let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
-    append(&wal, (1..=3).map(|index| entry(index, 1, 1000)).collect(), true);
+    append(
+        &wal,
+        (1..=3).map(|index| entry(index, 1, 1000)).collect(),
+        true,
+    );
     let thousands = [0, 1, 3, u64::MAX].map(|index| wal.bytes_after(index) / 1000);
     assert_eq!(thousands, [3, 2, 0, 0]);
 }
@@ -549,7 +553,11 @@ fn recovery_rewrites_a_group_whose_sync_failed() {
         writer.add(&Record::Entry(entry(last + 1, 1, 10))).unwrap();
         writer.flush().unwrap();
         let (_, recovered) = open(&disk.after_power_cut(seed));
-        assert_eq!(recovered.last.map(|last| last.index), Some(last + 1), "{seed}");
+        assert_eq!(
+            recovered.last.map(|last| last.index),
+            Some(last + 1),
+            "{seed}"
+        );
     }
 }
 

@@ -20,11 +20,13 @@ const MAX_PAGE_KEYS: usize = 4096;
 ///
 /// Equal HashKV results prove that they do. If the hashes differ, the keys are compared, because hashes also depend on
 /// compactions.
-pub async fn compare(source: &Side, target: &Side, revision: i64) -> Result<()> {
+pub(crate) async fn compare(source: &Side, target: &Side, revision: i64) -> Result<()> {
     let hash = async |side: &Side| {
         let request = HashKvRequest { revision };
         let response = side.slow().maintenance().hash_kv(request).await;
-        response.ok().map(|response| (response.hash, response.compact_revision))
+        response
+            .ok()
+            .map(|response| (response.hash, response.compact_revision))
     };
     let (ours, theirs) = tokio::join!(hash(source), hash(target));
     if ours.is_some() && ours == theirs {
@@ -58,7 +60,7 @@ pub async fn compare(source: &Side, target: &Side, revision: i64) -> Result<()> 
 }
 
 /// Fails unless both clusters have the same number of keys at `revision`. This is fast enough for a cut-over.
-pub async fn compare_count(source: &Side, target: &Side, revision: i64) -> Result<()> {
+pub(crate) async fn compare_count(source: &Side, target: &Side, revision: i64) -> Result<()> {
     let request = RangeRequest {
         count_only: true,
         ..all_keys(revision)
@@ -74,7 +76,7 @@ pub async fn compare_count(source: &Side, target: &Side, revision: i64) -> Resul
     }
 }
 
-pub fn differ(source: &Side, target: &Side, what: String) -> Stop {
+pub(crate) fn differ(source: &Side, target: &Side, what: String) -> Stop {
     Stop::Fatal(format!(
         "{source} and {target} differ in {what}, so {target} cannot take over. Something else has written to it, or it \
          has missed a deletion that is compacted now. Replace it with an empty kv cluster, or with an etcd that is \

@@ -35,7 +35,7 @@ use kv_storage::prefetch;
 const QUEUED_BATCHES: usize = 2;
 
 /// A snapshot that is being read. The file is deleted when this is dropped.
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     path: PathBuf,
     /// Batches of records from the thread that reads the snapshot. `None` marks the end.
     batches: mpsc::Receiver<std::result::Result<Option<Batch>, String>>,
@@ -45,10 +45,10 @@ pub struct Snapshot {
 }
 
 /// The data that precedes the key records in a snapshot: the users and the compaction revision.
-pub struct Head {
-    pub users: FollowUsers,
+pub(crate) struct Head {
+    pub(crate) users: FollowUsers,
     /// The revision of the last compaction, or 0.
-    pub compacted: i64,
+    pub(crate) compacted: i64,
 }
 
 /// Why the reading thread ended before the end of the file.
@@ -65,7 +65,7 @@ enum Interrupted {
 
 impl Snapshot {
     /// Saves a snapshot in the directory for temporary files, and starts to read it.
-    pub async fn download(source: &Side) -> Result<(Snapshot, Head)> {
+    pub(crate) async fn download(source: &Side) -> Result<(Snapshot, Head)> {
         // The file name depends only on the source cluster, so that the next run removes the file that a killed run has
         // left.
         let path = std::env::temp_dir().join(format!("kv-adopt-follow-{:x}.db", source.id));
@@ -150,7 +150,7 @@ impl Snapshot {
     }
 
     /// Returns the next records, in the order of their revisions. A revision may continue in the next call.
-    pub async fn next(&mut self) -> Result<Option<Vec<FollowRecord>>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<FollowRecord>>> {
         if !self.held.is_empty() {
             return Ok(Some(std::mem::take(&mut self.held)));
         }

@@ -66,11 +66,11 @@ const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 /// behind.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct Follower {
-    pub source: Side,
-    pub target: Side,
+pub(crate) struct Follower {
+    pub(crate) source: Side,
+    pub(crate) target: Side,
     /// True if the destination cluster runs kv. False if it is written only through etcd's API.
-    pub is_kv: bool,
+    pub(crate) is_kv: bool,
     /// The revision that the destination cluster has reached. It is shared with the task that compares the clusters.
     revision: Rc<Cell<i64>>,
     /// The destination cluster is compacted at least up to this revision.
@@ -87,7 +87,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    pub async fn new(source: Side, target: Side, is_kv: bool) -> Result<Follower> {
+    pub(crate) async fn new(source: Side, target: Side, is_kv: bool) -> Result<Follower> {
         Ok(Follower {
             revision: Rc::new(Cell::new(target.revision().await?)),
             compacted: 1,
@@ -101,17 +101,17 @@ impl Follower {
         })
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision.get()
     }
 
-    pub async fn is_behind(&self) -> Result<bool> {
+    pub(crate) async fn is_behind(&self) -> Result<bool> {
         Ok(self.revision() < self.source.revision().await?)
     }
 
     /// Fails unless both clusters have the same data at the destination's revision, and the source has not compacted
     /// the changes after it.
-    pub async fn check_common_history(&self) -> Result<()> {
+    pub(crate) async fn check_common_history(&self) -> Result<()> {
         let (source, target, revision) = (&self.source, &self.target, self.revision());
         self.source_revision().await?;
         if source.has_compacted(revision).await? {
@@ -141,7 +141,7 @@ impl Follower {
     ///
     /// If the source has compacted a deletion that the destination has missed, the next comparison of the clusters
     /// fails.
-    pub async fn copy_if_needed(&mut self) -> Result<()> {
+    pub(crate) async fn copy_if_needed(&mut self) -> Result<()> {
         let newest = self.source_revision().await?;
         if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
             return Ok(());
@@ -157,10 +157,15 @@ impl Follower {
         let bar = progress::time(Voice::Own, "copying".into());
         let (start, mut pending) = (self.revision(), Vec::new());
         while let Some(records) = snapshot.next().await? {
-            pending.extend(records.into_iter().filter(|record| revision_of(record) > start));
+            pending.extend(
+                records
+                    .into_iter()
+                    .filter(|record| revision_of(record) > start),
+            );
             // Hold back the records of the last revision, because the next batch may continue it.
             let last = pending.last().map_or(0, revision_of);
-            let rest = pending.split_off(pending.partition_point(|record| revision_of(record) < last));
+            let rest =
+                pending.split_off(pending.partition_point(|record| revision_of(record) < last));
             self.append(std::mem::replace(&mut pending, rest), head.compacted)
                 .await?;
             bar.set_message(format!("copying: revision {} of {newest}", self.revision()));
@@ -172,7 +177,7 @@ impl Follower {
 
     /// Copies changes, and compares the clusters periodically. Returns when a cut-over is requested, a comparison has
     /// succeeded, and the destination cluster has nearly caught up.
-    pub async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
+    pub(crate) async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
         let (source, target, revision) = (
             self.source.clone(),
             self.target.clone(),
@@ -226,7 +231,7 @@ impl Follower {
 
     /// Copies the last changes after writes to the source cluster were blocked, and checks that the destination cluster
     /// is complete.
-    pub async fn drain(&mut self) -> Result<()> {
+    pub(crate) async fn drain(&mut self) -> Result<()> {
         self.copy_rest().await?;
         // Compare the numbers of keys, because a watch can miss a deletion that is compacted at the same time.
         compare::compare_count(&self.source, &self.target, self.revision()).await?;
@@ -243,7 +248,7 @@ impl Follower {
     /// Copies the last changes again, after the source cluster was marked as replaced. Another process may have allowed
     /// writes to the source since [`Follower::drain`]. Fails if the source is also marked as replaced by another
     /// cluster.
-    pub async fn drain_retired(&mut self) -> Result<()> {
+    pub(crate) async fn drain_retired(&mut self) -> Result<()> {
         self.retired = Some(Fence::new(Stage::Retired, self.target.copy_id));
         self.copy_rest().await
     }
@@ -278,7 +283,7 @@ impl Follower {
         }
     }
 
-    pub async fn step(&self, step: Step) -> Result<()> {
+    pub(crate) async fn step(&self, step: Step) -> Result<()> {
         let request = FollowRequest {
             source: self.source.id,
             revision: self.revision(),
@@ -392,7 +397,10 @@ impl Follower {
 
     /// Writes complete revisions to a destination cluster that runs etcd, one transaction per revision.
     async fn replay(&mut self, records: &[FollowRecord]) -> Result<()> {
-        let changes: Vec<&KeyValue> = records.iter().filter_map(|record| record.kv.as_ref()).collect();
+        let changes: Vec<&KeyValue> = records
+            .iter()
+            .filter_map(|record| record.kv.as_ref())
+            .collect();
         for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
             if self.leases.insert(id) {
                 // If the source no longer has the lease, any TTL will do: later revisions delete its keys.

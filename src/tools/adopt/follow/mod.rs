@@ -45,7 +45,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Copy a running cluster, follow its changes, and cut over to the copy
 #[derive(Debug, Args)]
 #[command(override_usage = "follow --from=<endpoints> --to=<endpoints>")]
-pub struct Follow {
+pub(crate) struct Follow {
     /// Endpoints of the cluster that clients use now
     #[arg(long, value_name = "strings")]
     from: Vec<String>,
@@ -76,7 +76,7 @@ pub struct Follow {
 }
 
 impl Follow {
-    pub async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
+    pub(crate) async fn run(self, context: &mut Context) -> std::result::Result<(), Failure> {
         let listen = |kind| signal(kind).map_err(Failure::error);
         let mut user = listen(SignalKind::user_defined1())?;
         let (from, to) = self.configs(context)?;
@@ -364,7 +364,12 @@ impl Migration {
 /// interrupted cut-over has left blocked.
 async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     let fences = source.fences().await?;
-    let of = |stage| fences.iter().copied().filter(move |fence| fence.stage == stage);
+    let of = |stage| {
+        fences
+            .iter()
+            .copied()
+            .filter(move |fence| fence.stage == stage)
+    };
     if of(Stage::Following).next().is_some() {
         return Err(Stop::Fatal(format!(
             "{source} is itself a copy that follows another cluster; check the order of --from and --to"

@@ -54,7 +54,7 @@ const EXPIRED_AFTER: Duration = Duration::from_secs(3);
 ///
 /// The transactions are sent concurrently, so that etcd can sync them to disk together. etcd may reorder them. So each
 /// one checks for a put of the previous one, and has no effect if it comes too early.
-pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
+pub(crate) async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
     let mut requests = vec![txn(&revisions[0])];
     if let Some(range) = deleted_range(target, &revisions[0]).await? {
         requests[0].success = vec![op(Request::RequestDeleteRange(range))];
@@ -170,7 +170,7 @@ fn op(request: Request) -> RequestOp {
 }
 
 /// Grants a lease, unless it exists.
-pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
+pub(crate) async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
     match target
         .client
         .lease()
@@ -184,7 +184,7 @@ pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
 
 /// Revokes a lease on the destination cluster, unless keys are still attached to it. The deletion of those keys arrives
 /// later, as a revision of the source.
-pub async fn revoke(target: &Side, id: i64) -> Result<()> {
+pub(crate) async fn revoke(target: &Side, id: i64) -> Result<()> {
     let leases = target.client.lease();
     let lease = leases.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
     if !target.check(lease.await)?.keys.is_empty() {
@@ -196,7 +196,7 @@ pub async fn revoke(target: &Side, id: i64) -> Result<()> {
     }
 }
 
-pub async fn compact(target: &Side, revision: i64) -> Result<()> {
+pub(crate) async fn compact(target: &Side, revision: i64) -> Result<()> {
     let request = CompactionRequest {
         revision,
         physical: false,
@@ -209,7 +209,7 @@ pub async fn compact(target: &Side, revision: i64) -> Result<()> {
 
 /// Renews all leases of a cluster until it is dropped, also while the source is down. It uses all endpoints at
 /// the same time, because waiting for a member that hangs takes longer than a short TTL.
-pub struct Renewer {
+pub(crate) struct Renewer {
     /// Counts the requests for an immediate renewal of all leases. [`Renewer::wait`] increments it, which starts the
     /// next round of renewals.
     requested: watch::Sender<u64>,
@@ -220,7 +220,7 @@ pub struct Renewer {
 }
 
 impl Renewer {
-    pub fn start(config: &Config) -> Renewer {
+    pub(crate) fn start(config: &Config) -> Renewer {
         let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
         let mut tasks = task::Set::default();
         for endpoint in &config.endpoints {
@@ -242,7 +242,7 @@ impl Renewer {
 
     /// Waits until each lease has been renewed after this call. A lease that expired while a CORRUPT alarm blocked
     /// writes cannot be renewed, and is revoked as soon as the alarm is cleared. Only a new leader resets its TTL.
-    pub async fn wait(&mut self, target: &Side) {
+    pub(crate) async fn wait(&mut self, target: &Side) {
         self.requested.send_modify(|number| *number += 1);
         let number = *self.requested.borrow();
         let mut renewed = pin!(self.renewed.wait_for(|renewal| *renewal >= number));

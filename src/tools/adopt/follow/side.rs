@@ -27,11 +27,11 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-pub type Result<T> = std::result::Result<T, Stop>;
+pub(crate) type Result<T> = std::result::Result<T, Stop>;
 
 /// Why an attempt of the migration has failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Stop {
+pub(crate) enum Stop {
     /// The error is temporary, so the migration is tried again.
     #[error("{0}")]
     Retry(String),
@@ -42,14 +42,14 @@ pub enum Stop {
 /// A connection to one member of a cluster. It does not fail over: leases, users and snapshots are read from the
 /// member's local state, and another member may lag behind.
 #[derive(Clone)]
-pub struct Side {
+pub(crate) struct Side {
     endpoint: String,
     /// The cluster ID.
-    pub id: u64,
+    pub(crate) id: u64,
     /// The ID that the source's CORRUPT alarms use to name this cluster as the destination of the migration. See
     /// [`Side::identify_copy`].
-    pub copy_id: u64,
-    pub client: Client,
+    pub(crate) copy_id: u64,
+    pub(crate) client: Client,
     http: Endpoint,
 }
 
@@ -61,7 +61,7 @@ impl fmt::Display for Side {
 
 impl Side {
     /// Connects to the first endpoint that serves a linearizable read.
-    pub async fn connect(config: &Config) -> Result<Side> {
+    pub(crate) async fn connect(config: &Config) -> Result<Side> {
         let mut failure = Stop::Fatal("the list of endpoints is empty".into());
         for endpoint in &config.endpoints {
             let connect = async {
@@ -85,7 +85,7 @@ impl Side {
     }
 
     /// Returns when the connection has failed, and a new one cannot be opened.
-    pub async fn lost(&self) -> Stop {
+    pub(crate) async fn lost(&self) -> Stop {
         loop {
             if let Some(problem) = self.client.problem() {
                 return Stop::Retry(format!("{self}: {problem}"));
@@ -95,18 +95,18 @@ impl Side {
     }
 
     /// Adds the endpoint to the error of a call, and decides whether to retry.
-    pub fn check<T>(&self, result: kv_client::Result<T>) -> Result<T> {
+    pub(crate) fn check<T>(&self, result: kv_client::Result<T>) -> Result<T> {
         result.map_err(|error| stop(&self.endpoint, &error))
     }
 
     /// Returns a client with a long timeout, for calls that take longer the more data the cluster has.
-    pub fn slow(&self) -> Client {
+    pub(crate) fn slow(&self) -> Client {
         self.client.with_timeout(Some(LONG_TIMEOUT))
     }
 
     /// Returns true if both connections lead to the same cluster. Equal cluster IDs do not prove that: the ID is
     /// derived from flags, and an export keeps it.
-    pub async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
+    pub(crate) async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
         let members = async |side: &Side| {
             let listed = side.client.cluster().list(Default::default()).await;
             Ok::<_, Stop>(side.check(listed)?.members)
@@ -118,20 +118,26 @@ impl Side {
 
     /// Adds the incarnation (a random number) of a kv cluster to `copy_id`. Two clusters with the same flags have the
     /// same ID, and could otherwise both take over from the same source.
-    pub async fn identify_copy(&mut self) -> Result<()> {
+    pub(crate) async fn identify_copy(&mut self) -> Result<()> {
         let probed = self.client.maintenance().follow(Default::default()).await;
-        self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |response| response.incarnation);
+        self.copy_id = self.id
+            ^ self
+                .implemented(probed)?
+                .map_or(0, |response| response.incarnation);
         Ok(())
     }
 
-    pub async fn is_kv(&self) -> Result<bool> {
+    pub(crate) async fn is_kv(&self) -> Result<bool> {
         let probed = self.client.maintenance().follow(Default::default()).await;
         Ok(self.implemented(probed)?.is_some())
     }
 
     /// Returns whether authentication is on, and the revision of users and roles; `None` if the cluster does not report
     /// them. `last` is an earlier result.
-    pub async fn auth_status(&self, last: Option<(bool, u64)>) -> Result<Option<(bool, u64)>> {
+    pub(crate) async fn auth_status(
+        &self,
+        last: Option<(bool, u64)>,
+    ) -> Result<Option<(bool, u64)>> {
         let auth = self.client.auth();
         if let Some(status) = self.implemented(auth.status(Default::default()).await)? {
             return Ok(Some((status.enabled, status.auth_revision)));
@@ -162,30 +168,30 @@ impl Side {
         }
     }
 
-    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+    pub(crate) async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
         self.check(self.slow().kv().range(request).await)
     }
 
     /// Returns the revision that includes all acknowledged writes. The member has applied them when this returns.
-    pub async fn revision(&self) -> Result<i64> {
+    pub(crate) async fn revision(&self) -> Result<i64> {
         let response = self.check(self.client.kv().range(probe(0)).await)?;
         Ok(response.header.unwrap_or_default().revision)
     }
 
-    pub async fn has_compacted(&self, revision: i64) -> Result<bool> {
+    pub(crate) async fn has_compacted(&self, revision: i64) -> Result<bool> {
         match self.client.kv().range(probe(revision)).await {
             Err(error) if error.is(ApiError::Compacted) => Ok(true),
             result => self.check(result).map(|_| false),
         }
     }
 
-    pub async fn leases(&self) -> Result<BTreeSet<i64>> {
+    pub(crate) async fn leases(&self) -> Result<BTreeSet<i64>> {
         let listed = self.check(self.client.lease().list().await)?;
         Ok(listed.leases.iter().map(|lease| lease.id).collect())
     }
 
     /// The TTL with which a lease was granted; `None` if it does not exist.
-    pub async fn ttl(&self, id: i64) -> Result<Option<i64>> {
+    pub(crate) async fn ttl(&self, id: i64) -> Result<Option<i64>> {
         let request = LeaseTimeToLiveRequest { id, keys: false };
         let lease = self.check(self.client.lease().time_to_live(request).await)?;
         Ok(Some(lease.granted_ttl).filter(|ttl| *ttl > 0))
@@ -193,10 +199,12 @@ impl Side {
 
     /// Returns the cluster's fences: the CORRUPT alarms with which a migration blocks writes. Fails if it has a real
     /// CORRUPT alarm.
-    pub async fn fences(&self) -> Result<Vec<Fence>> {
+    pub(crate) async fn fences(&self) -> Result<Vec<Fence>> {
         let alarms = self.client.maintenance().alarm(Default::default()).await;
         let alarms = self.check(alarms)?.alarms;
-        let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
+        let corrupt = alarms
+            .iter()
+            .filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
         let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
         fences.ok_or_else(|| {
             Stop::Fatal(format!(
@@ -205,11 +213,11 @@ impl Side {
         })
     }
 
-    pub async fn raise(&self, fence: Fence) -> Result<()> {
+    pub(crate) async fn raise(&self, fence: Fence) -> Result<()> {
         self.alarm(fence.request(AlarmAction::Activate)).await
     }
 
-    pub async fn clear(&self, fence: Fence) -> Result<()> {
+    pub(crate) async fn clear(&self, fence: Fence) -> Result<()> {
         self.alarm(fence.request(AlarmAction::Deactivate)).await
     }
 
@@ -220,7 +228,7 @@ impl Side {
 }
 
 /// The request for all keys at `revision`.
-pub fn all_keys(revision: i64) -> RangeRequest {
+pub(crate) fn all_keys(revision: i64) -> RangeRequest {
     RangeRequest {
         key: vec![0],
         range_end: vec![0],

@@ -21,7 +21,7 @@ const BAR: usize = 40;
 const NANOS: f64 = 1e9;
 
 /// Formats the whole report. With `sample`, it has a line for each second.
-pub fn text(report: &Report, precise: bool, sample: bool) -> String {
+pub(crate) fn text(report: &Report, precise: bool, sample: bool) -> String {
     let mut out = String::new();
     if report.requests() > 0 {
         summary(report, &mut out, precise);
@@ -129,7 +129,7 @@ fn perfdash(part: &Part) -> Value {
 }
 
 /// Writes the file for `--report-perfdash`, and returns the message with its path.
-pub fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
+pub(crate) fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
     let page = serde_json::to_string_pretty(&perfdash(part)).map_err(Failure::error)?;
     let dir = env::var("ARTIFACTS").ok().filter(|dir| !dir.is_empty());
     let dir = dir.unwrap_or_else(|| "_artifacts".into());

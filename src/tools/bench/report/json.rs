@@ -10,7 +10,7 @@ use crate::bench::recorder::Second;
 
 const PERCENTILES: [f64; 6] = [50.0, 90.0, 95.0, 99.0, 99.9, 99.99];
 
-pub fn line(part: &Part, members: &[Member]) -> Value {
+pub(crate) fn line(part: &Part, members: &[Member]) -> Value {
     let report = &part.report;
     let mut latency = Map::new();
     if !report.latencies.is_empty() {

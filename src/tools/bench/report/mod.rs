@@ -6,9 +6,9 @@
 //! | [`terminal`] | tables and a logarithmic histogram, for a terminal |
 //! | [`json`] | one line for each request type, for programs |
 
-pub mod etcd;
-pub mod json;
-pub mod terminal;
+pub(crate) mod etcd;
+pub(crate) mod json;
+pub(crate) mod terminal;
 
 use super::cost::Member;
 use super::flags::Form;
@@ -20,26 +20,26 @@ use kv_cli::voice::Voice;
 
 /// The results of a load.
 #[derive(Default)]
-pub struct Outcome {
-    pub parts: Vec<Part>,
+pub(crate) struct Outcome {
+    pub(crate) parts: Vec<Part>,
     /// The members' resource usage.
-    pub members: Vec<Member>,
+    pub(crate) members: Vec<Member>,
     /// Text to print after the report.
-    pub remarks: String,
+    pub(crate) remarks: String,
     /// True if etcd's tool has no such load, so that its report format does not apply.
-    pub is_ours: bool,
+    pub(crate) is_ours: bool,
 }
 
 /// The report of one request type, and the text that etcd's tool prints before and after it.
-pub struct Part {
-    pub name: String,
-    pub report: Report,
+pub(crate) struct Part {
+    pub(crate) name: String,
+    pub(crate) report: Report,
     before: String,
     after: &'static str,
 }
 
 impl Part {
-    pub fn new(name: &str, report: Report) -> Part {
+    pub(crate) fn new(name: &str, report: Report) -> Part {
         Part {
             name: name.into(),
             report,
@@ -51,7 +51,10 @@ impl Part {
 
 impl Outcome {
     /// Sets the heading that etcd's report format prints before the results of each request type.
-    pub fn with_headings<const PARTS: usize>(mut self, headings: [String; PARTS]) -> Outcome {
+    pub(crate) fn with_headings<const PARTS: usize>(
+        mut self,
+        headings: [String; PARTS],
+    ) -> Outcome {
         for (part, heading) in self.parts.iter_mut().zip(headings) {
             part.before = heading;
         }
@@ -59,14 +62,14 @@ impl Outcome {
     }
 
     /// Makes etcd's report format print an empty line after the results of each request type.
-    pub fn with_blank_lines(mut self) -> Outcome {
+    pub(crate) fn with_blank_lines(mut self) -> Outcome {
         self.parts.iter_mut().for_each(|part| part.after = "\n");
         self
     }
 
     /// Marks the load as one that etcd's tool does not have, and drops the results of request types that were never
     /// sent.
-    pub fn own_load(mut self) -> Outcome {
+    pub(crate) fn own_load(mut self) -> Outcome {
         self.parts
             .retain(|part| part.report.requests() + part.report.failures() > 0);
         self.is_ours = true;
@@ -74,14 +77,14 @@ impl Outcome {
     }
 
     /// Appends the results of a later phase. Keeps only that phase's resource usage.
-    pub fn then(mut self, rest: Outcome) -> Outcome {
+    pub(crate) fn then(mut self, rest: Outcome) -> Outcome {
         self.parts.extend(rest.parts);
         self.members = rest.members;
         self.remarks.push_str(&rest.remarks);
         self
     }
 
-    pub fn print(&self, global: &Global) -> Result<(), Failure> {
+    pub(crate) fn print(&self, global: &Global) -> Result<(), Failure> {
         if global.report_perfdash {
             for part in &self.parts {
                 kv_cli::say(etcd::save_for_perfdash(part)?);

@@ -16,7 +16,7 @@ use kv_cli::terminal::Terminal;
 const BAR: usize = 40;
 
 /// Formats all results. Columns that do not fit the terminal are dropped from the right.
-pub fn text(outcome: &Outcome) -> String {
+pub(crate) fn text(outcome: &Outcome) -> String {
     let terminal = Terminal::output();
     let measured = outcome
         .parts
@@ -104,7 +104,7 @@ fn millis(nanos: u64) -> String {
 }
 
 /// Formats the progress line for one second. It ends with the number of requests so far.
-pub fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
+pub(crate) fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
     let mut out = format!("{second:>4} s");
     for (name, (last, _)) in kinds {
         let _ = write!(out, "  {name} {}/s", last.requests);

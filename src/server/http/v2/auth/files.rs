@@ -13,31 +13,31 @@ use kv_state::v2::Refusal;
 use kv_state::v2::store::auth_path;
 
 /// The file that says whether authentication is on.
-pub const ENABLED_FILE: &str = "enabled";
+pub(crate) const ENABLED_FILE: &str = "enabled";
 
-pub fn read(member: &Member, name: &str) -> Option<String> {
+pub(crate) fn read(member: &Member, name: &str) -> Option<String> {
     member
         .node
         .query_local(|machine| machine.v2.read(&auth_path(name)).map(str::to_string))
 }
 
-pub fn names(member: &Member, directory: &str) -> Vec<String> {
+pub(crate) fn names(member: &Member, directory: &str) -> Vec<String> {
     member
         .node
         .query_local(|machine| machine.v2.names(&auth_path(directory)))
         .collect()
 }
 
-pub fn is_enabled(member: &Member) -> bool {
+pub(crate) fn is_enabled(member: &Member) -> bool {
     read(member, ENABLED_FILE).as_deref() == Some("true")
 }
 
 /// Returns true if the name is valid for a user or role. Other names could be paths to files that any client can write.
-pub fn is_name(name: &str) -> bool {
+pub(crate) fn is_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }
 
-pub fn file(directory: &str, name: &str) -> String {
+pub(crate) fn file(directory: &str, name: &str) -> String {
     format!("{directory}/{name}")
 }
 
@@ -71,7 +71,7 @@ async fn prepare(member: &Member) -> Result<(), HttpError> {
 
 /// Creates a file if `before` is `None`. Otherwise replaces it only if it still contains `before`. Returns false if a
 /// concurrent request has changed it.
-pub async fn write(
+pub(crate) async fn write(
     member: &Member,
     name: &str,
     before: Option<&str>,
@@ -103,7 +103,7 @@ pub async fn write(
 }
 
 /// Removes a file. Returns false if it did not exist.
-pub async fn remove(member: &Member, name: &str) -> Result<bool, HttpError> {
+pub(crate) async fn remove(member: &Member, name: &str) -> Result<bool, HttpError> {
     prepare(member).await?;
     let request = V2Request {
         action: V2Action::Delete as i32,

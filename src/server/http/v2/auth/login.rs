@@ -28,7 +28,7 @@ use kv_state::auth::Secret;
 const FEW_ROLES: usize = 8;
 
 /// The credentials of a request. They are not verified yet.
-pub struct Login {
+pub(crate) struct Login {
     user: Claim,
     /// The v3 credentials, which are checked while v2 authentication is off.
     v3: Credentials,
@@ -48,7 +48,7 @@ enum Claim {
 
 /// What a request does with its key.
 #[derive(Clone, Copy)]
-pub enum Use {
+pub(crate) enum Use {
     Read {
         recursive: bool,
     },
@@ -74,9 +74,11 @@ impl Use {
 }
 
 /// Returns the account of the connection that sent the request.
-pub fn account(request: &BufferedRequest) -> Arc<Account> {
+pub(crate) fn account(request: &BufferedRequest) -> Arc<Account> {
     let remote = request.extensions().get::<Arc<Remote>>();
-    remote.map(|remote| remote.memory.clone()).unwrap_or_default()
+    remote
+        .map(|remote| remote.memory.clone())
+        .unwrap_or_default()
 }
 
 impl Claim {
@@ -93,7 +95,7 @@ impl Claim {
 }
 
 impl Login {
-    pub fn of(request: &BufferedRequest) -> Login {
+    pub(crate) fn of(request: &BufferedRequest) -> Login {
         let v3 = Credentials::new(request.headers(), request.extensions().get());
         let header = request.headers().get(header::AUTHORIZATION);
         Login::new(header, v3, account(request))
@@ -143,7 +145,7 @@ impl Login {
 }
 
 /// Returns whether the client has each of the permissions for the key.
-pub async fn may_use<const N: usize>(
+pub(crate) async fn may_use<const N: usize>(
     member: &Arc<Member>,
     login: &Login,
     key: &str,
@@ -183,7 +185,7 @@ pub async fn may_use<const N: usize>(
 }
 
 /// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.
-pub async fn is_root(member: &Member, login: &Login) -> bool {
+pub(crate) async fn is_root(member: &Member, login: &Login) -> bool {
     match is_enabled(member) {
         true => login.has_root_role(member).await,
         false => passes_v3(member, &login.v3).await,
@@ -191,7 +193,7 @@ pub async fn is_root(member: &Member, login: &Login) -> bool {
 }
 
 /// Returns true if v2 authentication is off, or if a call of the v3 API comes from a v2 user with the root role.
-pub async fn is_v2_root(member: &Member, credentials: &Credentials) -> bool {
+pub(crate) async fn is_v2_root(member: &Member, credentials: &Credentials) -> bool {
     let (header, client) = credentials.header().unzip();
     let login = Login::new(header, credentials.clone(), client.unwrap_or_default());
     !is_enabled(member) || login.has_root_role(member).await

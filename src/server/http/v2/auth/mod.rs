@@ -19,18 +19,18 @@ use serde_json::json;
 
 use self::files::ENABLED_FILE;
 use self::files::file;
-pub use self::files::is_enabled;
+pub(crate) use self::files::is_enabled;
 use self::files::is_name;
 use self::files::names;
 use self::files::read;
 use self::files::remove;
 use self::files::write;
-pub use self::login::Login;
-pub use self::login::Use;
+pub(crate) use self::login::Login;
+pub(crate) use self::login::Use;
 use self::login::account;
-pub use self::login::is_root;
-pub use self::login::is_v2_root;
-pub use self::login::may_use;
+pub(crate) use self::login::is_root;
+pub(crate) use self::login::is_v2_root;
+pub(crate) use self::login::may_use;
 use self::roles::Permissions;
 use self::roles::Role;
 use self::roles::User;
@@ -177,7 +177,11 @@ impl Entry for Role {
     }
 
     async fn put(self, member: &Member) -> Result<(StatusCode, Role), HttpError> {
-        let some = |change: &Option<Permissions>| change.as_ref().is_some_and(|permissions| !permissions.is_empty());
+        let some = |change: &Option<Permissions>| {
+            change
+                .as_ref()
+                .is_some_and(|permissions| !permissions.is_empty())
+        };
         let merges = some(&self.grant) || some(&self.revoke);
         if merges && !self.permissions.is_empty() {
             let text = "Role JSON contains both permissions and grant/revoke";
@@ -206,7 +210,11 @@ fn page(status: StatusCode, value: &impl Serialize) -> Response<Body> {
 }
 
 /// Handles requests under `/v2/auth/`.
-pub async fn serve(member: &Arc<Member>, request: BufferedRequest, rest: &str) -> Response<Body> {
+pub(crate) async fn serve(
+    member: &Arc<Member>,
+    request: BufferedRequest,
+    rest: &str,
+) -> Response<Body> {
     let (kind, name) = rest.split_once('/').unwrap_or((rest, ""));
     let allowed = match (kind, name) {
         ("enable", "") => "GET,PUT,DELETE",
@@ -287,7 +295,7 @@ struct Roles {
 
 /// Runs work that reads many users, roles or discovery entries on a blocking thread. Only one runs at a time, because
 /// its memory is not charged.
-pub async fn read_many<T: Send + 'static>(
+pub(crate) async fn read_many<T: Send + 'static>(
     member: &Arc<Member>,
     client: &Account,
     work: impl FnOnce(&Member) -> T + Send + 'static,

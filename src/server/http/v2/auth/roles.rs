@@ -11,46 +11,46 @@ use super::conflict;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct User {
-    pub user: String,
+pub(crate) struct User {
+    pub(crate) user: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub password: String,
-    pub roles: Option<BTreeSet<String>>,
+    pub(crate) password: String,
+    pub(crate) roles: Option<BTreeSet<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub grant: Option<Vec<String>>,
+    pub(crate) grant: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub revoke: Option<Vec<String>>,
+    pub(crate) revoke: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Role {
-    pub role: String,
-    pub permissions: Permissions,
+pub(crate) struct Role {
+    pub(crate) role: String,
+    pub(crate) permissions: Permissions,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub grant: Option<Permissions>,
+    pub(crate) grant: Option<Permissions>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub revoke: Option<Permissions>,
+    pub(crate) revoke: Option<Permissions>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Permissions {
-    pub kv: Patterns,
+pub(crate) struct Permissions {
+    pub(crate) kv: Patterns,
 }
 
 /// Key patterns: an exact key, or a prefix followed by `*`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Patterns {
-    pub read: Option<BTreeSet<String>>,
-    pub write: Option<BTreeSet<String>>,
+pub(crate) struct Patterns {
+    pub(crate) read: Option<BTreeSet<String>>,
+    pub(crate) write: Option<BTreeSet<String>>,
 }
 
 const ALL_KEYS: &str = "/*";
 
 impl Permissions {
-    pub fn all() -> Permissions {
+    pub(crate) fn all() -> Permissions {
         let all = || Some(BTreeSet::from([ALL_KEYS.to_string()]));
         let kv = Patterns {
             read: all(),
@@ -60,7 +60,7 @@ impl Permissions {
     }
 
     /// Removes the patterns of [`Permissions::all`].
-    pub fn remove_all_keys(&mut self) {
+    pub(crate) fn remove_all_keys(&mut self) {
         for patterns in [&mut self.kv.read, &mut self.kv.write]
             .into_iter()
             .flatten()
@@ -69,14 +69,14 @@ impl Permissions {
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         let empty = |set: &Option<BTreeSet<String>>| set.as_ref().is_none_or(BTreeSet::is_empty);
         empty(&self.kv.read) && empty(&self.kv.write)
     }
 }
 
 impl Role {
-    pub fn root() -> Role {
+    pub(crate) fn root() -> Role {
         Role {
             role: ROOT.into(),
             permissions: Permissions::all(),
@@ -85,7 +85,7 @@ impl Role {
     }
 
     /// Returns true if the role permits access to the key. With `recursive`, it must permit all keys with that prefix.
-    pub fn covers(&self, key: &str, writes: bool, recursive: bool) -> bool {
+    pub(crate) fn covers(&self, key: &str, writes: bool, recursive: bool) -> bool {
         let kv = &self.permissions.kv;
         let patterns = if writes { &kv.write } else { &kv.read };
         let fits = |pattern: &String| match pattern.strip_suffix('*') {
@@ -96,7 +96,7 @@ impl Role {
     }
 
     /// Applies the grants of `change`, then its revocations.
-    pub fn merge(mut self, change: &Role) -> Result<Role, HttpError> {
+    pub(crate) fn merge(mut self, change: &Role) -> Result<Role, HttpError> {
         let kv = &mut self.permissions.kv;
         if let Some(Permissions { kv: granted }) = &change.grant {
             grant(&mut kv.read, &granted.read, "read")?;
@@ -125,7 +125,11 @@ fn grant(to: &mut Set, patterns: &Set, kind: &str) -> Result<(), HttpError> {
 
 fn revoke(from: &mut Set, patterns: &Set) {
     let from = from.get_or_insert_default();
-    from.retain(|pattern| patterns.as_ref().is_none_or(|revoked| !revoked.contains(pattern)));
+    from.retain(|pattern| {
+        patterns
+            .as_ref()
+            .is_none_or(|revoked| !revoked.contains(pattern))
+    });
 }
 
 #[cfg(test)]

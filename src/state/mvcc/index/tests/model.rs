@@ -51,23 +51,23 @@ impl Chain {
 
 /// Every version of every key since the last compaction.
 #[derive(Default)]
-pub struct Index {
+pub(crate) struct Index {
     keys: BTreeMap<Vec<u8>, Chain>,
     live: u64,
 }
 
 impl Index {
-    pub fn new() -> Index {
+    pub(crate) fn new() -> Index {
         Index::default()
     }
 
     /// The newest version of `key`, if the key is live.
-    pub fn get(&self, key: &[u8]) -> Option<(Version, Handle)> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<(Version, Handle)> {
         self.get_at(key, i64::MAX)
     }
 
     /// The version of `key` that was live at `revision`.
-    pub fn get_at(&self, key: &[u8], revision: i64) -> Option<(Version, Handle)> {
+    pub(crate) fn get_at(&self, key: &[u8], revision: i64) -> Option<(Version, Handle)> {
         self.keys.get(key)?.at(revision)
     }
 
@@ -78,7 +78,7 @@ impl Index {
     }
 
     /// Adds a version. Returns it, and the handle that the key had before this revision.
-    pub fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
+    pub(crate) fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
         let before = self.before(key, at);
         let made = match self.get(key) {
             Some((last, _)) => Version {
@@ -98,7 +98,7 @@ impl Index {
 
     /// Adds a tombstone for `key`. Returns the handle that the key had before this revision. If the key is not live,
     /// returns `None` and changes nothing.
-    pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
+    pub(crate) fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let before = self.before(key, at);
         let live = self.get(key).is_some();
         if live {
@@ -113,7 +113,7 @@ impl Index {
 
     /// Stores the cache handle of the version of `key` that was written at `modified`, if that is still the newest
     /// version.
-    pub fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
+    pub(crate) fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
         let Some(chain) = self.keys.get_mut(key) else {
             return;
         };
@@ -142,7 +142,7 @@ impl Index {
     }
 
     /// How many keys of `range` were live at `revision`, which must not be compacted.
-    pub fn count(&self, range: &KeyRange, revision: i64) -> u64 {
+    pub(crate) fn count(&self, range: &KeyRange, revision: i64) -> u64 {
         let mut count = 0;
         self.walk(range, revision, &mut |_, _, _| {
             count += 1;
@@ -152,7 +152,7 @@ impl Index {
     }
 
     /// Visits the keys of `range` that were live at `revision`, in ascending order.
-    pub fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
+    pub(crate) fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         if range.is_empty() {
             return;
         }
@@ -173,7 +173,7 @@ impl Index {
     /// Runs one slice of a compaction at `revision`, which frees versions of up to `64 * leaves` keys.
     ///
     /// Returns true when nothing is left to free.
-    pub fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
+    pub(crate) fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
         let limit = leaves.saturating_mul(64);
         let (mut cleaned, mut emptied) = (0, Vec::new());
         for (key, chain) in &mut self.keys {
@@ -200,7 +200,7 @@ impl Index {
     }
 
     /// Every version in revision order, as a restart would replay them.
-    pub fn stored(&self) -> Vec<(Vec<u8>, Version)> {
+    pub(crate) fn stored(&self) -> Vec<(Vec<u8>, Version)> {
         let each = self.keys.iter();
         let mut all: Vec<_> = each
             .flat_map(|(key, chain)| chain.versions.iter().map(|v| (key.clone(), *v)))
@@ -210,13 +210,13 @@ impl Index {
     }
 
     /// Simulates a restart: afterwards, no value is cached.
-    pub fn forget_handles(&mut self) {
+    pub(crate) fn forget_handles(&mut self) {
         let chains = self.keys.values_mut();
         chains.for_each(|chain| chain.value = Some(Handle::BARE));
     }
 
     /// The number of live keys.
-    pub fn live(&self) -> u64 {
+    pub(crate) fn live(&self) -> u64 {
         self.live
     }
 }
