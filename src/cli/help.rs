@@ -322,9 +322,10 @@ fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
     let terminal = Terminal::output().filter(|_| voice == Voice::Own);
     let is_narrow = terminal.is_some_and(|terminal| width > terminal.width / 2);
     let line = |(_, left, right): &(String, String, String)| {
-        let line = match is_narrow {
-            true => format!("{left}\n          {right}"),
-            false => format!("{left:width$}   {right}"),
+        let line = if is_narrow {
+            format!("{left}\n          {right}")
+        } else {
+            format!("{left:width$}   {right}")
         };
         format!("{}\n", line.trim_end())
     };

@@ -132,9 +132,10 @@ fn break_before(text: &str, width: usize) -> Option<usize> {
         .nth(width)
         .map_or(text.len(), |(at, _)| at);
     let first = text.len() - text.trim_start().len();
-    let last = match text[limit..].starts_with(' ') {
-        true => Some(limit),
-        false => text[..limit].rfind(' '),
+    let last = if text[limit..].starts_with(' ') {
+        Some(limit)
+    } else {
+        text[..limit].rfind(' ')
     };
     let after_first = || text[first..].find(' ').map(|at| first + at);
     last.filter(|at| *at > first).or_else(after_first)

@@ -44,9 +44,10 @@ impl Voice {
 
     /// Returns the output style of a command, from the name that [`Voice::name`] gave it.
     pub fn of_program(root: &Command) -> Voice {
-        match root.get_name().starts_with("kv ") {
-            true => Voice::Own,
-            false => Voice::Etcd,
+        if root.get_name().starts_with("kv ") {
+            Voice::Own
+        } else {
+            Voice::Etcd
         }
     }
 

@@ -128,9 +128,10 @@ impl Events for Watcher {
 
     async fn next(&mut self) -> Result<WatchResponse> {
         let response = Watcher::next(self).await.ok_or(Error::Canceled)??;
-        match response.canceled && response.compact_revision == 0 {
-            true => Err(Error::Canceled),
-            false => Ok(response),
+        if response.canceled && response.compact_revision == 0 {
+            Err(Error::Canceled)
+        } else {
+            Ok(response)
         }
     }
 }

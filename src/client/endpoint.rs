@@ -169,9 +169,10 @@ impl Endpoint {
             Some((remote, local)) => (remote.to_string(), local.to_string()),
             None => (self.target.address.authority().into_owned(), "@".into()),
         };
-        let auth = match self.target.is_secure {
-            true => "tls",
-            false => "insecure",
+        let auth = if self.target.is_secure {
+            "tls"
+        } else {
+            "insecure"
         };
         format!("Peer{{Addr: '{remote}', LocalAddr: '{local}', AuthInfo: '{auth}'}}")
     }

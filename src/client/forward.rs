@@ -68,9 +68,10 @@ impl Client {
             let failover = async move {
                 let status = left.await;
                 // Do not fail over a write that was already sent: only this server knows its outcome.
-                match is_read || !is_started.load(Ordering::Relaxed) {
-                    true => status,
-                    false => std::future::pending().await,
+                if is_read || !is_started.load(Ordering::Relaxed) {
+                    status
+                } else {
+                    std::future::pending().await
                 }
             };
             let mut failover = failover.fuse().boxed();

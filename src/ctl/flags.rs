@@ -233,9 +233,10 @@ impl Globals {
             trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
             // With secure discovery, the servers' certificates must be valid for the SRV domain.
-            server_name: match self.insecure_discovery {
-                true => String::new(),
-                false => self.discovery_srv.clone(),
+            server_name: if self.insecure_discovery {
+                String::new()
+            } else {
+                self.discovery_srv.clone()
             },
             ..tls::Options::default()
         };

@@ -21,13 +21,15 @@ pub(crate) async fn prepare(
     client: &Client,
     context: &Context,
 ) -> (Client, Option<StatusResponse>) {
-    let status = match progress::is_shown(context.voice) {
-        true => status(client).await,
-        false => None,
+    let status = if progress::is_shown(context.voice) {
+        status(client).await
+    } else {
+        None
     };
-    match status.is_some() && !context.is_set("command-timeout") {
-        true => (client.with_timeout(None), status),
-        false => (client.clone(), status),
+    if status.is_some() && !context.is_set("command-timeout") {
+        (client.with_timeout(None), status)
+    } else {
+        (client.clone(), status)
     }
 }
 

@@ -174,12 +174,13 @@ impl Database {
     /// Fails if a meta page is damaged, because the database may then lack its last changes. Only etcd's log could
     /// supply them.
     pub fn check_without_log(&self) -> Result<()> {
-        match self.bolt.has_damaged_meta {
-            true => Err(self.bolt.damaged(
+        if self.bolt.has_damaged_meta {
+            Err(self.bolt.damaged(
                 "a meta page is invalid, so the last changes may be missing; if etcd's log still exists, start kv on \
                  the whole data directory",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 
@@ -392,13 +393,12 @@ impl Change {
             return Ok(None);
         }
         let kv = exactly::<KeyValue>(value).ok_or_else(invalid)?;
-        let is_valid = match at.tombstone {
-            true => (kv.version, kv.create_revision, kv.mod_revision) == (0, 0, 0),
-            false => {
-                kv.mod_revision == at.main
-                    && (1..=at.main).contains(&kv.create_revision)
-                    && (1..VERSION_LIMIT).contains(&kv.version)
-            }
+        let is_valid = if at.tombstone {
+            (kv.version, kv.create_revision, kv.mod_revision) == (0, 0, 0)
+        } else {
+            kv.mod_revision == at.main
+                && (1..=at.main).contains(&kv.create_revision)
+                && (1..VERSION_LIMIT).contains(&kv.version)
         };
         let sub = u32::try_from(at.sub).ok();
         let sub = sub.filter(|_| is_valid && !kv.key.is_empty());
@@ -445,9 +445,10 @@ impl History {
 
     fn add(&mut self, Change { kv, version }: &Change) -> std::result::Result<(), String> {
         let at = version.modified;
-        let is_next = match at.main == self.last.main {
-            true => at.sub.checked_sub(1) == Some(self.last.sub),
-            false => at.sub == 0 && at.main == self.revision() + 1,
+        let is_next = if at.main == self.last.main {
+            at.sub.checked_sub(1) == Some(self.last.sub)
+        } else {
+            at.sub == 0 && at.main == self.revision() + 1
         };
         if at <= self.last || at.main > self.compacted && !is_next {
             return Err(format!(

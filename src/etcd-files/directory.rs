@@ -125,9 +125,10 @@ impl Directory {
                 Request::Members(change, member) => {
                     // Do not apply the limit on learners if etcd's database already knows the added member: etcd
                     // accepted it, and `--max-learners` may have changed since.
-                    let limit = match self.database.members.has_known(change.member_id) {
-                        true => usize::MAX,
-                        false => Rules::default().max_learners,
+                    let limit = if self.database.members.has_known(change.member_id) {
+                        usize::MAX
+                    } else {
+                        Rules::default().max_learners
                     };
                     members.change(&change, member, limit);
                 }

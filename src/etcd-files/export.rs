@@ -110,12 +110,15 @@ impl Export<'_> {
             let (snap, log, database) = (dir.join(SNAP_DIR), dir.join(WAL_DIR), dir.join(DATABASE));
             RealDisk.create_dir(&snap)?;
             RealDisk.create_dir(&log)?;
-            create(&database, |file| match *dir == dirs[0] {
-                true => self.database(file, &database),
-                false => File::open(dirs[0].join(DATABASE))
-                    .and_then(|mut first| io::copy(&mut first, file))
-                    .map(drop)
-                    .map_err(|error| Fault::io("write", &database, error).into()),
+            create(&database, |file| {
+                if *dir == dirs[0] {
+                    self.database(file, &database)
+                } else {
+                    File::open(dirs[0].join(DATABASE))
+                        .and_then(|mut first| io::copy(&mut first, file))
+                        .map(drop)
+                        .map_err(|error| Fault::io("write", &database, error).into())
+                }
             })?;
             let owner = messages::Metadata {
                 member_id: member.id,
@@ -218,9 +221,10 @@ impl<F: Fn(&Record) -> bool + Send> Database<F> {
                     sub: record.at.sub.into(),
                     tombstone: record.is_tombstone(),
                 };
-                match (self.survives)(&record) {
-                    true => self.writer.put(&key.encode(), &record.encoded),
-                    false => Ok(()),
+                if (self.survives)(&record) {
+                    self.writer.put(&key.encode(), &record.encoded)
+                } else {
+                    Ok(())
                 }
             }
             _ => self.writer.put(&key, &value),
@@ -337,12 +341,13 @@ pub fn check_target(target: &Path) -> Result<(), Fault> {
         paths => paths?,
     };
     paths.retain(|path| !path.ends_with(UNFINISHED) && !path.ends_with("lost+found"));
-    match paths.is_empty() {
-        true => Ok(()),
-        false => Err(Fault::WrongFiles(format!(
+    if paths.is_empty() {
+        Ok(())
+    } else {
+        Err(Fault::WrongFiles(format!(
             "cannot export to {}: the directory is not empty; choose a new directory",
             target.display()
-        ))),
+        )))
     }
 }
 

@@ -54,9 +54,10 @@ pub struct Options {
 
 /// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
 pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
-    match dirs.is_imported() {
-        true => dirs.check_one_history()?,
-        false => import(dirs, options).map_err(|fault| explain(dirs, fault))?,
+    if dirs.is_imported() {
+        dirs.check_one_history()?
+    } else {
+        import(dirs, options).map_err(|fault| explain(dirs, fault))?
     }
     if !dirs.data.join(OUTER_MARKER).exists() {
         rename_log(dirs)?;
@@ -233,13 +234,14 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     // Add twice the threshold for low disk space: a member allocates a reserve file, and rejects writes if the
     // remaining space is below that threshold.
     let needed = needed + 2 * disk_space::low(size);
-    match needed <= free {
-        true => Ok(Some(free)),
-        false => Err(Fault::NoResource(format!(
+    if needed <= free {
+        Ok(Some(free))
+    } else {
+        Err(Fault::NoResource(format!(
             "it needs {} of free disk space, but only {} are free; delete other files or enlarge the disk",
             human_size(needed),
             human_size(free)
-        ))),
+        )))
     }
 }
 

@@ -120,9 +120,10 @@ impl Dialer {
         if let Some(timeout) = self.ack_timeout {
             stream.set_ack_timeout(timeout)?;
         }
-        match to.is_secure {
-            true => self.tls.connect(stream, &to.address.host(), http2).await,
-            false => Ok(stream),
+        if to.is_secure {
+            self.tls.connect(stream, &to.address.host(), http2).await
+        } else {
+            Ok(stream)
         }
     }
 

@@ -100,9 +100,10 @@ async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<V
     let records: Vec<SrvRecord> = records
         .filter_map(|record| srv_record(&answer, record.at))
         .collect();
-    match records.is_empty() {
-        true => Err(io::Error::new(io::ErrorKind::NotFound, "no such host")),
-        false => Ok(records),
+    if records.is_empty() {
+        Err(io::Error::new(io::ErrorKind::NotFound, "no such host"))
+    } else {
+        Ok(records)
     }
 }
 

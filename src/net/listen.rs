@@ -139,9 +139,10 @@ impl Bound {
 
 /// Returns the address to bind, without the scheme.
 fn address(url: &Url) -> String {
-    match url.is_unix() {
-        true => url.socket_file().display().to_string(),
-        false => url.address().to_string(),
+    if url.is_unix() {
+        url.socket_file().display().to_string()
+    } else {
+        url.address().to_string()
     }
 }
 

@@ -169,9 +169,12 @@ impl<S: Service> Service for Fallback<S> {
         let call = async move {
             drop(waiting);
             let response = service.call(request, remote).await;
-            response.map(|body| match body.is_end_stream() {
-                true => Either::Left(body),
-                false => Either::Right(pipe(body, turns)),
+            response.map(|body| {
+                if body.is_end_stream() {
+                    Either::Left(body)
+                } else {
+                    Either::Right(pipe(body, turns))
+                }
             })
         };
         ENTRANCE

@@ -214,9 +214,12 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Wait until the kernel has sent everything, so that the connection still counts against the limits meanwhile.
         if let Stream::Tcp(stream) = &*self {
-            let check = || match has_unsent(stream) {
-                true => Err(io::ErrorKind::WouldBlock.into()),
-                false => Ok(()),
+            let check = || {
+                if has_unsent(stream) {
+                    Err(io::ErrorKind::WouldBlock.into())
+                } else {
+                    Ok(())
+                }
             };
             loop {
                 ready!(stream.poll_write_ready(cx))?;

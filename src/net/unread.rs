@@ -403,9 +403,10 @@ impl<IO> Reader<IO> {
             (self.sweeps, self.sweeps_since) = (0, Instant::now());
         }
         self.sweeps += new;
-        match self.sweeps > SWEEPS_PER_SECOND {
-            true => Err(io::Error::other("too many SETTINGS or GOAWAY frames")),
-            false => Ok(()),
+        if self.sweeps > SWEEPS_PER_SECOND {
+            Err(io::Error::other("too many SETTINGS or GOAWAY frames"))
+        } else {
+            Ok(())
         }
     }
 

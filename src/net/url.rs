@@ -213,9 +213,10 @@ impl Url {
     }
 
     pub fn target(&self) -> Target {
-        let address = match self.is_unix() {
-            true => Address::Unix(self.socket_file()),
-            false => Address::Tcp(self.host.clone()),
+        let address = if self.is_unix() {
+            Address::Unix(self.socket_file())
+        } else {
+            Address::Tcp(self.host.clone())
         };
         Target {
             address,

@@ -175,9 +175,10 @@ pub(crate) async fn relay(
     while let Some(frame) = body.frame().await {
         let frame = frame?;
         // The first frame of the response starts with the gRPC prefix, which has the length of the message.
-        let announced = match frames.is_empty() {
-            true => PREFIX + check_length(&frame, max_bytes)?,
-            false => 0,
+        let announced = if frames.is_empty() {
+            PREFIX + check_length(&frame, max_bytes)?
+        } else {
+            0
         };
         match frame.into_data() {
             Ok(data) => {
@@ -252,12 +253,13 @@ fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Statu
 /// The error for a response that the proxy has discarded. If the call was a write, the cluster has already applied it,
 /// so the error must not make the client retry.
 fn dropped(method: Method, reason: &str) -> Status {
-    match method.writes_keys() {
-        true => Unlisted::ResponseTooLarge.into(),
-        false => Detailed::ResponseDropped {
+    if method.writes_keys() {
+        Unlisted::ResponseTooLarge.into()
+    } else {
+        Detailed::ResponseDropped {
             reason: reason.into(),
         }
-        .into(),
+        .into()
     }
 }
 
@@ -268,9 +270,10 @@ pub(crate) fn follow(
     max_bytes: usize,
     ticket: Arc<()>,
 ) -> Response<Body> {
-    answer.map(|body| match http_body::Body::is_end_stream(&body) {
-        true => Body::Done,
-        false => {
+    answer.map(|body| {
+        if http_body::Body::is_end_stream(&body) {
+            Body::Done
+        } else {
             let streamed = Streamed::watched(
                 method,
                 Remainder {
@@ -291,9 +294,10 @@ pub(crate) fn follow(
 fn check_length(frame: &Frame<Bytes>, limit: usize) -> Result<usize, Status> {
     let prefix = frame.data_ref().and_then(|data| data.get(1..PREFIX));
     let length = prefix.map_or(0, |mut length| length.get_u32() as usize);
-    match length > limit {
-        true => Err(Detailed::ReceivedTooLarge { length, limit }.into()),
-        false => Ok(length),
+    if length > limit {
+        Err(Detailed::ReceivedTooLarge { length, limit }.into())
+    } else {
+        Ok(length)
     }
 }
 

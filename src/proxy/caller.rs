@@ -49,9 +49,10 @@ impl Caller {
         let token = self.token.as_ref();
         let token = token.and_then(|token| MetadataValue::<Ascii>::try_from(token.as_bytes()).ok());
         let client = client.with_token(token);
-        match self.needs_leader {
-            true => client.with_required_leader(),
-            false => client,
+        if self.needs_leader {
+            client.with_required_leader()
+        } else {
+            client
         }
     }
 }

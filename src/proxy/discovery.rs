@@ -37,9 +37,10 @@ pub(crate) async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, Strin
             Err(error) => failed = format!(": {}", os_text(&error)),
         }
     }
-    match found.is_empty() {
-        true => Err(format!("no endpoints found for {domain}{failed}")),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(format!("no endpoints found for {domain}{failed}"))
+    } else {
+        Ok(found)
     }
 }
 

@@ -74,10 +74,11 @@ impl Service for Front {
         headers::show(&request);
         let kind = request.headers().get(http::header::CONTENT_TYPE);
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        match is_grpc && request.version() == http::Version::HTTP_2 {
-            true => self.answer(request, &remote).await,
+        if is_grpc && request.version() == http::Version::HTTP_2 {
+            self.answer(request, &remote).await
+        } else {
             // Box the future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            false => Box::pin(self.answer_http(request, &remote)).await,
+            Box::pin(self.answer_http(request, &remote)).await
         }
     }
 }
@@ -167,9 +168,10 @@ impl Front {
             let encoding = Encoding::of(&head.headers)?;
             return body::reply(method, message::write(&members)?, encoding, remote).await;
         }
-        let frame = match self.is_ordered && method == Method::Range {
-            true => linearizable(frame, &head.headers, remote).await?,
-            false => frame,
+        let frame = if self.is_ordered && method == Method::Range {
+            linearizable(frame, &head.headers, remote).await?
+        } else {
+            frame
         };
         if let Some(namespaced_client) = self
             .namespaced_client
@@ -221,9 +223,10 @@ impl Front {
         frame: Bytes,
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
-        let client = match is_single_key_range(&frame) {
-            true => &self.client,
-            false => &self.bulk_client,
+        let client = if is_single_key_range(&frame) {
+            &self.client
+        } else {
+            &self.bulk_client
         };
         let answer = client.relay(Method::Range, headers, frame);
         body::relay(Method::Range, answer.await?, self.max_receive, remote).await

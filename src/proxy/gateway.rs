@@ -103,9 +103,10 @@ fn check(gateway: &Gateway) -> Result<Vec<String>, String> {
         }
         endpoints.push(bare.to_string());
     }
-    match endpoints.is_empty() {
-        true => Err("no endpoints found".into()),
-        false => Ok(endpoints),
+    if endpoints.is_empty() {
+        Err("no endpoints found".into())
+    } else {
+        Ok(endpoints)
     }
 }
 

@@ -158,9 +158,10 @@ fn health(checked: Result<(), String>) -> Response<Body> {
     let reason = checked.err().unwrap_or_default();
     let health = if reason.is_empty() { "true" } else { "false" };
     let text = json!({"health": health, "reason": reason}).to_string();
-    match reason.is_empty() {
-        true => page(StatusCode::OK, TEXT, text),
-        false => page(StatusCode::SERVICE_UNAVAILABLE, TEXT, text + "\n"),
+    if reason.is_empty() {
+        page(StatusCode::OK, TEXT, text)
+    } else {
+        page(StatusCode::SERVICE_UNAVAILABLE, TEXT, text + "\n")
     }
 }
 

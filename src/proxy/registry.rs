@@ -105,9 +105,10 @@ impl Registry {
 
     /// Returns the registered proxies as a member list, or only this proxy if none are found.
     pub(crate) async fn members(&self) -> MemberListResponse {
-        let mut members = match self.prefix.is_empty() {
-            true => Vec::new(),
-            false => self.registered().await.unwrap_or_default(),
+        let mut members = if self.prefix.is_empty() {
+            Vec::new()
+        } else {
+            self.registered().await.unwrap_or_default()
         };
         if members.is_empty() {
             members.push(member(&self.name, &self.address));

@@ -106,9 +106,10 @@ pub(crate) fn greet(address: &str, endpoints: &[String]) {
 }
 
 fn refuse(reason: &str) -> ExitCode {
-    match telemetry::is_plain() {
-        true => kv_cli::print_error(Voice::Own, &Failure::error(reason)),
-        false => kv_cli::remark(reason),
+    if telemetry::is_plain() {
+        kv_cli::print_error(Voice::Own, &Failure::error(reason))
+    } else {
+        kv_cli::remark(reason)
     }
     ExitCode::FAILURE
 }
@@ -244,9 +245,10 @@ fn bind(url: &str) -> Result<Bound, String> {
 }
 
 fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front, String> {
-    let namespaced_client = match start.namespace.is_empty() {
-        true => None,
-        false => Some(client.with_namespace(start.namespace.as_bytes())),
+    let namespaced_client = if start.namespace.is_empty() {
+        None
+    } else {
+        Some(client.with_namespace(start.namespace.as_bytes()))
     };
     let keys = namespaced_client.as_ref().unwrap_or(&client);
     let max_receive = usize::try_from(start.max_recv_bytes).unwrap_or(usize::MAX);
@@ -256,9 +258,10 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         .with_new_connections()
         .map_err(|error| error.to_string())?;
     let hub = Hub::new(keys.clone());
-    let itself = match start.advertise_client_url.is_empty() {
-        true => None,
-        false => Some(itself(start)),
+    let itself = if start.advertise_client_url.is_empty() {
+        None
+    } else {
+        Some(itself(start))
     };
     Ok(Front {
         hub: hub.clone(),

@@ -77,9 +77,10 @@ impl Placement {
                 if !std::mem::replace(&mut is_registered, true) {
                     let _ = isolated.as_mut().poll(context);
                 }
-                match self.is_isolated() {
-                    true => Poll::Ready(None),
-                    false => task.as_mut().poll(context).map(Some),
+                if self.is_isolated() {
+                    Poll::Ready(None)
+                } else {
+                    task.as_mut().poll(context).map(Some)
                 }
             });
             CURRENT.scope(self.clone(), here).await
@@ -98,9 +99,10 @@ pub(crate) fn spawn<T: Send + 'static>(
     let task = boxed(task);
     match CURRENT.try_with(Arc::clone) {
         Ok(placement) if placement.has_applier.swap(true, Ordering::Relaxed) => {
-            match placement.is_isolated() {
-                true => for_openraft(&placement.threads.consensus, task),
-                false => for_openraft(&Handle::current(), boxed(placement.run_movable(task))),
+            if placement.is_isolated() {
+                for_openraft(&placement.threads.consensus, task)
+            } else {
+                for_openraft(&Handle::current(), boxed(placement.run_movable(task)))
             }
         }
         // Spawn the task on the current thread. Either it is the task that applies entries, which never moves, or the

@@ -149,9 +149,10 @@ impl HeldEngine {
         }
         let waits = self.1.reads.load(Ordering::SeqCst);
         self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
-        match wait_for_release(&self.1.reads) {
-            true => Ok(&self.0),
-            false => Err(Fault::Stopped("reads were not released in time".into())),
+        if wait_for_release(&self.1.reads) {
+            Ok(&self.0)
+        } else {
+            Err(Fault::Stopped("reads were not released in time".into()))
         }
     }
 }
@@ -178,9 +179,10 @@ impl Upkeep for HeldEngine {
     }
 
     fn condition(&self) -> Condition {
-        match self.1.reads.load(Ordering::SeqCst) {
-            true => Condition::Busy,
-            false => Condition::Ready,
+        if self.1.reads.load(Ordering::SeqCst) {
+            Condition::Busy
+        } else {
+            Condition::Ready
         }
     }
 }

@@ -66,9 +66,10 @@ pub async fn blocking_if<T: Send + 'static>(
     is_long: bool,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    match is_long {
-        false => work(),
-        true => blocking(work).await,
+    if is_long {
+        blocking(work).await
+    } else {
+        work()
     }
 }
 

@@ -149,9 +149,10 @@ impl Call {
         }
         // Check the permission first: the NOSPACE alarm stops all writes, so only a user who may write can raise it.
         let allowed = member.allow(|machine| machine.check_access(&self.who, &command()));
-        match allowed.await.is_err() || member.node.raise_space_alarm(cost).await {
-            true => Err(ApiError::NoSpace.into()),
-            false => Ok(()),
+        if allowed.await.is_err() || member.node.raise_space_alarm(cost).await {
+            Err(ApiError::NoSpace.into())
+        } else {
+            Ok(())
         }
     }
 }
@@ -239,9 +240,10 @@ impl Member {
                 .check_root(who)
                 .map(|()| machine.auth.is_enabled())
         };
-        match self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
-            true => Ok(()),
-            false => Err(Unlisted::NeedsV2Root.into()),
+        if self.node.query_local(is_v3_root)? || is_v2_root(self, credentials).await {
+            Ok(())
+        } else {
+            Err(Unlisted::NeedsV2Root.into())
         }
     }
 
@@ -327,16 +329,15 @@ impl Member {
             Tokens::Simple => self.bearer(token).await?,
             Tokens::Signed(jwt) => {
                 let now = self.node.clock().wall_ms();
-                match jwt.has_seen(token) {
-                    true => jwt.bearer(token, now),
+                if jwt.has_seen(token) {
+                    jwt.bearer(token, now)
+                } else {
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
-                    false => {
-                        let shared = credentials.clone();
-                        let client = credentials.remote.as_ref().map(|remote| &remote.memory);
-                        let client = client.unwrap_or(&self.node.limits().memory);
-                        jwt.run(client, move |jwt| jwt.bearer(shared.token()?, now))
-                            .await
-                    }
+                    let shared = credentials.clone();
+                    let client = credentials.remote.as_ref().map(|remote| &remote.memory);
+                    let client = client.unwrap_or(&self.node.limits().memory);
+                    jwt.run(client, move |jwt| jwt.bearer(shared.token()?, now))
+                        .await
                 }
             }
         };

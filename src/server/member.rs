@@ -101,9 +101,10 @@ impl Member {
 
     /// Returns the leader ID for response headers, or 0 if they omit it, as in etcd before 3.8.
     pub(crate) fn header_leader_id(&self) -> u64 {
-        match self.config.leader_in_headers {
-            true => self.node.status().leader,
-            false => 0,
+        if self.config.leader_in_headers {
+            self.node.status().leader
+        } else {
+            0
         }
     }
 
@@ -203,9 +204,10 @@ impl Member {
     /// Returns the error for a call that requires a leader, if [`Member::has_leader_for`] is false. After "no leader",
     /// etcd's client would give up, although a full disk affects only this member.
     pub(crate) fn leader_refusal(&self) -> Status {
-        match self.node.has_leader() && self.node.misses_entries() {
-            true => Unlisted::DiskFull.into(),
-            false => ApiError::NoLeader.into(),
+        if self.node.has_leader() && self.node.misses_entries() {
+            Unlisted::DiskFull.into()
+        } else {
+            ApiError::NoLeader.into()
         }
     }
 

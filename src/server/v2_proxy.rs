@@ -130,9 +130,10 @@ pub(crate) async fn run(
         let members = members.members().map_err(Fault::Misconfigured)?;
         peers = members.values().flatten().cloned().collect();
     }
-    let client_tls = match config.client_tls.is_empty() {
-        true => config.peer_tls.clone(),
-        false => config.client_tls.clone(),
+    let client_tls = if config.client_tls.is_empty() {
+        config.peer_tls.clone()
+    } else {
+        config.client_tls.clone()
     };
     let proxy = Arc::new(Proxy {
         endpoints: Mutex::default(),
@@ -211,9 +212,10 @@ async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Pat
             }
             proxy.set_endpoints(endpoints);
         }
-        let pause = match proxy.endpoints.lock().is_empty() {
-            true => MIN_REFRESH_INTERVAL,
-            false => proxy.options.refresh_interval.max(MIN_REFRESH_INTERVAL),
+        let pause = if proxy.endpoints.lock().is_empty() {
+            MIN_REFRESH_INTERVAL
+        } else {
+            proxy.options.refresh_interval.max(MIN_REFRESH_INTERVAL)
         };
         tokio::time::sleep(pause).await;
     }
@@ -378,9 +380,10 @@ impl Proxy {
         let stream = stream.await??;
         *may_have_arrived = true;
         let answer = Dialer::send_on(stream, request);
-        match self.options.read_timeout.is_zero() {
-            true => answer.await,
-            false => tokio::time::timeout(self.options.read_timeout, answer).await?,
+        if self.options.read_timeout.is_zero() {
+            answer.await
+        } else {
+            tokio::time::timeout(self.options.read_timeout, answer).await?
         }
     }
 }

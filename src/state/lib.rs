@@ -12,5 +12,5 @@ pub mod lease;
 pub mod machine;
 pub mod mvcc;
 #[cfg(test)]
-pub mod testing;
+mod testing;
 pub mod v2;

@@ -18,7 +18,7 @@ use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
 
 /// Loads the values on which a command depends.
-pub fn load_values(
+pub(crate) fn load_values(
     store: &Store,
     tables: &Memory,
     stored: &[(&[u8], &[u8])],
@@ -31,7 +31,7 @@ pub fn load_values(
 }
 
 /// Executes a read-only transaction to completion.
-pub fn read_txn(
+pub(crate) fn read_txn(
     store: &Store,
     tables: &Memory,
     request: &TxnRequest,
@@ -44,7 +44,7 @@ pub fn read_txn(
 }
 
 /// Executes range scans to completion.
-pub fn read_ranges(
+pub(crate) fn read_ranges(
     store: &Store,
     tables: &Memory,
     ranges: Vec<RangeScan>,
@@ -57,7 +57,7 @@ pub fn read_ranges(
 }
 
 /// Encodes the next chunk of a range stream and returns it decoded.
-pub fn next_chunk(chunks: &mut Chunks, view: &dyn View) -> Result<RangeResponse, Error> {
+pub(crate) fn next_chunk(chunks: &mut Chunks, view: &dyn View) -> Result<RangeResponse, Error> {
     let header = ResponseHeader {
         revision: chunks.began_at(),
         ..ResponseHeader::default()

@@ -242,9 +242,10 @@ impl Reader {
             return Ok(Some(block));
         }
         self.ended = true;
-        match self.at == self.window.len() && self.offset == self.length {
-            true => Ok(None),
-            false => Err(self.damaged()),
+        if self.at == self.window.len() && self.offset == self.length {
+            Ok(None)
+        } else {
+            Err(self.damaged())
         }
     }
 
@@ -268,9 +269,10 @@ impl Reader {
         let read = self.file.read_at(&mut self.window[rest..], self.offset)?;
         self.window.truncate(rest + read);
         self.offset += read as u64;
-        match self.window.len() >= length {
-            true => Ok(()),
-            false => Err(damaged(&self.path, "it is truncated")),
+        if self.window.len() >= length {
+            Ok(())
+        } else {
+            Err(damaged(&self.path, "it is truncated"))
         }
     }
 

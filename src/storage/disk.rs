@@ -45,9 +45,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens or creates the engine `kind` in the directory `dir`. Unless `checked` is set, its pages are not verified:
     /// see [`engine::open_unchecked`].
     fn open_engine(&self, kind: Kind, dir: &Path, checked: bool) -> Result<OpenEngine> {
-        match checked {
-            true => engine::open(kind, dir),
-            false => engine::open_unchecked(kind, dir),
+        if checked {
+            engine::open(kind, dir)
+        } else {
+            engine::open_unchecked(kind, dir)
         }
     }
     /// Evicts a file, or all files below a directory, from the page cache, so that the next read goes to the device.

@@ -189,9 +189,10 @@ impl FreeSpace {
 
     /// Free bytes on the disk of the data directory, when last measured.
     pub fn free(&self) -> u64 {
-        match self.is_known {
-            true => self.free.load(Ordering::Relaxed),
-            false => u64::MAX,
+        if self.is_known {
+            self.free.load(Ordering::Relaxed)
+        } else {
+            u64::MAX
         }
     }
 
@@ -202,9 +203,10 @@ impl FreeSpace {
 
     /// Like [`FreeSpace::room`], but 0 if the last space is needed for a compaction.
     pub fn deletion_room(&self) -> u64 {
-        match self.is_nearly_exhausted.load(Ordering::Relaxed) {
-            true => 0,
-            false => self.room(),
+        if self.is_nearly_exhausted.load(Ordering::Relaxed) {
+            0
+        } else {
+            self.room()
         }
     }
 

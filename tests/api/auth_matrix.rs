@@ -326,9 +326,10 @@ fn rows(method: Method) -> Vec<Row> {
                     + asked.max_mod_revision
                     + asked.min_create_revision
                     + asked.max_create_revision;
-                match asked.sort_order == 0 && filters == 0 {
-                    true => row,
-                    false => row.with_outcome(RejectedBeforeAuth),
+                if asked.sort_order == 0 && filters == 0 {
+                    row
+                } else {
+                    row.with_outcome(RejectedBeforeAuth)
                 }
             };
             ranges().into_iter().map(early).collect()
@@ -701,24 +702,21 @@ async fn every_method_enforces_permissions_for_every_caller() {
         let rows = rows(*method);
         assert!(!rows.is_empty(), "no rows for {}", method.path());
         for row in rows {
-            let actual = match writes(*method) {
+            let actual = if writes(*method) {
                 // Run these calls sequentially, because each may see the changes of the previous one.
-                true => {
-                    let mut actual = Vec::new();
-                    for caller in &world.callers {
-                        actual.push(call_and_expect(caller, *method, &row).await);
-                    }
-                    actual
+                let mut actual = Vec::new();
+                for caller in &world.callers {
+                    actual.push(call_and_expect(caller, *method, &row).await);
                 }
-                false => {
-                    join_all(
-                        world
-                            .callers
-                            .iter()
-                            .map(|caller| call_and_expect(caller, *method, &row)),
-                    )
-                    .await
-                }
+                actual
+            } else {
+                join_all(
+                    world
+                        .callers
+                        .iter()
+                        .map(|caller| call_and_expect(caller, *method, &row)),
+                )
+                .await
             };
             for (caller, actual) in world.callers.iter().zip(actual) {
                 let Some((actual, expected)) = actual else {

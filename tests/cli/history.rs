@@ -423,9 +423,10 @@ async fn undo_fails_if_a_key_changes_after_the_preview() {
     ] {
         store.put("p/key", "2").await;
         let plan = store.plan(Target::To(to)).await;
-        let changed = match is_deletion {
-            true => store.delete(key).await,
-            false => store.put(key, "3").await,
+        let changed = if is_deletion {
+            store.delete(key).await
+        } else {
+            store.put(key, "3").await
         };
         assert_eq!(store.apply(&plan).await, (0, Err(Error::Changed)), "{key}");
         assert_eq!(store.contents(0).await, store.contents(changed).await);
@@ -454,16 +455,18 @@ async fn undo_fails_after_deletions_that_a_transaction_cannot_compare() {
     for (is_whole, key, conflicts) in cases {
         store.put("p/key", "old").await;
         let deletion = store.delete("p/key").await;
-        let target = match is_whole {
-            true => Target::To(deletion - 1),
-            false => Target::Revert(deletion),
+        let target = if is_whole {
+            Target::To(deletion - 1)
+        } else {
+            Target::Revert(deletion)
         };
         let plan = store.plan(target).await;
         store.put(key, "new").await;
         let newest = store.delete(key).await;
-        let wanted = match conflicts {
-            true => (0, Err(Error::Changed)),
-            false => (1, Ok(newest + 1)),
+        let wanted = if conflicts {
+            (0, Err(Error::Changed))
+        } else {
+            (1, Ok(newest + 1))
         };
         assert_eq!(store.apply(&plan).await, wanted, "{target:?} {key}");
     }

@@ -417,9 +417,10 @@ fn incomplete_last_write_is_ignored() {
         let mut server = fixture.server("replayed");
         edit(&server.data_dir().join(WAL), |bytes| {
             let sector = position(bytes, b"large/2").next_multiple_of(512);
-            match is_cut {
-                true => bytes.truncate(sector + 3),
-                false => bytes[sector..].fill(0),
+            if is_cut {
+                bytes.truncate(sector + 3)
+            } else {
+                bytes[sector..].fill(0)
             }
         });
         server.restart();
@@ -456,12 +457,11 @@ fn killed_import_starts_again() {
                 std::thread::yield_now();
             }
             server.kill();
-            longest = match data.join("kv").exists() {
-                true => start.elapsed(),
-                false => {
-                    kills = kills.saturating_sub(1);
-                    longest.mul_f64(1.3) + Duration::from_millis(1)
-                }
+            longest = if data.join("kv").exists() {
+                start.elapsed()
+            } else {
+                kills = kills.saturating_sub(1);
+                longest.mul_f64(1.3) + Duration::from_millis(1)
             };
         }
         server.restart();
@@ -515,9 +515,10 @@ fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
     };
     let at = offsets.find(is_used).expect("the file has data");
     let is_cut = random.u8(..5) == 0;
-    match is_cut {
-        true => bytes.truncate(at),
-        false => bytes[at] ^= 1 << random.u8(..8),
+    if is_cut {
+        bytes.truncate(at)
+    } else {
+        bytes[at] ^= 1 << random.u8(..8)
     }
     println!("byte {at}, cut: {is_cut}");
     is_cut

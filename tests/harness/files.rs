@@ -40,9 +40,10 @@ pub fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::from([(dir.into(), Vec::new())]);
     for entry in fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => all.extend(contents(&path)),
-            false => drop(all.insert(path.clone(), fs::read(path).expect("a file"))),
+        if path.is_dir() {
+            all.extend(contents(&path))
+        } else {
+            drop(all.insert(path.clone(), fs::read(path).expect("a file")))
         }
     }
     all

@@ -105,9 +105,10 @@ pub async fn call(
 fn check_watch_created(message: Vec<u8>) -> Result<Vec<u8>, Status> {
     let response = WatchResponse::decode(&message[..]).expect("a response");
     assert!(response.created);
-    match response.canceled {
-        true => Err(Status::unknown(response.cancel_reason)),
-        false => Ok(message),
+    if response.canceled {
+        Err(Status::unknown(response.cancel_reason))
+    } else {
+        Ok(message)
     }
 }
 

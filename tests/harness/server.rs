@@ -220,9 +220,10 @@ impl Server {
     /// Waits until the server accepts requests. Returns the exit status as the error if it exits first.
     pub fn wait_ready_or_end(&mut self) -> Result<(), ExitStatus> {
         wait_until("the server is ready or exits", || {
-            match self.log().contains(READY) {
-                true => Ok(Ok(())),
-                false => self.exited().map(Err).ok_or_else(|| self.tail()),
+            if self.log().contains(READY) {
+                Ok(Ok(()))
+            } else {
+                self.exited().map(Err).ok_or_else(|| self.tail())
             }
         })
     }

@@ -19,14 +19,16 @@ use crate::harness::binary;
 pub fn run(line: &str, terminal: bool) -> Output {
     let programs = binary().parent().expect("a directory").to_path_buf();
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = match terminal {
-        true => Command::new("script"),
-        false => Command::new("sh"),
+    let mut command = if terminal {
+        Command::new("script")
+    } else {
+        Command::new("sh")
     };
     let typed = format!("stty cols 100; {line}");
-    match terminal {
-        true => command.args(["-qec", &typed, "/dev/null"]),
-        false => command.args(["-c", line]),
+    if terminal {
+        command.args(["-qec", &typed, "/dev/null"])
+    } else {
+        command.args(["-c", line])
     };
     command
         .env("PATH", format!("{}:{path}", programs.display()))

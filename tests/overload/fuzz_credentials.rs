@@ -135,13 +135,15 @@ fn mutated_crls_and_ca_files_cause_no_panic() {
     let (mut random, end) = seed_and_deadline();
     let (mut read, mut refused) = (0, 0);
     while Instant::now() < end || read + refused < 100 {
-        let (lists, authorities) = match random.bool() {
-            true => (mutate(&mut random, &list), trusted.clone()),
-            false => (list.clone(), mutate(&mut random, &trusted)),
+        let (lists, authorities) = if random.bool() {
+            (mutate(&mut random, &list), trusted.clone())
+        } else {
+            (list.clone(), mutate(&mut random, &trusted))
         };
-        match random.bool() {
-            true => std::fs::write(&server.crl, &lists).expect("a file"),
-            false => replace(&server.crl, &pem("X509 CRL", &lists)),
+        if random.bool() {
+            std::fs::write(&server.crl, &lists).expect("a file")
+        } else {
+            replace(&server.crl, &pem("X509 CRL", &lists))
         }
         replace(&server.trusted_ca, &pem("CERTIFICATE", &authorities));
         match Acceptor::new(&server, Endpoint::Client) {

@@ -217,9 +217,10 @@ fn txn_request(random: &mut Rng) -> Vec<u8> {
         let operation = wrapped(4 << 3 | BYTES, txn);
         wrapped(random.u64(2..4) << 3 | BYTES, operation)
     });
-    match random.bool() {
-        true => [message(&[group(random)]), txn].concat(),
-        false => txn,
+    if random.bool() {
+        [message(&[group(random)]), txn].concat()
+    } else {
+        txn
     }
 }
 

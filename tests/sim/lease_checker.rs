@@ -28,9 +28,10 @@ pub fn check(life: &Lifetime, now: u64, grace: u64) -> Result<(), String> {
         .max();
     let Some(gone) = life.gone else {
         let overdue = latest.is_some_and(|latest| latest + grace < now);
-        return match overdue || life.revoked.is_some_and(|asked| asked + grace < now) {
-            true => Err(format!("it is still there at {now}: {life:?}")),
-            false => Ok(()),
+        return if overdue || life.revoked.is_some_and(|asked| asked + grace < now) {
+            Err(format!("it is still there at {now}: {life:?}"))
+        } else {
+            Ok(())
         };
     };
     if life.revoked.is_some_and(|asked| asked <= gone) {

@@ -563,9 +563,10 @@ async fn accept(
             let node = node.clone();
             tokio::spawn(async move {
                 let (from, wire) = (arrival.purpose, Box::new(arrival.end));
-                match arrival.target_id == own.member_id {
-                    true => node.serve(from, wire).await,
-                    false => node.answer_all(from, wire).await,
+                if arrival.target_id == own.member_id {
+                    node.serve(from, wire).await
+                } else {
+                    node.answer_all(from, wire).await
                 }
             });
         }

@@ -183,10 +183,13 @@ impl State {
             Request::Get(keys, at) => self.get(keys, *at),
             Request::Put(..) | Request::Delete(_) | Request::Txn(_) => next.write(request),
             Request::Compact(revision) => next.compact(*revision),
-            Request::Grant(lease) => match next.leases.insert(*lease) {
-                true => Ok(Body::Done),
-                false => Err(Refusal::LeaseExists),
-            },
+            Request::Grant(lease) => {
+                if next.leases.insert(*lease) {
+                    Ok(Body::Done)
+                } else {
+                    Err(Refusal::LeaseExists)
+                }
+            }
             Request::Revoke(lease) => next.revoke(*lease),
         };
         match body {

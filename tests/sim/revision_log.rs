@@ -44,12 +44,13 @@ impl RevisionLog {
             at,
             events: events.to_vec(),
         });
-        match known.events == events {
-            true => Ok(()),
-            false => Err(format!(
+        if known.events == events {
+            Ok(())
+        } else {
+            Err(format!(
                 "member {member} applied {events:?} at revision {revision}, another one {:?}",
                 known.events
-            )),
+            ))
         }
     }
 

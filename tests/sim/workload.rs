@@ -217,9 +217,10 @@ impl Worker {
             let rest = keys.get(at + 2).copied().unwrap_or('z');
             success.push(Request::Delete(rest.into()));
         }
-        let failure = match self.rng.bool() {
-            true => vec![Request::Put(other, self.unique(), 0)],
-            false => vec![Request::Get(self.any_keys(), 0)],
+        let failure = if self.rng.bool() {
+            vec![Request::Put(other, self.unique(), 0)]
+        } else {
+            vec![Request::Get(self.any_keys(), 0)]
         };
         Txn {
             compare: vec![compare],
@@ -235,10 +236,13 @@ impl Worker {
         ttl: i64,
         serializable: bool,
     ) -> Outcome {
-        let call = self.context.recorder.with(|records| match serializable {
-            // A serializable read may return any earlier state, so it is recorded as called before everything else.
-            true => records.early_moment(),
-            false => records.moment(),
+        let call = self.context.recorder.with(|records| {
+            if serializable {
+                // A serializable read may return any earlier state, so it is recorded as called before everything else.
+                records.early_moment()
+            } else {
+                records.moment()
+            }
         });
         let answer = calls::call(client, &request, ttl, serializable);
         let outcome = timeout(CALL_TIMEOUT, answer)
@@ -294,9 +298,10 @@ impl Worker {
         for _ in 0..self.rng.u8(..5) {
             let end = ttl as u64 * 1000;
             // Often renew at the last moment, to race with the expiry.
-            let pause = match self.rng.bool() {
-                true => self.millis(100..end),
-                false => self.millis(end - 300..end),
+            let pause = if self.rng.bool() {
+                self.millis(100..end)
+            } else {
+                self.millis(end - 300..end)
             };
             sleep(pause).await;
             if !self.renew(client, id).await? {

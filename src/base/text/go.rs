@@ -295,9 +295,10 @@ fn csv_error(text: &str, rest: &str, what: &str) -> String {
 
 /// Formats a lease ID like Go's `%016x`, where a minus sign counts towards the width.
 pub fn lease_id(id: i64) -> String {
-    match id < 0 {
-        true => format!("-{:015x}", id.unsigned_abs()),
-        false => format!("{id:016x}"),
+    if id < 0 {
+        format!("-{:015x}", id.unsigned_abs())
+    } else {
+        format!("{id:016x}")
     }
 }
 

@@ -130,24 +130,24 @@ pub fn human_size(bytes: u64) -> String {
 /// Quotes a word for a shell, if needed. Control characters are replaced, because a terminal would interpret them.
 pub fn quote_for_shell(word: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-+=:,@".contains(letter);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.into(),
-        false => format!(
+    if !word.is_empty() && word.chars().all(is_plain) {
+        word.into()
+    } else {
+        format!(
             "'{}'",
             word.replace(char::is_control, "?").replace('\'', r"'\''")
-        ),
+        )
     }
 }
 
 /// Like [`quote_for_shell`], but keeps all bytes. If one is not printable ASCII, it uses the `$'…'` of bash and zsh.
 pub fn quote_bytes_for_shell(word: &[u8]) -> String {
-    match word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
-        true => quote_for_shell(&String::from_utf8_lossy(word)),
-        false => {
-            // Write a quote as `\x27`. A shell that does not support `$'…'` would end the word at `\'`.
-            let escaped = word.escape_ascii().to_string().replace('\'', "x27");
-            format!("$'{escaped}'")
-        }
+    if word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        quote_for_shell(&String::from_utf8_lossy(word))
+    } else {
+        // Write a quote as `\x27`. A shell that does not support `$'…'` would end the word at `\'`.
+        let escaped = word.escape_ascii().to_string().replace('\'', "x27");
+        format!("$'{escaped}'")
     }
 }
 

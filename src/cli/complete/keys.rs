@@ -37,9 +37,10 @@ pub async fn keys(
         if !page.more || found.len() >= MAX_CANDIDATES {
             return Ok(());
         }
-        request.key = match last.ends_with(b"/") {
-            true => prefix_end(&last),
-            false => [&last[..], &[0]].concat(),
+        request.key = if last.ends_with(b"/") {
+            prefix_end(&last)
+        } else {
+            [&last[..], &[0]].concat()
         };
     }
 }

@@ -187,12 +187,11 @@ impl<'a> Cursor<'a> {
                     .iter()
                     .map(|value| Candidate::new(value.get_name(), ""));
                 let known: Vec<Candidate> = known.collect();
-                match known.is_empty() || Kind::of(flag) == Kind::Bool {
-                    true => {
-                        let name = format!("--{}", flag.get_long().unwrap_or_default());
-                        self.values(&name, ask)
-                    }
-                    false => known,
+                if known.is_empty() || Kind::of(flag) == Kind::Bool {
+                    let name = format!("--{}", flag.get_long().unwrap_or_default());
+                    self.values(&name, ask)
+                } else {
+                    known
                 }
             }
             Next::Word(at) => {

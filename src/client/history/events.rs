@@ -63,9 +63,10 @@ impl Events {
             Err(error) if error.is(ApiError::PermissionDenied) => true,
             Err(error) => return Err(error.into()),
         };
-        let watched = match trusts_progress || until.is_none() {
-            true => keys.clone(),
-            false => Keys::prefix(b""),
+        let watched = if trusts_progress || until.is_none() {
+            keys.clone()
+        } else {
+            Keys::prefix(b"")
         };
         let omits_puts = wanted == Wanted::Deletions && has_origins(client).await?;
         let watch = client.watch();

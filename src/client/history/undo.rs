@@ -359,9 +359,10 @@ impl Planner<'_> {
             position: self.plan.existing,
         };
         self.charge(step.bytes())?;
-        match effect.is_skip() {
-            true => self.plan.skipped.push(step),
-            false => self.plan.steps.push(step),
+        if effect.is_skip() {
+            self.plan.skipped.push(step)
+        } else {
+            self.plan.steps.push(step)
         }
         Ok(())
     }
@@ -377,9 +378,10 @@ impl Planner<'_> {
 
     fn charge(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
-        match self.bytes > self.undo.max_bytes {
-            true => Err(Error::TooLarge),
-            false => Ok(()),
+        if self.bytes > self.undo.max_bytes {
+            Err(Error::TooLarge)
+        } else {
+            Ok(())
         }
     }
 }

@@ -163,27 +163,31 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
         context.line(format_args!("{mark}{text}"))
     };
     let throughput = outcome.rate() as u64 + 1;
-    match outcome.rate() / rate as f64 > 0.9 {
-        true => line(PASS, format!("Throughput is {throughput} writes/s"))?,
-        false => line(FAIL, format!("Throughput too low: {throughput} writes/s"))?,
+    if outcome.rate() / rate as f64 > 0.9 {
+        line(PASS, format!("Throughput is {throughput} writes/s"))?
+    } else {
+        line(FAIL, format!("Throughput too low: {throughput} writes/s"))?
     }
     let slowest = outcome.slowest();
-    match slowest <= MAX_LATENCY_SECONDS {
-        true => line(PASS, format!("Slowest request took {slowest:.6}s"))?,
-        false => line(
+    if slowest <= MAX_LATENCY_SECONDS {
+        line(PASS, format!("Slowest request took {slowest:.6}s"))?
+    } else {
+        line(
             TOO_SLOW,
             format!("Slowest request took too long: {slowest:.6}s"),
-        )?,
+        )?
     }
     let stddev = outcome.stddev();
-    match stddev <= MAX_STDDEV_SECONDS {
-        true => line(PASS, format!("Stddev is {stddev:.6}s"))?,
-        false => line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?,
+    if stddev <= MAX_STDDEV_SECONDS {
+        line(PASS, format!("Stddev is {stddev:.6}s"))?
+    } else {
+        line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?
     }
     context.line(if good { "PASS" } else { "FAIL" })?;
-    match good {
-        true => Ok(()),
-        false => Err(Failure::reported(Exit::Error)),
+    if good {
+        Ok(())
+    } else {
+        Err(Failure::reported(Exit::Error))
     }
 }
 
@@ -323,12 +327,13 @@ impl TestPrefix {
             ..Default::default()
         };
         let response = target.client.kv().range(request).await?;
-        match response.kvs.is_empty() {
-            true => Ok(target),
-            false => Err(Failure::input(format!(
+        if response.kvs.is_empty() {
+            Ok(target)
+        } else {
+            Err(Failure::input(format!(
                 "prefix {} has keys. Delete with {delete} first",
                 go::quote(&target.prefix)
-            ))),
+            )))
         }
     }
 

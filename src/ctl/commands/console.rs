@@ -50,9 +50,10 @@ impl Console {
             "http://127.0.0.1:{port}{}#token={token}",
             console::PATH
         ))?;
-        let mode = match self.write {
-            true => "It can change data.",
-            false => "It is read-only; --write allows changes.",
+        let mode = if self.write {
+            "It can change data."
+        } else {
+            "It is read-only; --write allows changes."
         };
         let endpoints = config.endpoints.join(", ");
         kv_cli::remark(format_args!(

@@ -58,9 +58,10 @@ impl Defrag {
                 }
             }
         }
-        match failed {
-            true => Err(Failure::reported(Exit::Error)),
-            false => Ok(()),
+        if failed {
+            Err(Failure::reported(Exit::Error))
+        } else {
+            Ok(())
         }
     }
 }

@@ -53,9 +53,10 @@ impl Doctor {
         };
         context.print(&report)?;
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
-        match report.findings.iter().any(is_broken) {
-            true => Err(Failure::reported(Exit::Error)),
-            false => Ok(()),
+        if report.findings.iter().any(is_broken) {
+            Err(Failure::reported(Exit::Error))
+        } else {
+            Ok(())
         }
     }
 }
@@ -63,12 +64,11 @@ impl Doctor {
 /// Adds the connection flags to a line that ends with a command of kv. Without them, it could change another cluster.
 fn with_flags(line: &str, flags: &str) -> String {
     let command = line.rsplit(":  ").next().unwrap_or(line);
-    match command.starts_with("kv ")
-        && !command.contains("--endpoints")
-        && !command.contains("--from")
+    if command.starts_with("kv ") && !command.contains("--endpoints") && !command.contains("--from")
     {
-        true => format!("{line}{flags}"),
-        false => line.into(),
+        format!("{line}{flags}")
+    } else {
+        line.into()
     }
 }
 

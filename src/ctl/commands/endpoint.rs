@@ -76,9 +76,10 @@ struct HashKv {
 
 impl Endpoint {
     pub(crate) async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let cluster = match context.is_typed("cluster") {
-            true => self.cluster,
-            false => go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true),
+        let cluster = if context.is_typed("cluster") {
+            self.cluster
+        } else {
+            go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true)
         };
         let endpoints = endpoints(cluster, context).await?;
         match self.command {
@@ -201,9 +202,10 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
         }
     }
     context.print(&status)?;
-    match status.silent.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::reported(Exit::Error)),
+    if status.silent.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::reported(Exit::Error))
     }
 }
 

@@ -310,9 +310,10 @@ impl Render for Added {
 
     fn simple(&self, page: &mut Page) {
         let member = self.response.member.clone().unwrap_or_default();
-        let how = match member.is_learner {
-            true => "added as learner to",
-            false => "added to",
+        let how = if member.is_learner {
+            "added as learner to"
+        } else {
+            "added to"
         };
         page.line(sentence(member.id, how, &self.response.header));
         page.line("");
@@ -360,9 +361,10 @@ fn with_ids(json: Value, hex: bool) -> Value {
 }
 
 fn cells(member: &MemberRecord) -> [String; 6] {
-    let status = match member.name.is_empty() {
-        true => "unstarted",
-        false => "started",
+    let status = if member.name.is_empty() {
+        "unstarted"
+    } else {
+        "started"
     };
     [
         format!("{:x}", member.id),

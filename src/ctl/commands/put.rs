@@ -91,11 +91,12 @@ impl Put {
         }
         let size = request.encoded_len() as u64;
         let response = client.kv().put(request).await;
-        let response = response.map_err(|error| match error.is(ApiError::RequestTooLarge) {
-            true => {
+        let response = response.map_err(|error| {
+            if error.is(ApiError::RequestTooLarge) {
                 Failure::from(error).with_hint(&format!("This request has {}", human_size(size)))
+            } else {
+                error.into()
             }
-            false => error.into(),
         })?;
         context.print(&response)
     }

@@ -113,9 +113,10 @@ async fn save(
         )));
     };
     // There is no default timeout, because a snapshot can have any size.
-    let timeout = match context.is_set("command-timeout") {
-        true => Some(context.command_timeout()?),
-        false => None,
+    let timeout = if context.is_set("command-timeout") {
+        Some(context.command_timeout()?)
+    } else {
+        None
     };
     let client = context.client().await?.with_timeout(timeout);
     let part = Part::create(path)?;

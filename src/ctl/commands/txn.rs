@@ -80,9 +80,12 @@ impl Txn {
         }
         let client = context.client_without_timeout().await?;
         let mut input = context.input();
-        let prompt = |text: &str| match self.interactive {
-            true => write(format!("{text}\n").as_bytes()),
-            false => Ok(()),
+        let prompt = |text: &str| {
+            if self.interactive {
+                write(format!("{text}\n").as_bytes())
+            } else {
+                Ok(())
+            }
         };
         let mut request = TxnRequest::default();
         prompt("compares:")?;
@@ -102,9 +105,12 @@ impl Txn {
         let most = request.success.len().max(request.failure.len());
         let written = written_keys(&request);
         let response = client.kv().txn(request).await;
-        let response = response.map_err(|error| match error.is(ApiError::TooManyOps) {
-            true => Failure::from(error).with_hint(&format!("This transaction has {most}")),
-            false => error.into(),
+        let response = response.map_err(|error| {
+            if error.is(ApiError::TooManyOps) {
+                Failure::from(error).with_hint(&format!("This transaction has {most}"))
+            } else {
+                error.into()
+            }
         })?;
         let printed = context.print(&response);
         let deleted = response.responses.iter().map(|op| match &op.response {

@@ -158,9 +158,10 @@ async fn visit_keys(
     keys_only: bool,
     mut visit: impl FnMut(&KeyValue) -> bool,
 ) -> Result<Value> {
-    let mut scan = match keys_only {
-        true => pages(call).keys_only(usize::MAX),
-        false => pages(call),
+    let mut scan = if keys_only {
+        pages(call).keys_only(usize::MAX)
+    } else {
+        pages(call)
     };
     let (mut scanned, deadline) = (0, Instant::now() + WORK_TIME);
     loop {
@@ -387,9 +388,10 @@ async fn write_if(
         // before the transaction.
         Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
             request.compare.clear();
-            match kv.range(newer).await?.kvs.is_empty() {
-                true => Some(kv.txn(request).await?),
-                false => None,
+            if kv.range(newer).await?.kvs.is_empty() {
+                Some(kv.txn(request).await?)
+            } else {
+                None
             }
         }
         response => Some(response?),

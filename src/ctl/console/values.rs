@@ -86,9 +86,10 @@ pub(crate) fn escape(key: &[u8]) -> String {
 
 /// Like [`escape`], but cuts off a long key. The result is then not a valid [`Key`], so it cannot name another key.
 pub(crate) fn abbreviate(key: &[u8]) -> String {
-    match key.len() > LISTED_KEY_BYTES {
-        true => escape(&key[..LISTED_KEY_BYTES]) + r"\…",
-        false => escape(key),
+    if key.len() > LISTED_KEY_BYTES {
+        escape(&key[..LISTED_KEY_BYTES]) + r"\…"
+    } else {
+        escape(key)
     }
 }
 

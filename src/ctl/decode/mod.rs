@@ -30,9 +30,10 @@ pub(crate) fn decode(value: &[u8]) -> Option<Value> {
 /// Decompresses a value. Returns `None` if it is invalid, or expands to more than `max_bytes`.
 pub(crate) fn unpack(value: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let mut unpacked = Vec::new();
-    let decoder = match is_gzip(value) {
-        true => Box::new(MultiGzDecoder::new(value)),
-        false => open_frame(value)?,
+    let decoder = if is_gzip(value) {
+        Box::new(MultiGzDecoder::new(value))
+    } else {
+        open_frame(value)?
     };
     let mut decoder = decoder.take(max_bytes as u64 + 1);
     (decoder.read_to_end(&mut unpacked).ok()? <= max_bytes).then_some(unpacked)

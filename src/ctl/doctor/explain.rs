@@ -124,9 +124,10 @@ async fn revisions(config: &Config) -> Diagnostics {
 
 async fn users(client: &Client) -> kv_client::Result<Diagnostics> {
     let users = client.auth().user_list(AuthUserListRequest {}).await?.users;
-    Ok(Diagnostics::new(match users.is_empty() {
-        true => "There are no users".into(),
-        false => format!("Existing users: {}", users.join(", ")),
+    Ok(Diagnostics::new(if users.is_empty() {
+        "There are no users".into()
+    } else {
+        format!("Existing users: {}", users.join(", "))
     }))
 }
 
@@ -179,9 +180,10 @@ async fn permissions(client: &Client, config: &Config) -> kv_client::Result<Diag
                 permission.key.escape_ascii(),
                 permission.range_end.escape_ascii(),
             );
-            match permission.range_end.is_empty() {
-                true => format!("{kind} {key}"),
-                false => format!("{kind} {key} up to {end}"),
+            if permission.range_end.is_empty() {
+                format!("{kind} {key}")
+            } else {
+                format!("{kind} {key} up to {end}")
             }
         });
         let permissions = Vec::from_iter(permissions).join(", ");

@@ -76,9 +76,10 @@ fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
         .any(|candidate| candidate.word.contains(is_special));
     let is_only = candidates.len() == 1;
     let pair = |candidate: Candidate| {
-        let mut replacement = match needs_quotes {
-            true => go::quote(candidate.word.as_bytes()),
-            false => candidate.word.clone(),
+        let mut replacement = if needs_quotes {
+            go::quote(candidate.word.as_bytes())
+        } else {
+            candidate.word.clone()
         };
         if is_only && !candidate.is_partial() {
             replacement.push(' ');

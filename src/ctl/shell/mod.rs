@@ -187,9 +187,10 @@ impl Commands {
             }
             succeeded &= self.run(&line)?;
         }
-        match succeeded {
-            true => Ok(()),
-            false => Err(Failure::reported(Exit::Error)),
+        if succeeded {
+            Ok(())
+        } else {
+            Err(Failure::reported(Exit::Error))
         }
     }
 }

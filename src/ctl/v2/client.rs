@@ -121,9 +121,12 @@ impl Client {
             .or_else(|| flag(line, "endpoint", &["ETCDCTL_ENDPOINT"]))
             .or_else(|| flag(line, "peers", &["ETCDCTL_PEERS"]));
         let endpoints = endpoints.unwrap_or_else(|| DEFAULT.into());
-        let endpoints = endpoints.split(',').map(|url| match url.contains("://") {
-            true => url.to_string(),
-            false => format!("http://{url}"),
+        let endpoints = endpoints.split(',').map(|url| {
+            if url.contains("://") {
+                url.to_string()
+            } else {
+                format!("http://{url}")
+            }
         });
         let mut endpoints: Vec<String> = endpoints.collect();
         if let Some(domain) = flag(line, "discovery-srv", &["ETCDCTL_DISCOVERY_SRV"]) {
@@ -218,9 +221,10 @@ impl Client {
         let mut reasons = Vec::new();
         for url in &self.endpoints {
             if self.debug {
-                let body = match ask.body.is_empty() {
-                    true => String::new(),
-                    false => format!(" -d {:?}", ask.body),
+                let body = if ask.body.is_empty() {
+                    String::new()
+                } else {
+                    format!(" -d {:?}", ask.body)
                 };
                 kv_cli::remark(format_args!(
                     "Curl command: curl -X {} {url}{}{body}",

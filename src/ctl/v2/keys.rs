@@ -70,9 +70,10 @@ impl Answer {
             "extended" => {
                 let previous =
                     previous.map_or(String::new(), |value| format!("PrevNode.Value: {value}\n"));
-                let value = match deleted {
-                    true => String::new(),
-                    false => format!("\n{}\n", self.node.value),
+                let value = if deleted {
+                    String::new()
+                } else {
+                    format!("\n{}\n", self.node.value)
                 };
                 let Node {
                     key,
@@ -200,9 +201,10 @@ async fn remove(line: &Line, client: &Client) -> Result<(), Failure> {
     add_condition(&mut query, "prevIndex", line.get("with-index"));
     let path = format!("{}?{query}", path(key(line)?));
     let answer = ask(client, HttpRequest::new(Method::DELETE, path)).await?;
-    match answer.node.dir {
-        true => Ok(()),
-        false => answer.print(format(line)),
+    if answer.node.dir {
+        Ok(())
+    } else {
+        answer.print(format(line))
     }
 }
 
@@ -250,9 +252,10 @@ async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
     };
     add_condition(&mut query, "prevValue", line.get("swap-with-value"));
     add_condition(&mut query, "prevIndex", line.get("swap-with-index"));
-    let method = match line.is_on("in-order") {
-        true => Method::POST,
-        false => Method::PUT,
+    let method = if line.is_on("in-order") {
+        Method::POST
+    } else {
+        Method::PUT
     };
     let asked = HttpRequest::new(method, format!("{path}?{query}")).form(form);
     ask(client, asked).await?.print(format(line))

@@ -194,9 +194,10 @@ impl Element {
         let flags = if is_leaf { fields.get_u32_le() } else { 0 };
         let start = offset + fields.get_u32_le() as usize;
         let key_bytes = fields.get_u32_le() as usize;
-        let (value_bytes, child) = match is_leaf {
-            true => (fields.get_u32_le() as usize, 0),
-            false => (0, fields.get_u64_le()),
+        let (value_bytes, child) = if is_leaf {
+            (fields.get_u32_le() as usize, 0)
+        } else {
+            (0, fields.get_u64_le())
         };
         Some(Element {
             flags,

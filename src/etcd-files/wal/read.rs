@@ -68,9 +68,10 @@ impl Log {
         log.is_torn = each_record(&files, &mut |path, number, record| {
             let added = match record.kind {
                 record::METADATA => decode(&record).and_then(|found| {
-                    match *metadata.get_or_insert(found) == found {
-                        true => Ok(()),
-                        false => Err("it belongs to another member than the file before"),
+                    if *metadata.get_or_insert(found) == found {
+                        Ok(())
+                    } else {
+                        Err("it belongs to another member than the file before")
                     }
                 }),
                 _ => log.add(number, &record),
@@ -218,9 +219,10 @@ impl Log {
             next += 1;
             visit(entry)
         })?;
-        match next > self.last_index {
-            true => Ok(()),
-            false => Err(self.lacks(next)),
+        if next > self.last_index {
+            Ok(())
+        } else {
+            Err(self.lacks(next))
         }
     }
 

@@ -486,9 +486,10 @@ impl Connections {
             .store(self.held_for.load(Relaxed).saturating_sub(1), Relaxed);
         overload.pause = overload.pause.saturating_sub(usize::from(are_all_closed));
         let (round, is_paused) = (overload.rounds, overload.pause > 0);
-        let is_due = match is_paused {
-            true => size > overload.size + margin / 2,
-            false => round < 2 * ROUNDS,
+        let is_due = if is_paused {
+            size > overload.size + margin / 2
+        } else {
+            round < 2 * ROUNDS
         };
         let (mut heaviest, mut are_all_light) = (Vec::new(), false);
         if is_due {

@@ -74,9 +74,10 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         if is_short || cache_percent < 100 {
             // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
             // within ten seconds.
-            cache_percent = match is_short {
-                true => cache_percent / 2,
-                false => cache_percent + 1,
+            cache_percent = if is_short {
+                cache_percent / 2
+            } else {
+                cache_percent + 1
             };
             data = data.saturating_sub(limit_caches(cache_percent));
         }

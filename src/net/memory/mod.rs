@@ -525,9 +525,10 @@ impl Charge {
     /// Sets the number of charged bytes. Fails with `TooManyRequests` if the memory budget does not allow it. Never
     /// waits.
     pub fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
-        match self.change(bytes, true) {
-            true => Ok(()),
-            false => Err(ApiError::TooManyRequests),
+        if self.change(bytes, true) {
+            Ok(())
+        } else {
+            Err(ApiError::TooManyRequests)
         }
     }
 
@@ -568,9 +569,10 @@ impl Charge {
         // The next message of a stream must not wait until the client has read other responses: the client may read
         // those only after the stream ends.
         let is_new = self.bytes == 0 && !self.is_urgent;
-        let _first = match is_new {
-            true => Some(account.queue.acquire().await.expect("never closed")),
-            false => None,
+        let _first = if is_new {
+            Some(account.queue.acquire().await.expect("never closed"))
+        } else {
+            None
         };
         let pool = &account.budget.pools[kind as usize];
         loop {
@@ -582,9 +584,10 @@ impl Charge {
             // not help it.
             let fits = bytes <= usable(account.budget.share(kind), bytes);
             let mut deadline = start + WAIT_TIMEOUT;
-            match fits {
-                true => last_fit = Instant::now(),
-                false => deadline = deadline.min(last_fit + GROWTH_TIMEOUT),
+            if fits {
+                last_fit = Instant::now()
+            } else {
+                deadline = deadline.min(last_fit + GROWTH_TIMEOUT)
             }
             // Subscribe to notifications of released memory before checking the budget. Otherwise a release right after
             // the check would be missed.
@@ -634,9 +637,10 @@ impl Charge {
     /// its restart is expensive. So is an urgent response that has started, because it cannot restart.
     fn is_blocked(&self, held: &Held) -> bool {
         let others = held.bytes[self.kind as usize] - self.bytes;
-        match self.is_urgent {
-            true => self.bytes == 0 && held.is_backlog(self.kind, others / URGENT_BACKLOGS),
-            false => !self.is_large() && held.is_backlog(self.kind, others),
+        if self.is_urgent {
+            self.bytes == 0 && held.is_backlog(self.kind, others / URGENT_BACKLOGS)
+        } else {
+            !self.is_large() && held.is_backlog(self.kind, others)
         }
     }
 
@@ -679,9 +683,10 @@ impl Charge {
         let (before, after) = (shared(self.bytes), shared(bytes));
         let of_address = account.group.map(|group| &pool.used_by[group]);
         if after > before {
-            let most = match checked {
-                true => self.pool_limit(&held, bytes, before, after),
-                false => usize::MAX,
+            let most = if checked {
+                self.pool_limit(&held, bytes, before, after)
+            } else {
+                usize::MAX
             };
             let add = |used: usize| {
                 used.checked_add(after - before)

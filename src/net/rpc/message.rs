@@ -177,9 +177,10 @@ where
 
 /// Returns the error for a body that ends after `length` bytes of a message.
 fn cut_short(length: usize) -> Status {
-    Status::from(match length < PREFIX {
-        true => Unlisted::PrefixCutShort,
-        false => Unlisted::MessageCutShort,
+    Status::from(if length < PREFIX {
+        Unlisted::PrefixCutShort
+    } else {
+        Unlisted::MessageCutShort
     })
 }
 
@@ -461,9 +462,10 @@ pub const MAX_ORIGINS: usize = 1000;
 /// Rejects an `OriginsRequest` that lists more than `MAX_ORIGINS` changes. Call it before decoding, because a decoded
 /// change takes 16 times the memory of an encoded one.
 pub fn check_origins(message: &[u8]) -> Result<(), Status> {
-    match has_more_fields_than(MAX_ORIGINS, message) {
-        true => Err(Unlisted::TooManyChanges.into()),
-        false => Ok(()),
+    if has_more_fields_than(MAX_ORIGINS, message) {
+        Err(Unlisted::TooManyChanges.into())
+    } else {
+        Ok(())
     }
 }
 
@@ -490,9 +492,10 @@ fn refusal(error: DecodeError) -> Status {
     if error.contains(txn::TOO_DEEP) {
         return ApiError::TooManyOps.into();
     }
-    let reason = match error.contains("UTF-8") {
-        true => "string field contains invalid UTF-8",
-        false => "proto: cannot parse invalid wire-format data",
+    let reason = if error.contains("UTF-8") {
+        "string field contains invalid UTF-8"
+    } else {
+        "proto: cannot parse invalid wire-format data"
     };
     Detailed::MalformedRequest { reason }.into()
 }
@@ -876,11 +879,12 @@ mod tests {
     /// Returns the expected error. The compressed frame may itself exceed the limit, which gives another error.
     fn refusal_for(frame: &[u8], inflated: &str) -> String {
         let length = frame.len() - PREFIX;
-        match length > LIMIT {
-            true => format!(
+        if length > LIMIT {
+            format!(
                 "ResourceExhausted: grpc: received message larger than max ({length} vs. {LIMIT})"
-            ),
-            false => inflated.to_string(),
+            )
+        } else {
+            inflated.to_string()
         }
     }
 

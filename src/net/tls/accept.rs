@@ -243,17 +243,16 @@ impl LoadedServer {
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
-        let builder = match requires_cert {
-            true => {
-                let mut rules = options.rules();
-                if !options.crl.is_empty() {
-                    rules.revoked = Some(Revoked::read(&options.crl)?);
-                }
-                let trusted = Trusted::read(&options.trusted_ca)?;
-                let clients = ClientVerifier::new(trusted, rules, provider.clone())?;
-                builder.with_client_cert_verifier(Arc::new(clients))
+        let builder = if requires_cert {
+            let mut rules = options.rules();
+            if !options.crl.is_empty() {
+                rules.revoked = Some(Revoked::read(&options.crl)?);
             }
-            false => builder.with_no_client_auth(),
+            let trusted = Trusted::read(&options.trusted_ca)?;
+            let clients = ClientVerifier::new(trusted, rules, provider.clone())?;
+            builder.with_client_cert_verifier(Arc::new(clients))
+        } else {
+            builder.with_no_client_auth()
         };
         let mut config = builder.with_cert_resolver(pair.into_resolver());
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();

@@ -115,9 +115,10 @@ impl LoadedClient {
             check_nameless(options.client_pair().0)?;
         }
         let Settings { versions, provider } = &options.settings;
-        let trusted = match options.skip_verify {
-            true => None,
-            false => Some(Trusted::read(&options.trusted_ca)?),
+        let trusted = if options.skip_verify {
+            None
+        } else {
+            Some(Trusted::read(&options.trusted_ca)?)
         };
         let servers = ServerVerifier::new(trusted, options.rules(), provider.clone())?;
         let builder = ClientConfig::builder_with_provider(provider.clone())

@@ -159,11 +159,10 @@ fn certificate(error: &CertificateError, prefix: &str) -> String {
                 Some(name.trim_end_matches(')').trim_matches('"'))
             });
             let (names, host) = (Vec::from_iter(names).join(", "), expected.to_str());
-            match names.is_empty() {
-                true => {
-                    format!("certificate is not valid for any names, but wanted to match {host}")
-                }
-                false => format!("certificate is valid for {names}, not {host}"),
+            if names.is_empty() {
+                format!("certificate is not valid for any names, but wanted to match {host}")
+            } else {
+                format!("certificate is valid for {names}, not {host}")
             }
         }
         Other(error) if error.0.is::<RevokedSerial>() => return error.to_string(),

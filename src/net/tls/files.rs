@@ -33,11 +33,12 @@ pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
     file.take(MAX_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("read {path}: {}", os_text(&error)))?;
-    match bytes.len() as u64 > MAX_BYTES {
-        true => Err(format!(
+    if bytes.len() as u64 > MAX_BYTES {
+        Err(format!(
             "{path} exceeds the limit of {MAX_BYTES} bytes for certificates, keys and revocation lists"
-        )),
-        false => Ok(bytes),
+        ))
+    } else {
+        Ok(bytes)
     }
 }
 
@@ -91,9 +92,10 @@ impl Pair {
             (Some(own), Some(leaf)) => parse(leaf)?.public_key().raw == own.as_ref(),
             _ => true,
         };
-        match fits {
-            true => Ok(Pair(CertifiedKey::new(chain, secret))),
-            false => Err(errors::reason(&InconsistentKeys::KeyMismatch.into())),
+        if fits {
+            Ok(Pair(CertifiedKey::new(chain, secret)))
+        } else {
+            Err(errors::reason(&InconsistentKeys::KeyMismatch.into()))
         }
     }
 

@@ -127,9 +127,10 @@ impl Options {
 
     /// The certificate and key to present to servers: `client_cert` if it is set, otherwise `cert`.
     fn client_pair(&self) -> (&str, &str) {
-        match self.client_cert.is_empty() {
-            true => (&self.cert, &self.key),
-            false => (&self.client_cert, &self.client_key),
+        if self.client_cert.is_empty() {
+            (&self.cert, &self.key)
+        } else {
+            (&self.client_cert, &self.client_key)
         }
     }
 }

@@ -75,9 +75,10 @@ impl Policy {
         let (min, max) = check_versions(min, max, suites)?;
         let versions = all.versions.into_iter();
         let versions = versions.filter(|supported| (min..=max).contains(&rank(supported.version)));
-        let provider = match suites.is_empty() {
-            true => Ok(all.provider),
-            false => limited(suites, max).map(Arc::new),
+        let provider = if suites.is_empty() {
+            Ok(all.provider)
+        } else {
+            limited(suites, max).map(Arc::new)
         };
         Ok(Policy {
             settings: provider.map(|provider| Settings {

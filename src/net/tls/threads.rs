@@ -82,9 +82,10 @@ pub(crate) async fn in_steps<T>(
 ) -> T {
     let mut handshake = pin!(handshake);
     loop {
-        let steps = match is_signed.load(Ordering::Relaxed) {
-            true => &Steps::of(endpoint).signed,
-            false => &Steps::of(endpoint).unsigned,
+        let steps = if is_signed.load(Ordering::Relaxed) {
+            &Steps::of(endpoint).signed
+        } else {
+            &Steps::of(endpoint).unsigned
         };
         let permit = steps.acquire(&client).await;
         // Yield with the permit, so that the client's other handshakes move from the run queue to the semaphore.

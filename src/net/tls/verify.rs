@@ -118,9 +118,10 @@ impl Trusted {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.certificates.iter().filter(is_valid).cloned());
-        match verifies(Arc::new(roots)) {
-            true => Ok(()),
-            false => Err(CertificateError::Expired.into()),
+        if verifies(Arc::new(roots)) {
+            Ok(())
+        } else {
+            Err(CertificateError::Expired.into())
         }
     }
 
@@ -133,9 +134,10 @@ impl Trusted {
             .any(|trusted| trusted == certificate)
         {
             // webpki would only report that a self-signed certificate is marked as a CA.
-            return match is_self_signed_ca(certificate) {
-                true => Err(CertificateError::UnknownIssuer.into()),
-                false => Ok(false),
+            return if is_self_signed_ca(certificate) {
+                Err(CertificateError::UnknownIssuer.into())
+            } else {
+                Ok(false)
             };
         }
         let parsed = parse(certificate)?;
@@ -145,9 +147,10 @@ impl Trusted {
             Side::Client => usage.value.any || usage.value.client_auth,
             Side::Server => usage.value.any || usage.value.server_auth,
         });
-        match fits {
-            true => Ok(true),
-            false => Err(CertificateError::InvalidPurpose.into()),
+        if fits {
+            Ok(true)
+        } else {
+            Err(CertificateError::InvalidPurpose.into())
         }
     }
 }
@@ -281,9 +284,10 @@ impl Rules {
             }
             (names, _) => common_name(&parse(leaf)?).is_some_and(|name| names.contains(&name)),
         };
-        match is_named {
-            true => Ok(()),
-            false => Err(CertificateError::NotValidForName.into()),
+        if is_named {
+            Ok(())
+        } else {
+            Err(CertificateError::NotValidForName.into())
         }
     }
 
@@ -348,9 +352,10 @@ impl ClientVerifier {
     ) -> Result<ClientVerifier, String> {
         let chains =
             WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider.clone());
-        let chains = match trusted.roots.is_empty() && !trusted.certificates.is_empty() {
-            true => None,
-            false => Some(chains.build().map_err(|error| error.to_string())?),
+        let chains = if trusted.roots.is_empty() && !trusted.certificates.is_empty() {
+            None
+        } else {
+            Some(chains.build().map_err(|error| error.to_string())?)
         };
         Ok(ClientVerifier {
             chains,

@@ -72,9 +72,10 @@ pub(crate) fn of_batch(
         events: events.cloned().collect(),
         ..head
     };
-    match response.events.is_empty() {
-        true => Vec::new(),
-        false => of_response(watcher, response),
+    if response.events.is_empty() {
+        Vec::new()
+    } else {
+        of_response(watcher, response)
     }
 }
 

@@ -183,9 +183,10 @@ impl Group {
         if let Some(running) = running {
             return running.join(next, notifier, watcher);
         }
-        let started = match is_current {
-            true => self.start_feed(next)?,
-            false => return None,
+        let started = if is_current {
+            self.start_feed(next)?
+        } else {
+            return None;
         };
         *feed = Arc::downgrade(&started);
         started.join(next, notifier, watcher)

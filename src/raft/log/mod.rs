@@ -439,9 +439,10 @@ impl Log {
         }
         let batch = oldest.payload.batch.as_ref();
         let most = self.tail_bytes.saturating_mul(UNAPPLIED_TIMES);
-        match batch.is_some_and(|batch| batch.is_awaited()) {
-            true => usize::MAX,
-            false => most.min(BUDGET.limit() / 16),
+        if batch.is_some_and(|batch| batch.is_awaited()) {
+            usize::MAX
+        } else {
+            most.min(BUDGET.limit() / 16)
         }
     }
 

@@ -69,9 +69,10 @@ impl Node {
             let mut next = Some(first);
             while let Some(answer) = next {
                 if let Some((waiter, result)) = answer {
-                    let result = match is_full {
-                        true => result.and(Err(ApiError::NoSpace.into())),
-                        false => result,
+                    let result = if is_full {
+                        result.and(Err(ApiError::NoSpace.into()))
+                    } else {
+                        result
                     };
                     waiter.send(result).ok();
                 }

@@ -45,10 +45,10 @@ impl GivenUp {
 
     pub(crate) fn set(&self, is_set: bool) {
         self.is_set.store(is_set, Ordering::Relaxed);
-        let saved = match is_set {
-            true => disk::replace_text(&*self.disk, &self.dir, NAME, ""),
-            false => remove_if_there(&*self.disk, &self.file())
-                .and_then(|()| self.disk.sync_dir(&self.dir)),
+        let saved = if is_set {
+            disk::replace_text(&*self.disk, &self.dir, NAME, "")
+        } else {
+            remove_if_there(&*self.disk, &self.file()).and_then(|()| self.disk.sync_dir(&self.dir))
         };
         if let Err(error) = saved {
             warn!(error = %error, "cannot save whether the cluster was given up with --force-new-cluster");

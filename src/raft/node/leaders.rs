@@ -256,9 +256,10 @@ fn timed_out(start: Uptime, elected: Option<Uptime>, led: bool, election: Durati
     }
     let lost_with_previous_leader =
         |at: Uptime| start <= at && at.saturating_sub(start) <= 2 * election;
-    match elected.is_some_and(lost_with_previous_leader) {
-        true => ApiError::TimeoutDueToLeaderFail.into(),
-        false => ApiError::Timeout.into(),
+    if elected.is_some_and(lost_with_previous_leader) {
+        ApiError::TimeoutDueToLeaderFail.into()
+    } else {
+        ApiError::Timeout.into()
     }
 }
 

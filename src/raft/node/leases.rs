@@ -139,9 +139,10 @@ impl Node {
         let answered = async {
             loop {
                 let is_remote = matches!(target(*route.borrow()), Route::To { .. });
-                let permit = match is_remote {
-                    true => Some(self.limits().forwarded.acquire_shared(client).await),
-                    false => None,
+                let permit = if is_remote {
+                    Some(self.limits().forwarded.acquire_shared(client).await)
+                } else {
+                    None
                 };
                 let to = target(*route.borrow_and_update());
                 let answer = match to {
@@ -171,9 +172,12 @@ impl Node {
             }
         };
         let answered = tokio::time::timeout(self.timing().request(), answered).await;
-        answered.unwrap_or_else(|_| match self.has_leader() {
-            true => Err(ApiError::Timeout.into()),
-            false => Err(ApiError::NoLeader.into()),
+        answered.unwrap_or_else(|_| {
+            if self.has_leader() {
+                Err(ApiError::Timeout.into())
+            } else {
+                Err(ApiError::NoLeader.into())
+            }
         })
     }
 
@@ -294,9 +298,10 @@ impl Node {
         let (machine, now) = (self.machine(), self.clock().uptime());
         // Check again that this member leads. If it has lost the leadership meanwhile, it no longer has the expiry
         // times.
-        match machine.lessor.is_primary() {
-            true => Ok(machine.lease_time_to_live(request, now)),
-            false => Err(ApiError::NoLeader.into()),
+        if machine.lessor.is_primary() {
+            Ok(machine.lease_time_to_live(request, now))
+        } else {
+            Err(ApiError::NoLeader.into())
         }
     }
 

@@ -204,9 +204,10 @@ impl Node {
             return Ok(());
         };
         let found = self.links().member_at_address(id, change.new_id).await;
-        match found == Some(change.new_id) {
-            true => Ok(()),
-            false => Err(ApiError::Unhealthy.into()),
+        if found == Some(change.new_id) {
+            Ok(())
+        } else {
+            Err(ApiError::Unhealthy.into())
         }
     }
 

@@ -406,9 +406,10 @@ impl Node {
             return Ok(());
         }
         let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, None);
-        match Turns::exempt(pin!(is_large)).await? {
-            true => Err(ApiError::TooManyRequests),
-            false => Ok(()),
+        if Turns::exempt(pin!(is_large)).await? {
+            Err(ApiError::TooManyRequests)
+        } else {
+            Ok(())
         }
     }
 

@@ -345,12 +345,13 @@ impl Connection {
             Rejection::Outdated if self.is_removed() => None,
             Rejection::Outdated => {
                 let known = receiver.expected(introduction);
-                let reason = match receiver.is_alone {
-                    true => format!(
+                let reason = if receiver.is_alone {
+                    format!(
                         "unknown member {from:x} has connected with the ID of this cluster: the data of \
                          this member was lost, or replaced by an older copy"
-                    ),
-                    false => format!(
+                    )
+                } else {
+                    format!(
                         "the data of this member was replaced by an older copy: its log ends at entry {} of term {}, \
                          and this is start {}, but member {from:x} knows of entry {} of term {} and start {}",
                         receiver.last.index,
@@ -359,7 +360,7 @@ impl Connection {
                         known.index,
                         known.term,
                         introduction.start >> 32
-                    ),
+                    )
                 };
                 node.end(&Fault::Outdated(reason.clone()));
                 Some(Refusal {
@@ -559,9 +560,10 @@ impl Connection {
             ));
         }
         let raft = self.node.raft();
-        let response = match request_vote.pre {
-            true => raft.pre_vote(request).await,
-            false => raft.vote(request).await,
+        let response = if request_vote.pre {
+            raft.pre_vote(request).await
+        } else {
+            raft.vote(request).await
         };
         let response = response.map_err(stopped)?;
         Ok(Answer::VoteReply(message::vote_reply(&response)))
@@ -665,12 +667,11 @@ impl Connection {
                 None => Box::new(installer.receive(&from)?),
             };
             receiver.push(part.offset, &part.data)?;
-            match part.last {
-                true => receiver.finish().map(Some),
-                false => {
-                    installer.incoming.keep(number, vote, receiver);
-                    Ok(None)
-                }
+            if part.last {
+                receiver.finish().map(Some)
+            } else {
+                installer.incoming.keep(number, vote, receiver);
+                Ok(None)
             }
         });
         let Some((meta, received)) = taken.await? else {

@@ -76,15 +76,19 @@ impl Node {
 
     /// Returns the voters that are low on disk space, but only if the running voters need them for a majority.
     fn blocking_voters(&self) -> Vec<u64> {
-        let is_low = |id: &u64| match *id == self.identity().member_id {
-            true => self.is_disk_low(),
-            false => self.peers().is_disk_low(*id),
+        let is_low = |id: &u64| {
+            if *id == self.identity().member_id {
+                self.is_disk_low()
+            } else {
+                self.peers().is_disk_low(*id)
+            }
         };
         let (running, majority) = self.running_voters();
         let (full, able): (Vec<u64>, Vec<u64>) = running.into_iter().partition(is_low);
-        match full.len() + able.len() >= majority && able.len() < majority {
-            true => full,
-            false => Vec::new(),
+        if full.len() + able.len() >= majority && able.len() < majority {
+            full
+        } else {
+            Vec::new()
         }
     }
 

@@ -76,9 +76,10 @@ struct Wait {
 
 impl Wait {
     fn check(&mut self, is_waiting: bool, position: u64) -> Duration {
-        self.time = match is_waiting && position == self.position {
-            true => self.time + CHECK_INTERVAL,
-            false => Duration::ZERO,
+        self.time = if is_waiting && position == self.position {
+            self.time + CHECK_INTERVAL
+        } else {
+            Duration::ZERO
         };
         self.position = position;
         self.time

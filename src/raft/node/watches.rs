@@ -142,9 +142,10 @@ impl Node {
         } else {
             let leader = self.leader_before(request.at, client).await;
             self.apply_within(limit, leader.index, missed).await;
-            match self.0.state.index() >= leader.index {
-                true => leader.revision,
-                false => 0,
+            if self.0.state.index() >= leader.index {
+                leader.revision
+            } else {
+                0
             }
         };
         newest.max(request.applied.revision)

@@ -353,9 +353,10 @@ impl LinkTask {
                     let bytes = (out.len() - before) as u64 * ways;
                     waiting.lock().add(self.number, bytes, waiter);
                 }
-                next = match out.len() < WRITE_BYTES {
-                    true => self.requests.try_recv().ok(),
-                    false => None,
+                next = if out.len() < WRITE_BYTES {
+                    self.requests.try_recv().ok()
+                } else {
+                    None
                 };
             }
             if let Err(error) = send(&mut write, &out).await {

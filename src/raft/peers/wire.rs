@@ -123,15 +123,17 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             }
             let is_between = self.buffer.is_empty();
             let read = self.wire.read_buf(&mut self.buffer);
-            let read = match is_between {
-                true => read.await?,
-                false => tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??,
+            let read = if is_between {
+                read.await?
+            } else {
+                tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??
             };
             self.last_read = Instant::now();
             if read == 0 {
-                return match self.buffer.is_empty() {
-                    true => Ok(None),
-                    false => Err(io::ErrorKind::UnexpectedEof.into()),
+                return if self.buffer.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(io::ErrorKind::UnexpectedEof.into())
                 };
             }
         }

@@ -117,9 +117,10 @@ impl Proposer {
                 Route::To { term, .. } if term < *self.terms.borrow() => Route::Nowhere,
                 to => to,
             };
-            let max_in_flight = match self.log.is_sole_voter() {
-                true => ENTRIES_IN_FLIGHT,
-                false => ENTRIES_IN_FLIGHT_TO_OTHERS,
+            let max_in_flight = if self.log.is_sole_voter() {
+                ENTRIES_IN_FLIGHT
+            } else {
+                ENTRIES_IN_FLIGHT_TO_OTHERS
             };
             queue.refuse_outdated(to);
             if !is_paused {

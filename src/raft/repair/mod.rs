@@ -231,9 +231,10 @@ impl Repair {
                 self.check_rate(now)?;
             }
             let known = find_with_retries(joining.find).await?;
-            match known.dispensable {
-                true => joining.join(known).await,
-                false => Err("the other members have no quorum without it".into()),
+            if known.dispensable {
+                joining.join(known).await
+            } else {
+                Err("the other members have no quorum without it".into())
             }
         };
         let joined = joined.await;
@@ -244,9 +245,10 @@ impl Repair {
         if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
             // With its checkpoint, the member can start despite a damaged record, and the quorum may need it.
             let is_failing = damaged_at.is_some_and(|now| self.check_rate(now).is_err());
-            match !is_failing && checkpoint::exists(&*self.disk, &self.snap)? {
-                true => self.clear()?,
-                false => self.write(&Note::Suspected(reason.clone()))?,
+            if !is_failing && checkpoint::exists(&*self.disk, &self.snap)? {
+                self.clear()?
+            } else {
+                self.write(&Note::Suspected(reason.clone()))?
             }
         }
         joined.map_err(|error| {
@@ -354,14 +356,15 @@ impl Repair {
     /// Fails if damaged data was already replaced [`REPLACEMENTS_PER_DAY`] times within a day.
     fn check_rate(&self, now: i64) -> Result<(), String> {
         let replaced = self.replaced(now).map_err(|fault| fault.to_string())?;
-        match replaced.len() < REPLACEMENTS_PER_DAY {
-            true => Ok(()),
-            false => Err(format!(
+        if replaced.len() < REPLACEMENTS_PER_DAY {
+            Ok(())
+        } else {
+            Err(format!(
                 "that was done {} times within a day, so its disk may be failing. To have its data replaced once more, \
                  delete {}",
                 replaced.len(),
                 self.data_dir.join(REPLACED).display()
-            )),
+            ))
         }
     }
 
@@ -461,9 +464,10 @@ impl Repair {
             let target = old_dir.join(name);
             // Delete the files of an earlier repair. Also delete a file whose name already exists in `old_dir`: it was
             // created for the new member before a crash, and that member has not started yet.
-            match is_old_dir(name) || there.contains(&target) {
-                true => disk.remove(&path)?,
-                false => disk.rename(&path, &target)?,
+            if is_old_dir(name) || there.contains(&target) {
+                disk.remove(&path)?
+            } else {
+                disk.rename(&path, &target)?
             }
         }
         disk.sync_dir(&old_dir)?;

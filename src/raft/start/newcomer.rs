@@ -262,17 +262,18 @@ impl Newcomer {
                 }
                 _ => false,
             };
-            let answer = match greets {
-                true => Answer::Greeting(Greeting {
+            let answer = if greets {
+                Answer::Greeting(Greeting {
                     non_founder: self.met_non_founder.load(Ordering::Relaxed),
                     member_id: self.own.member_id,
                     process: self.process,
                     ..Greeting::default()
-                }),
-                false => Answer::Refusal(Refusal {
+                })
+            } else {
+                Answer::Refusal(Refusal {
                     reason: "this member is still starting".into(),
                     ..Refusal::default()
-                }),
+                })
             };
             let answer = Some(answer);
             write_frame(&mut out, number, &PeerResponse { answer });
@@ -343,49 +344,48 @@ impl Newcomer {
                 return Ok(state);
             }
             tokio::select! {
-                Some((id, answer)) = greetings.next() => {
-                    self.check_unique(id, &answer)?;
-                    let kind = answer.as_ref().map_err(io::Error::kind).err();
-                    if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
-                        (log_at, is_unrelated) = (Instant::now(), false);
-                    }
-                    let is_absent = kind != Some(io::ErrorKind::TimedOut)
-                        && start.elapsed() >= FOUNDERS_TIMEOUT;
-                    match is_absent {
-                        true => absent.insert(id),
-                        false => absent.remove(&id),
-                    };
-                    match self.handle_greeting(id, answer).await {
-                        Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
-                        Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
-                        Verdict::Open(why) => reason = why,
-                        Verdict::Doubt(why) => {
-                            doubts.insert(id);
-                            reason = why;
+                            Some((id, answer)) = greetings.next() => {
+                                self.check_unique(id, &answer)?;
+                                let kind = answer.as_ref().map_err(io::Error::kind).err();
+                                if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
+                                    (log_at, is_unrelated) = (Instant::now(), false);
+                                }
+                                let is_absent = kind != Some(io::ErrorKind::TimedOut)
+                                    && start.elapsed() >= FOUNDERS_TIMEOUT;
+                                if is_absent { absent.insert(id)
+            } else { absent.remove(&id)
+            };
+                                match self.handle_greeting(id, answer).await {
+                                    Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
+                                    Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
+                                    Verdict::Open(why) => reason = why,
+                                    Verdict::Doubt(why) => {
+                                        doubts.insert(id);
+                                        reason = why;
+                                    }
+                                }
+                                greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
+                            }
+                            () = self.changed.notified() => {}
+                            () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
+                            () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
+                            () = sleep_until(log_at) => {
+                                log_at += LOG_INTERVAL;
+                                if mismatched.is_empty() {
+                                    self.log_waiting(&missing, &reason);
+                                    continue;
+                                }
+                                // The flags describe another ID if the cluster was restored, or was founded by other members.
+                                match find().await {
+                                    Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
+                                        return Ok(InitialState::Existing(None));
+                                    }
+                                    Ok(_) => is_unrelated = true,
+                                    Err(why) => reason = why,
+                                }
+                                warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
+                            }
                         }
-                    }
-                    greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
-                }
-                () = self.changed.notified() => {}
-                () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
-                () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
-                () = sleep_until(log_at) => {
-                    log_at += LOG_INTERVAL;
-                    if mismatched.is_empty() {
-                        self.log_waiting(&missing, &reason);
-                        continue;
-                    }
-                    // The flags describe another ID if the cluster was restored, or was founded by other members.
-                    match find().await {
-                        Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
-                            return Ok(InitialState::Existing(None));
-                        }
-                        Ok(_) => is_unrelated = true,
-                        Err(why) => reason = why,
-                    }
-                    warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
-                }
-            }
         }
     }
 
@@ -495,9 +495,10 @@ impl Newcomer {
                 } else {
                     format!("the process at the address of member {id:x} has another ID, {there:x}")
                 };
-                match greeting.voted && !ahead {
-                    true => Verdict::Doubt(why),
-                    false => Verdict::Open(why),
+                if greeting.voted && !ahead {
+                    Verdict::Doubt(why)
+                } else {
+                    Verdict::Open(why)
                 }
             }
             Ok(Answer::Refusal(refusal)) if refusal.removed => Verdict::Gone,
@@ -627,11 +628,12 @@ impl Newcomer {
             },
             Verdict::Granted | Verdict::Gone => false,
         };
-        match found {
-            true => Err(format!(
+        if found {
+            Err(format!(
                 "the address of member {id:x} belongs to another process. {COPIED_FLAGS}"
-            )),
-            false => Ok(verdict),
+            ))
+        } else {
+            Ok(verdict)
         }
     }
 

@@ -66,9 +66,10 @@ impl Opened {
             initial: founders::load_or_save(&**disk, &dir, &options.initial)?,
             ..options.clone()
         };
-        let planned = match dir.has_log {
-            true => None,
-            false => Some(options.initial.plan()?),
+        let planned = if dir.has_log {
+            None
+        } else {
+            Some(options.initial.plan()?)
         };
         let (wal, recovered) = open_wal(options, environment, &dir, planned.as_ref())?;
         let identity = Identity {
@@ -306,12 +307,13 @@ pub(super) fn check_complete_flush(
     recorded: u64,
 ) -> Result<(), Fault> {
     let applied = applied.map_or(0, |id| id.index());
-    match applied == recorded {
-        true => Ok(()),
-        false => Err(Fault::damaged(
+    if applied == recorded {
+        Ok(())
+    } else {
+        Err(Fault::damaged(
             engine.display().to_string(),
             format!("it has applied entry {applied}, but its records end at {recorded}"),
-        )),
+        ))
     }
 }
 

@@ -162,12 +162,13 @@ impl Planned {
             }
         }
         let dir = opened?;
-        match dir.has_log || dir.has_data {
-            true => Err(Fault::WrongFiles(format!(
+        if dir.has_log || dir.has_data {
+            Err(Fault::WrongFiles(format!(
                 "another process has created a member in {}; choose another --data-dir",
                 data_dir.display()
-            ))),
-            false => Ok(dir),
+            )))
+        } else {
+            Ok(dir)
         }
     }
 

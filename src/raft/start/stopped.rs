@@ -114,12 +114,13 @@ impl Stopped {
     /// Reads the next batch of log entries, starting at `index`. Fails if the log does not have that entry.
     fn read(&self, index: u64) -> Result<Vec<wal::Entry>, Fault> {
         let entries = self.wal.read(index..self.last.index + 1, READ_BYTES)?;
-        match entries.first().is_some_and(|first| first.index == index) {
-            true => Ok(entries),
-            false => Err(Fault::damaged(
+        if entries.first().is_some_and(|first| first.index == index) {
+            Ok(entries)
+        } else {
+            Err(Fault::damaged(
                 "the log",
                 format!("entry {index} is missing"),
-            )),
+            ))
         }
     }
 }

@@ -242,10 +242,11 @@ impl Applier {
         // members apply nothing any more. A learner counts as another member, because it applies the same entries.
         let is_alone = self.log.sole_voter.is_alone();
         machine.is_alone = is_alone
-            && match context.index <= self.replayed {
-                true => self.is_forced,
+            && if context.index <= self.replayed {
+                self.is_forced
+            } else {
                 // A member that was removed after this entry may have acknowledged it.
-                false => machine.cluster.members().len() <= 1,
+                machine.cluster.members().len() <= 1
             };
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {

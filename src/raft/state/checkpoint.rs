@@ -173,12 +173,13 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
             }
         }
     }
-    match found == expected {
-        true => Ok(()),
-        false => Err(Fault::damaged(
+    if found == expected {
+        Ok(())
+    } else {
+        Err(Fault::damaged(
             "the small tables",
             format!("found {found} pairs, expected {expected}"),
-        )),
+        ))
     }
 }
 
@@ -257,9 +258,10 @@ impl Schedule {
             return false;
         }
         let records = u32::try_from(records).unwrap_or(u32::MAX);
-        let wait = match idle {
-            true => WAIT_PER_RECORD * (records / IDLE_WAIT_SHARE),
-            false => WAIT_PER_RECORD * records,
+        let wait = if idle {
+            WAIT_PER_RECORD * (records / IDLE_WAIT_SHARE)
+        } else {
+            WAIT_PER_RECORD * records
         };
         store.has_many_new_records() || now - self.last >= wait
     }
@@ -463,9 +465,12 @@ impl Checkpointer {
         let CheckpointConfig { disk, dir, .. } = &self.place;
         let mut writer = Writer::create(disk.clone(), dir, owner, applied)?;
         let written = self.fill(&mut writer, &mut checkpoint, owner, pause, yields);
-        let written = written.and_then(|is_whole| match is_whole {
-            true => writer.finish().map(|()| true),
-            false => Ok(false),
+        let written = written.and_then(|is_whole| {
+            if is_whole {
+                writer.finish().map(|()| true)
+            } else {
+                Ok(false)
+            }
         });
         if !matches!(written, Ok(true)) {
             writer.abandon();

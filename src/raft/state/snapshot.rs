@@ -80,9 +80,10 @@ impl Incoming {
     /// Takes the receiver of a transfer. `None` if another transfer has begun since.
     pub(crate) fn take(&self, number: u64) -> Option<Box<Receiver>> {
         let mut newest = self.0.lock();
-        let begun = match newest.number == number {
-            true => newest.begun.take(),
-            false => None,
+        let begun = if newest.number == number {
+            newest.begun.take()
+        } else {
+            None
         };
         begun.map(|(_, receiver)| receiver)
     }

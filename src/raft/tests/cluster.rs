@@ -66,9 +66,10 @@ async fn pair_with_a_cold_cache(
         let mut options = founder(scratch, number, 2);
         // The leader waits for values for half an election timeout, and other writes must finish sooner.
         options.timing.election = Duration::from_secs(6);
-        let disk: Arc<dyn Disk> = match nodes.len() == cold {
-            true => Arc::new(held.clone()),
-            false => Arc::new(RealDisk),
+        let disk: Arc<dyn Disk> = if nodes.len() == cold {
+            Arc::new(held.clone())
+        } else {
+            Arc::new(RealDisk)
         };
         nodes.push(net.start_on(disk, options).await);
     }

@@ -105,9 +105,10 @@ impl Rotating {
 impl Rotation {
     /// The time zone of the timestamps in file names.
     fn zone(&self) -> jiff::tz::TimeZone {
-        match self.local_time {
-            true => jiff::tz::TimeZone::system(),
-            false => jiff::tz::TimeZone::UTC,
+        if self.local_time {
+            jiff::tz::TimeZone::system()
+        } else {
+            jiff::tz::TimeZone::UTC
         }
     }
 }
@@ -127,9 +128,10 @@ impl Names {
         let extension = text(path.extension());
         Names {
             stem: text(path.file_stem()),
-            extension: match extension.is_empty() {
-                true => extension,
-                false => format!(".{extension}"),
+            extension: if extension.is_empty() {
+                extension
+            } else {
+                format!(".{extension}")
             },
             dir: path.parent().unwrap_or(Path::new("")).to_path_buf(),
         }
@@ -156,9 +158,10 @@ static CLEANUP_LOCK: Mutex<()> = Mutex::new(());
 fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result<()> {
     let _alone = CLEANUP_LOCK.lock();
     let names = Names::of(path);
-    let dir = match names.dir.as_os_str().is_empty() {
-        true => Path::new("."),
-        false => &names.dir,
+    let dir = if names.dir.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        &names.dir
     };
     let mut backups: Vec<_> = fs::read_dir(dir)?
         .filter_map(Result::ok)

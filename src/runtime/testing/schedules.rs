@@ -45,9 +45,12 @@ fn limit_panic_hook() {
     panic::set_hook(Box::new(move |info| wrapped(info)));
     shuttle::check_random(|| {}, 1);
     let of_shuttle = panic::take_hook();
-    panic::set_hook(Box::new(move |info| match IS_EXPLORING.get() {
-        true => of_shuttle(info),
-        false => standard(info),
+    panic::set_hook(Box::new(move |info| {
+        if IS_EXPLORING.get() {
+            of_shuttle(info)
+        } else {
+            standard(info)
+        }
     }));
 }
 

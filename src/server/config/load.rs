@@ -101,9 +101,10 @@ fn complete(checked: Config) -> Result<Configured, Fault> {
         ..checked
     };
     let is_proxy = v2_proxy::is_wanted(&config)?;
-    let config = match is_proxy {
-        true => config,
-        false => import::with_own_dirs(config),
+    let config = if is_proxy {
+        config
+    } else {
+        import::with_own_dirs(config)
     };
     Ok(Configured { config, is_proxy })
 }

@@ -42,9 +42,10 @@ pub(crate) fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefus
     Ok(telemetry::Options {
         level,
         format,
-        rotation: match typed.bool("enable-log-rotation") {
-            true => Some(rotation(&outputs, json).map_err(LogRefusal::Flags)?),
-            false => None,
+        rotation: if typed.bool("enable-log-rotation") {
+            Some(rotation(&outputs, json).map_err(LogRefusal::Flags)?)
+        } else {
+            None
         },
         outputs,
     })

@@ -173,9 +173,10 @@ fn cluster_of(
     }
     let names = Url::parse_members(&cluster);
     let names = names.map_err(|reason| Failure::permanent(format!("discovery: {reason}")))?;
-    match names.len() == size {
-        true => Ok(Some(cluster)),
-        false => Err(Failure::permanent("discovery: found duplicate name")),
+    if names.len() == size {
+        Ok(Some(cluster))
+    } else {
+        Err(Failure::permanent("discovery: found duplicate name"))
     }
 }
 

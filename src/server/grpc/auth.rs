@@ -68,9 +68,10 @@ fn check_size(call: &Call, user: &str, role: &str, bytes: usize) -> Result<()> {
         return Err(Detailed::NameTooLong { limit }.into());
     }
     let node = &call.member.node;
-    match node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {
-        true => Ok(()),
-        false => Err(Unlisted::UsersTooLarge.into()),
+    if node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {
+        Ok(())
+    } else {
+        Err(Unlisted::UsersTooLarge.into())
     }
 }
 
@@ -91,9 +92,10 @@ pub(crate) async fn user_add(
 ) -> Result<AuthUserAddResponse> {
     check_size(call, &request.name, "", request.encoded_len())?;
     let password = std::mem::take(&mut request.password);
-    request.hashed_password = match request.options.is_some_and(|options| options.no_password) {
-        true => String::new(),
-        false => hash(call, password).await?,
+    request.hashed_password = if request.options.is_some_and(|options| options.no_password) {
+        String::new()
+    } else {
+        hash(call, password).await?
     };
     let header = change(call, Command::AuthUserAdd(request)).await?;
     Ok(AuthUserAddResponse { header })

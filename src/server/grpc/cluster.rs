@@ -26,9 +26,10 @@ pub(crate) fn check_add(message: &[u8]) -> Result<()> {
 /// Rejects invalid addresses. Spaces around them are ignored.
 fn check_urls(urls: &[String]) -> Result<(), ApiError> {
     let is_invalid = |url: &String| Url::parse(url.trim()).is_err();
-    match urls.is_empty() || urls.iter().any(is_invalid) {
-        true => Err(ApiError::MemberBadURLs),
-        false => Ok(()),
+    if urls.is_empty() || urls.iter().any(is_invalid) {
+        Err(ApiError::MemberBadURLs)
+    } else {
+        Ok(())
     }
 }
 

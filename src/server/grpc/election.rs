@@ -50,18 +50,20 @@ pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Pr
         .txn(put_if(put, TargetUnion::CreateRevision(leader.rev)))
         .await?;
     let header = response.header;
-    match response.succeeded {
-        true => Ok(ProclaimResponse { header }),
-        false => Err(Unlisted::ElectionNotLeader.into()),
+    if response.succeeded {
+        Ok(ProclaimResponse { header })
+    } else {
+        Err(Unlisted::ElectionNotLeader.into())
     }
 }
 
 pub(crate) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse> {
     let client = LocalClient::new(call);
     let found = client.range(concurrency::first(&request.name)).await?;
-    match found.kvs.is_empty() {
-        true => Err(Unlisted::ElectionNoLeader.into()),
-        false => Ok(leader_response(found)),
+    if found.kvs.is_empty() {
+        Err(Unlisted::ElectionNoLeader.into())
+    } else {
+        Ok(leader_response(found))
     }
 }
 

@@ -30,9 +30,10 @@ fn state(call: &Call, service: &str) -> HealthCheckResponse {
 }
 
 pub(crate) async fn check(call: &Call, request: HealthCheckRequest) -> Result<HealthCheckResponse> {
-    match request.service.is_empty() {
-        true => Ok(state(call, "")),
-        false => Err(Unlisted::UnknownService.into()),
+    if request.service.is_empty() {
+        Ok(state(call, ""))
+    } else {
+        Err(Unlisted::UnknownService.into())
     }
 }
 
@@ -51,9 +52,10 @@ pub(crate) fn watch(
     let service = if request.service.is_empty() { "" } else { "?" };
     stream::unfold((call, None), move |(call, sent)| async move {
         while sent == Some(state(&call, service)) {
-            match call.member.config.gates.stop_grpc_service_on_defrag {
-                true => tokio::time::sleep(POLL_INTERVAL).await,
-                false => std::future::pending().await,
+            if call.member.config.gates.stop_grpc_service_on_defrag {
+                tokio::time::sleep(POLL_INTERVAL).await
+            } else {
+                std::future::pending().await
             }
         }
         let state = state(&call, service);

@@ -82,12 +82,15 @@ pub(crate) async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &call.member.node;
     // Check early too, because a client without permission must not reserve memory or cause requests to the leader.
-    let allowed = call.member.allow(|machine| match request.keys {
-        true => machine
-            .auth
-            .check_user(&call.who)
-            .and_then(|()| machine.check_lease(&call.who, Access::Read, LeaseId(request.id))),
-        false => machine.auth.check_user(&call.who),
+    let allowed = call.member.allow(|machine| {
+        if request.keys {
+            machine
+                .auth
+                .check_user(&call.who)
+                .and_then(|()| machine.check_lease(&call.who, Access::Read, LeaseId(request.id)))
+        } else {
+            machine.auth.check_user(&call.who)
+        }
     });
     allowed.await?;
     let response = node.time_to_live(request, &mut call.memory).await?;

@@ -317,9 +317,10 @@ impl Attempt<'_> {
             };
             self.keys().note(&self.key, written);
             let acquired = self.acquired(since, line.header, line.header);
-            return Ok(match is_first {
-                true => Position::First(acquired),
-                false => Position::Behind(turn, line.header),
+            return Ok(if is_first {
+                Position::First(acquired)
+            } else {
+                Position::Behind(turn, line.header)
             });
         }
         Err(ApiError::Canceled.into())
@@ -369,12 +370,13 @@ impl Attempt<'_> {
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
             let is_safe = self.keys().at(&self.key).is_safe(kv);
             let unchanged = TargetUnion::ModRevision(kv.mod_revision);
-            let header = match is_safe {
-                true => own.header,
-                false => match self.rewrite(unchanged, &kv.value, None).await? {
+            let header = if is_safe {
+                own.header
+            } else {
+                match self.rewrite(unchanged, &kv.value, None).await? {
                     None => continue,
                     written => written,
-                },
+                }
             };
             return Ok(self.acquired(kv.create_revision, queued, header));
         }
@@ -385,9 +387,10 @@ impl Attempt<'_> {
     async fn keep_alive(&self) {
         let node = &self.client.call.member.node;
         loop {
-            match self.owns_lease {
-                true => tokio::time::sleep(RENEWAL).await,
-                false => std::future::pending().await,
+            if self.owns_lease {
+                tokio::time::sleep(RENEWAL).await
+            } else {
+                std::future::pending().await
             }
             if let Ok(..=0) = node.renew(LeaseId(self.lease)).await {
                 return;

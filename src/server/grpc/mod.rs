@@ -241,9 +241,10 @@ fn for_other_member(method: Method, status: Status) -> Status {
         method.repeats() == RetryPolicy::Once && method.service().starts_with("etcdserverpb.");
     let is_sent_once = is_write && method != Method::Defragment
         || matches!(method, Method::Authenticate | Method::AuthStatus);
-    match is_sent_once && Unlisted::from_status(&status) == Some(Unlisted::DiskFull) {
-        true => Unlisted::NotSent.into(),
-        false => status,
+    if is_sent_once && Unlisted::from_status(&status) == Some(Unlisted::DiskFull) {
+        Unlisted::NotSent.into()
+    } else {
+        status
     }
 }
 
@@ -377,12 +378,13 @@ fn fill_header(call: &Call, response: &mut impl Answer) {
 /// Charges the memory of a large response that its service has not reserved, such as a list of users.
 fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
     charge.set_urgent();
-    charge
-        .reserve(bytes, bytes)
-        .map_err(|error| match method.writes_keys() {
-            true => Unlisted::ResponseTooLarge.into(),
-            false => error.into(),
-        })
+    charge.reserve(bytes, bytes).map_err(|error| {
+        if method.writes_keys() {
+            Unlisted::ResponseTooLarge.into()
+        } else {
+            error.into()
+        }
+    })
 }
 
 /// Cancels a call at its deadline. `work` is passed pinned: passing it by value would triple this future's size.

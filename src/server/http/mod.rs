@@ -253,9 +253,10 @@ impl Http {
 /// Rejects a call that does not fit into the memory budget. With HTTP/2, the response has no body, because a client
 /// could leave thousands of uncharged bodies unread.
 fn overloaded<B>(request: &Request<B>, error: ApiError) -> Response<Body> {
-    let response = match request.uri().path().starts_with("/v2/") {
-        true => v2::unavailable(error),
-        false => gateway::refuse(&error.into()),
+    let response = if request.uri().path().starts_with("/v2/") {
+        v2::unavailable(error)
+    } else {
+        gateway::refuse(&error.into())
     };
     match request.version() {
         Version::HTTP_2 => response.map(|_| Body::empty()),

@@ -49,9 +49,10 @@ async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) 
         metrics::SCRAPES_IN_FLIGHT.inc();
         let text = metrics::text();
         metrics::SCRAPES_IN_FLIGHT.dec();
-        let page = match is_zipped {
-            true => Bytes::from(gzip(text.as_bytes())),
-            false => Bytes::from(text),
+        let page = if is_zipped {
+            Bytes::from(gzip(text.as_bytes()))
+        } else {
+            Bytes::from(text)
         };
         *slot.lock() = Some((started, page.clone()));
         // The blocking thread holds the permit, because it continues if the request is cancelled.
@@ -95,9 +96,10 @@ impl Http {
         let leads = status.leader == status.id;
         let progress = self.member.node.progress().into_iter();
         let progress = progress.map(|(id, matching)| {
-            let state = match self.member.node.peers().is_silent(id) {
-                true => "StateProbe",
-                false => "StateReplicate",
+            let state = if self.member.node.peers().is_silent(id) {
+                "StateProbe"
+            } else {
+                "StateReplicate"
             };
             let entry = json!({"match": matching, "next": matching + 1, "state": state});
             (format!("{id:x}"), entry)

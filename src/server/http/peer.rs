@@ -253,9 +253,12 @@ fn accept_peer(
     let is_recipient = read_id(&request, TO) == Some(own.member_id);
     let is_removed = |from| node.cluster().is_removed(from);
     let here = node.clone();
-    let serve = async move |from, wire| match is_recipient {
-        true => here.serve(from, wire).await,
-        false => here.answer_all(from, wire).await,
+    let serve = async move |from, wire| {
+        if is_recipient {
+            here.serve(from, wire).await
+        } else {
+            here.answer_all(from, wire).await
+        }
     };
     wire(own, request, peer_connections, is_removed, serve)
 }

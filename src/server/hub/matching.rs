@@ -33,9 +33,10 @@ impl Synced {
 
     /// Adds a watcher. It starts at once if it needs `revision` or an earlier one. Returns false if it was listed.
     pub(crate) fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
-        match watcher.next > revision {
-            true => self.future.insert((watcher.next, id)),
-            false => self.started_like(watcher).add(id, watcher.range.clone()),
+        if watcher.next > revision {
+            self.future.insert((watcher.next, id))
+        } else {
+            self.started_like(watcher).add(id, watcher.range.clone())
         }
     }
 

@@ -391,9 +391,10 @@ impl HubTask {
 
     /// Handles a bounded number of changes and requests. Returns true if more are waiting.
     async fn step(&mut self) -> Result<bool, Fault> {
-        let leader = match self.leader_in_headers {
-            true => self.node.status().leader,
-            false => 0,
+        let leader = if self.leader_in_headers {
+            self.node.status().leader
+        } else {
+            0
         };
         self.core.set_term(self.node.term(), leader);
         let mut busy = self.read_history().await?;
@@ -537,9 +538,10 @@ impl HubTask {
 
     async fn send_slice(&mut self, from: i64) -> Result<(), Fault> {
         let lacks_memory = self.core.lacks_memory();
-        let available = match lacks_memory {
-            true => 0,
-            false => BUDGET.available(Kind::Events),
+        let available = if lacks_memory {
+            0
+        } else {
+            BUDGET.available(Kind::Events)
         };
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
@@ -594,10 +596,11 @@ impl HubTask {
         if self.core.defer_previous(&events, next, wanted.len()).await {
             wanted.clear();
         }
-        let per_revision = match lacks_memory {
+        let per_revision = if lacks_memory {
             // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
-            true => |_| 0,
-            false => previous::free_bytes,
+            |_| 0
+        } else {
+            previous::free_bytes
         };
         let loading = Previous::load(
             self.node.clone(),

@@ -82,9 +82,10 @@ impl Drained {
             }
             let count = streams.due.len().min(RETRY_BATCH);
             streams.drained.extend(streams.due.drain(..count));
-            let pause = match streams.due.is_empty() {
-                true => (!streams.held.is_empty()).then_some(RETRY_INTERVAL),
-                false => Some(RETRY_BATCH_PAUSE),
+            let pause = if streams.due.is_empty() {
+                (!streams.held.is_empty()).then_some(RETRY_INTERVAL)
+            } else {
+                Some(RETRY_BATCH_PAUSE)
             };
             streams.retry = pause.map(|pause| Instant::now() + pause);
         }

@@ -118,12 +118,13 @@ impl Watcher {
         self.busy = true;
         metrics::EVENTS.inc_by(events.as_slice().len() as u64);
         let whole = Frame::events(header.clone(), self.watch_id, events);
-        match self.fragment {
-            true => whole
+        if self.fragment {
+            whole
                 .split(limit)
                 .into_iter()
-                .for_each(|piece| self.outbox.push(piece)),
-            false => self.outbox.push(whole),
+                .for_each(|piece| self.outbox.push(piece))
+        } else {
+            self.outbox.push(whole)
         }
     }
 }

@@ -303,23 +303,25 @@ async fn initial(
     peer: &[Bound],
 ) -> Result<kv_raft::Initial, StartError> {
     let blank = kv_raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
-    let found = match blank {
-        true => match discovery::complete(config, true).await {
+    let found = if blank {
+        match discovery::complete(config, true).await {
             Err(Refusal::Full(members)) if config.proxy.is_fallback => {
                 return Err(StartError::Full(members));
             }
             found => found.map_err(Refusal::into_fault)?,
-        },
-        false => None,
+        }
+    } else {
+        None
     };
     let config = found.as_ref().unwrap_or(config);
     let mut initial = kv_raft::Initial {
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
         token: config.token.clone(),
-        state: match config.existing {
-            true => kv_raft::InitialState::Existing(None),
-            false => kv_raft::InitialState::New,
+        state: if config.existing {
+            kv_raft::InitialState::Existing(None)
+        } else {
+            kv_raft::InitialState::New
         },
         advertise_peer_urls: config.advertise_peer.clone(),
         is_found: config.discovery.is_some(),
@@ -328,13 +330,12 @@ async fn initial(
     if !blank && (config.force_new_cluster || others.is_empty()) {
         return Ok(initial);
     }
-    let members = match blank {
-        true => {
-            let known = config.clone();
-            let members = blocking(move || known.bootstrap_members(&resolve)).await;
-            members.map_err(Fault::Misconfigured)?
-        }
-        false => BTreeMap::new(),
+    let members = if blank {
+        let known = config.clone();
+        let members = blocking(move || known.bootstrap_members(&resolve)).await;
+        members.map_err(Fault::Misconfigured)?
+    } else {
+        BTreeMap::new()
     };
     let callers = Callers::default();
     let find = || {

@@ -138,10 +138,10 @@ async fn upgrade(
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let page = Page::read(response).await?;
         let (status, reason) = (page.status, page.text());
-        let kind = match reason.contains(OTHER_CLUSTER) && status == StatusCode::PRECONDITION_FAILED
-        {
-            true => io::ErrorKind::PermissionDenied,
-            false => io::ErrorKind::Other,
+        let kind = if reason.contains(OTHER_CLUSTER) && status == StatusCode::PRECONDITION_FAILED {
+            io::ErrorKind::PermissionDenied
+        } else {
+            io::ErrorKind::Other
         };
         let reason = format!("{url} answered {status}: {reason}");
         return Err(io::Error::new(kind, reason));

@@ -217,9 +217,10 @@ fn replace_process(waits_for_space: bool) {
     let mut words = std::env::args_os();
     let mut command = Command::new("/proc/self/exe");
     command.arg0(words.next().unwrap_or_default()).args(words);
-    match waits_for_space {
-        true => command.env(WAIT_FOR_SPACE, "1"),
-        false => command.env_remove(WAIT_FOR_SPACE),
+    if waits_for_space {
+        command.env(WAIT_FOR_SPACE, "1")
+    } else {
+        command.env_remove(WAIT_FOR_SPACE)
     };
     kv_runtime::telemetry::flush();
     let error = command.exec();

@@ -323,9 +323,10 @@ async fn reclaim_all(
 async fn release_all(node: &Node) {
     while node.query_local(|machine| machine.store.is_releasing()) {
         wait_for_engine(node).await;
-        match node.release_tombstones(writable_records(node)) {
-            true => tokio::task::yield_now().await,
-            false => tokio::time::sleep(HELD_RETRY).await,
+        if node.release_tombstones(writable_records(node)) {
+            tokio::task::yield_now().await
+        } else {
+            tokio::time::sleep(HELD_RETRY).await
         }
     }
 }

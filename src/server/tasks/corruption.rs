@@ -144,9 +144,10 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
         }
     };
     let compactions = async {
-        let interval = match member.config.gates.compact_hash_check {
-            true => member.config.compact_hash_check,
-            false => Duration::ZERO,
+        let interval = if member.config.gates.compact_hash_check {
+            member.config.compact_hash_check
+        } else {
+            Duration::ZERO
         };
         let mut checked = 0;
         loop {

@@ -109,17 +109,16 @@ impl Reachability {
     fn log(self, since: Duration) {
         let needed = self.voters / 2 + 1;
         warn!(
-            "without-leader-for" = %text::format_duration(round(since)),
-            "voting-members" = self.voters,
-            needed,
-            reached = ?raw(self.reached.clone()),
-            "not-reached" = ?raw(self.missing.clone()),
-            "{}",
-            match self.reached.len() < needed {
-                true => "no quorum: writes and linearizable reads wait until more members are reachable",
-                false => "no leader, although enough members are reachable: writes and linearizable reads wait for an election",
-            }
-        );
+                    "without-leader-for" = %text::format_duration(round(since)),
+                    "voting-members" = self.voters,
+                    needed,
+                    reached = ?raw(self.reached.clone()),
+                    "not-reached" = ?raw(self.missing.clone()),
+                    "{}",
+                    if self.reached.len() < needed { "no quorum: writes and linearizable reads wait until more members are reachable"
+        } else { "no leader, although enough members are reachable: writes and linearizable reads wait for an election"
+        }
+                );
     }
 }
 

@@ -100,13 +100,16 @@ async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
         let ids: Vec<u64> = cluster.members().map(|member| member.id).collect();
         (read(cluster.version()), target.flatten(), ids)
     });
-    let versions = ids.into_iter().map(|id| match id == own {
-        true => read(CLUSTER_VERSION),
-        false => member
-            .node
-            .peers()
-            .version(id)
-            .and_then(|version| read(&version)),
+    let versions = ids.into_iter().map(|id| {
+        if id == own {
+            read(CLUSTER_VERSION)
+        } else {
+            member
+                .node
+                .peers()
+                .version(id)
+                .and_then(|version| read(&version))
+        }
     });
     let versions: Vec<Option<Version>> = versions.collect();
     let is_over = versions.iter().all(|version| *version == target);

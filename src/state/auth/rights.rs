@@ -49,9 +49,10 @@ impl Auth {
             Who::User(user) => user,
         };
         let known = self.users.get(&user.name);
-        match known.is_some_and(|known| known.record.since > user.revision) {
-            true => Err(ApiError::AuthOldRevision),
-            false => Ok(Some(user)),
+        if known.is_some_and(|known| known.record.since > user.revision) {
+            Err(ApiError::AuthOldRevision)
+        } else {
+            Ok(Some(user))
         }
     }
 
@@ -84,9 +85,10 @@ impl Auth {
             return Ok(());
         };
         let known = self.users.get(&user.name).ok_or(ApiError::UserNotFound)?;
-        match known.has_role(ROOT) {
-            true => Ok(()),
-            false => Err(ApiError::PermissionDenied),
+        if known.has_role(ROOT) {
+            Ok(())
+        } else {
+            Err(ApiError::PermissionDenied)
         }
     }
 
@@ -103,9 +105,10 @@ impl Auth {
     /// A user can read its own roles, and `root` can read all roles.
     pub(crate) fn check_role_get(&self, who: &Who, role: &str) -> Result<(), ApiError> {
         let known = self.users.get(who.name());
-        match known.is_some_and(|known| known.has_role(role)) {
-            true => self.check_user(who),
-            false => self.check_root(who),
+        if known.is_some_and(|known| known.has_role(role)) {
+            self.check_user(who)
+        } else {
+            self.check_root(who)
         }
     }
 
@@ -118,9 +121,10 @@ impl Auth {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), ApiError> {
-        match range_end.is_empty() {
-            true => self.check_rights(who, access, |ranges| ranges.contains(key)),
-            false => self.check_range(who, access, &KeyRange::new(key, range_end)),
+        if range_end.is_empty() {
+            self.check_rights(who, access, |ranges| ranges.contains(key))
+        } else {
+            self.check_range(who, access, &KeyRange::new(key, range_end))
         }
     }
 
@@ -152,9 +156,10 @@ impl Auth {
         }
         let known = self.users.get(&user.name);
         let known = known.ok_or(ApiError::PermissionDenied)?;
-        match known.has_role(ROOT) || allow(self.rights(known).to(access)) {
-            true => Ok(()),
-            false => Err(ApiError::PermissionDenied),
+        if known.has_role(ROOT) || allow(self.rights(known).to(access)) {
+            Ok(())
+        } else {
+            Err(ApiError::PermissionDenied)
         }
     }
 

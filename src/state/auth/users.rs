@@ -91,9 +91,10 @@ impl Auth {
         let options = request.options.unwrap_or_default();
         let user = authpb::User {
             name: request.name.clone().into_bytes(),
-            password: match options.no_password {
-                true => Vec::new(),
-                false => decode(&request.hashed_password)?,
+            password: if options.no_password {
+                Vec::new()
+            } else {
+                decode(&request.hashed_password)?
             },
             roles: Vec::new(),
             options: Some(options),
@@ -127,9 +128,10 @@ impl Auth {
     ) -> Result<(), Error> {
         let since = self.revision + 1;
         self.change_user(batch, &request.name, |known| {
-            let password = match known.has_password() {
-                true => decode(&request.hashed_password)?,
-                false => Vec::new(),
+            let password = if known.has_password() {
+                decode(&request.hashed_password)?
+            } else {
+                Vec::new()
             };
             known.record.since = since;
             known.record.user.get_or_insert_default().password = password;

@@ -352,9 +352,10 @@ impl Cluster {
         if self.is_removed(id) {
             return Err(ApiError::MemberNotFound);
         }
-        match self.members.contains_key(&id) {
-            true => Err(ApiError::MemberExist),
-            false => Ok(()),
+        if self.members.contains_key(&id) {
+            Err(ApiError::MemberExist)
+        } else {
+            Ok(())
         }
     }
 

@@ -561,9 +561,10 @@ impl Lessor {
 
     /// Returns when a lease with this deadline expires.
     fn with_grace(&self, deadline: Uptime) -> Uptime {
-        match deadline > self.grace.start {
-            true => deadline.max(self.grace.end),
-            false => deadline,
+        if deadline > self.grace.start {
+            deadline.max(self.grace.end)
+        } else {
+            deadline
         }
     }
 

@@ -377,9 +377,10 @@ fn random_operations_keep_the_lessor_consistent() {
             }
             _ => {
                 lessor.attach(&[key], id);
-                match lessor.exists(id) {
-                    true => model.insert(key, id),
-                    false => model.remove(&key),
+                if lessor.exists(id) {
+                    model.insert(key, id)
+                } else {
+                    model.remove(&key)
                 };
             }
         }

@@ -137,9 +137,10 @@ impl Machine {
         if checked.insert(request.lease) {
             self.check_lease(who, Access::Write, LeaseId(request.lease))?;
         }
-        match request.prev_kv {
-            true => self.auth.check_keys(who, Access::Read, &request.key, &[]),
-            false => Ok(()),
+        if request.prev_kv {
+            self.auth.check_keys(who, Access::Read, &request.key, &[])
+        } else {
+            Ok(())
         }
     }
 
@@ -149,9 +150,10 @@ impl Machine {
             self.auth.check_keys(who, access, key, end)
         };
         check(Access::Write)?;
-        match request.prev_kv {
-            true => check(Access::Read),
-            false => Ok(()),
+        if request.prev_kv {
+            check(Access::Read)
+        } else {
+            Ok(())
         }
     }
 

@@ -349,9 +349,10 @@ impl Machine {
         );
         self.applied = Some(log_id(context));
         self.small.apply(&writes);
-        match self.cluster.is_imported() {
-            false => seal(&mut self.hash, writes, context),
-            true => self.seal_imported(writes, context),
+        if self.cluster.is_imported() {
+            self.seal_imported(writes, context)
+        } else {
+            seal(&mut self.hash, writes, context)
         }
     }
 
@@ -401,9 +402,10 @@ impl Machine {
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
         let revision_before = self.store.revision();
         let is_3_4 = header.is_some_and(|header| header.from_etcd_3_4);
-        let allowed = match command::is_from_etcd(proposal) {
-            false => self.check_access(&who, command),
-            true => self.check_as_etcd(&who, command, is_3_4),
+        let allowed = if command::is_from_etcd(proposal) {
+            self.check_as_etcd(&who, command, is_3_4)
+        } else {
+            self.check_access(&who, command)
         };
         let mut allowed = allowed.map_err(Error::from);
         if header.is_some_and(|header| self.store.live_keys() < header.min_keys) {

@@ -82,12 +82,13 @@ impl Audit {
     /// revision at which the next audit begins.
     pub fn feed(&mut self, store: &Store) -> tables::Result<Option<i64>> {
         let Some(page) = self.page.take() else {
-            return match self.found == self.expected {
-                true => Ok(Some(self.to + 1)),
-                false => Err(self.damaged(format!(
+            return if self.found == self.expected {
+                Ok(Some(self.to + 1))
+            } else {
+                Err(self.damaged(format!(
                     "found {} records, expected {}",
                     self.found, self.expected
-                ))),
+                )))
             };
         };
         for record in page {

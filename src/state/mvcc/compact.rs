@@ -397,9 +397,10 @@ impl Store {
                 at.main <= target,
                 "a compaction frees no version after its revision"
             );
-            match tombstone && !compactor.is_released(at) {
-                true => drop(compactor.held.insert(at)),
-                false => compactor.pending_deletes.add(at),
+            if tombstone && !compactor.is_released(at) {
+                drop(compactor.held.insert(at))
+            } else {
+                compactor.pending_deletes.add(at)
             }
         }
         if done {

@@ -151,9 +151,10 @@ impl HashScan {
     fn at(store: &Store, revision: i64) -> HashScan {
         let compacted = store.compacted();
         // If no key is live at `revision`, etcd hashes all stored records.
-        let kept_at = match store.any_live(revision) {
-            true => revision,
-            false => compacted,
+        let kept_at = if store.any_live(revision) {
+            revision
+        } else {
+            compacted
         };
         HashScan::new(store, revision, compacted, kept_at)
     }

@@ -147,9 +147,10 @@ impl Store {
         let find = |(key, revision): (&[u8], i64)| {
             // Below the compaction revision, only the version that is still visible at that revision is sure to have a
             // record.
-            let version = match revision < compacted {
-                true => self.index.get_at(key, compacted)?.0,
-                false => self.index.last_change(key, revision)?,
+            let version = if revision < compacted {
+                self.index.get_at(key, compacted)?.0
+            } else {
+                self.index.last_change(key, revision)?
             };
             Some(version.modified).filter(|at| at.main == revision)
         };

@@ -256,19 +256,18 @@ impl Page {
     /// Returns the encoded keys at the positions `items`, and frees the values that were loaded for them. All these
     /// values must be loaded. If `items` covers all keys, the page is empty afterwards.
     pub(crate) fn take(&mut self, items: Range<usize>) -> Encoded {
-        let bytes = match items == (0..self.len()) {
-            false => {
-                let bytes = self.copy(&items);
-                let gaps = self.gaps_in(&items);
-                for kv in self.gaps[gaps].iter_mut().flat_map(|gap| &mut gap.kv) {
-                    self.loaded -= std::mem::take(kv).len();
-                }
-                bytes
-            }
-            true => match std::mem::take(self) {
+        let bytes = if items == (0..self.len()) {
+            match std::mem::take(self) {
                 page if page.is_ready() => page.bytes,
                 page => page.copy(&items),
-            },
+            }
+        } else {
+            let bytes = self.copy(&items);
+            let gaps = self.gaps_in(&items);
+            for kv in self.gaps[gaps].iter_mut().flat_map(|gap| &mut gap.kv) {
+                self.loaded -= std::mem::take(kv).len();
+            }
+            bytes
         };
         Encoded {
             bytes,

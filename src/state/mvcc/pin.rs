@@ -30,9 +30,10 @@ impl Pin {
     /// Returns a `DataReplaced` error if a snapshot may have replaced the store since this pin was created. A read that
     /// cannot continue in the new store calls this, so that it never mixes data from both stores.
     pub fn check(&self) -> Result<(), Error> {
-        match self.is_void() {
-            true => Err(Unlisted::DataReplaced.into()),
-            false => Ok(()),
+        if self.is_void() {
+            Err(Unlisted::DataReplaced.into())
+        } else {
+            Ok(())
         }
     }
 
@@ -42,9 +43,10 @@ impl Pin {
         if pin.is_some_and(|pin| !pin.is_void()) {
             view.note_damage(&fault);
         }
-        match pin.is_some_and(Pin::is_void) {
-            true => ApiError::Compacted.into(),
-            false => fault.into(),
+        if pin.is_some_and(Pin::is_void) {
+            ApiError::Compacted.into()
+        } else {
+            fault.into()
         }
     }
 }

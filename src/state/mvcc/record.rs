@@ -81,13 +81,14 @@ impl Record {
 
     /// The watch event of this change.
     pub(crate) fn into_event(self) -> Event {
-        match self.is_tombstone() {
-            false => Event::put(self.kv),
-            true => Event::delete(KeyValue {
+        if self.is_tombstone() {
+            Event::delete(KeyValue {
                 key: self.kv.key,
                 mod_revision: self.at.main,
                 ..KeyValue::default()
-            }),
+            })
+        } else {
+            Event::put(self.kv)
         }
     }
 }

@@ -120,9 +120,10 @@ impl Rows {
         self.load(longest, admit, !reader.keys_only, view, reader)?;
         let mut page = Page::default();
         for row in self.rows {
-            let value = match reader.keys_only {
-                true => &[],
-                false => &row.value[..],
+            let value = if reader.keys_only {
+                &[]
+            } else {
+                &row.value[..]
             };
             let found = (!row.missing).then_some((row.lease, value));
             page.push(&row.key, row.version, found);

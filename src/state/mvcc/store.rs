@@ -64,9 +64,10 @@ pub fn check_put(request: &PutRequest) -> Result<(), ApiError> {
 
 /// Validates a delete request, without reading the store.
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
-    match request.key.is_empty() {
-        true => Err(ApiError::EmptyKey),
-        false => Ok(()),
+    if request.key.is_empty() {
+        Err(ApiError::EmptyKey)
+    } else {
+        Ok(())
     }
 }
 
@@ -173,9 +174,10 @@ impl Store {
         while !done {
             done = self.index.compact(finished, usize::MAX, &mut freed);
             for Freed { at, .. } in freed.drain(..) {
-                match at.main <= upto {
-                    true => self.sizes.free(at),
-                    false => drop(self.compactor.held.insert(at)),
+                if at.main <= upto {
+                    self.sizes.free(at)
+                } else {
+                    drop(self.compactor.held.insert(at))
                 }
             }
         }
@@ -422,9 +424,10 @@ impl Store {
             header: header(change.next.current()),
             deleted: i64::from(deleted),
             // The previous values are read later. `Fill` puts them in place of this placeholder.
-            prev_kvs: match request.prev_kv {
-                true => vec![KeyValue::default()],
-                false => Vec::new(),
+            prev_kvs: if request.prev_kv {
+                vec![KeyValue::default()]
+            } else {
+                Vec::new()
             },
         }
     }
@@ -491,9 +494,10 @@ impl Store {
     pub fn find_previous(&self, event: &Event) -> Option<Lookup> {
         let (key, before) = (&event.kv.key, event.revision() - 1);
         let (version, _) = self.index.get_at(key, before)?;
-        let handle = match before >= self.restored {
-            true => event.before,
-            false => Handle::NONE,
+        let handle = if before >= self.restored {
+            event.before
+        } else {
+            Handle::NONE
         };
         Some(self.lookup(key, version, handle))
     }
@@ -606,11 +610,12 @@ impl Past {
                 events => break events,
             }
         };
-        match self.pin.is_void() {
-            true => Ok(None),
-            false => events
+        if self.pin.is_void() {
+            Ok(None)
+        } else {
+            events
                 .map(Some)
-                .inspect_err(|fault| view.note_damage(fault)),
+                .inspect_err(|fault| view.note_damage(fault))
         }
     }
 

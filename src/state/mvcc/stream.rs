@@ -81,9 +81,10 @@ impl Chunks {
             current: store.revision(),
             count,
             exceeds_limit,
-            remaining: match exceeds_limit {
-                true => request.limit as usize,
-                false => count as usize,
+            remaining: if exceeds_limit {
+                request.limit as usize
+            } else {
+                count as usize
             },
             found: Page::default(),
             sent: 0,
@@ -165,9 +166,10 @@ impl Chunks {
             if version.is_tombstone() {
                 return ControlFlow::Continue(());
             }
-            let value = match self.reader.keys_only {
-                true => store.cache.lease(handle).map(|lease| (lease, &[][..])),
-                false => store.cache.get(handle),
+            let value = if self.reader.keys_only {
+                store.cache.lease(handle).map(|lease| (lease, &[][..]))
+            } else {
+                store.cache.get(handle)
             };
             found.push(key, version, value);
             ControlFlow::Continue(())
@@ -248,13 +250,14 @@ impl Chunks {
         // Release the pin: a client may read this chunk arbitrarily slowly, and compaction must not wait for it.
         self.pin = None;
         self.done = end == all && (self.next.is_none() || self.remaining == 0);
-        let tail = match self.done {
-            false => Tail::default(),
-            true => Tail {
+        let tail = if self.done {
+            Tail {
                 header: Some(header),
                 more: self.exceeds_limit,
                 count: self.count,
-            },
+            }
+        } else {
+            Tail::default()
         };
         let chunk = page::into_chunk(page::finish(self.found.take(begin..end), tail));
         let size = chunk.message().len();

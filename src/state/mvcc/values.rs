@@ -86,9 +86,10 @@ impl Values {
                     Some(kv) => bytes += kv.value.len(),
                     None => is_complete = false,
                 }
-                match is_over(versions.len(), bytes) {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if is_over(versions.len(), bytes) {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             };
             store.index.walk(&range, store.revision(), &mut visit);
@@ -238,9 +239,10 @@ impl Store {
                 .walk(&range, self.revision(), &mut |_, version, handle| {
                     visit(version, handle);
                     visited += 1;
-                    match visited > MAX_VALUES {
-                        true => ControlFlow::Break(()),
-                        false => ControlFlow::Continue(()),
+                    if visited > MAX_VALUES {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
                     }
                 });
             visited <= MAX_VALUES

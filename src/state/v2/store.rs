@@ -693,9 +693,10 @@ fn event(
 
 /// Users and roles may exceed a limit by a quarter, so that root can still add them when keys fill it.
 fn limit_for(request: &V2Request, max_bytes: usize) -> usize {
-    match request.path.starts_with(KEYS) {
-        true => max_bytes,
-        false => max_bytes + max_bytes / 4,
+    if request.path.starts_with(KEYS) {
+        max_bytes
+    } else {
+        max_bytes + max_bytes / 4
     }
 }
 

@@ -58,9 +58,10 @@ struct Step {
 impl Control {
     /// Returns when the engine thread must next run. `None` if there is no work.
     fn due(&self, interval: Duration) -> Option<Instant> {
-        match self.full || self.is_awaited() {
-            true => Some(Instant::now()),
-            false => self.waiting_since.map(|since| since + interval),
+        if self.full || self.is_awaited() {
+            Some(Instant::now())
+        } else {
+            self.waiting_since.map(|since| since + interval)
         }
     }
 
@@ -184,9 +185,10 @@ impl Shared {
             let stops = control.stop.is_some();
             drop(control);
             if !turns.give() {
-                return match stops {
-                    true => Ok(false),
-                    false => Err(Fault::Stopped("the write-ahead log is closed".into())),
+                return if stops {
+                    Ok(false)
+                } else {
+                    Err(Fault::Stopped("the write-ahead log is closed".into()))
                 };
             }
         }
@@ -345,9 +347,10 @@ impl Shared {
             return Ok(ControlFlow::Break(()));
         }
         self.flushes.fetch_add(1, Ordering::Relaxed);
-        let refreshed = match self.engine.is_refresh_due() {
-            true => self.with_larger_backlog(|| self.engine.refresh()),
-            false => self.engine.refresh(),
+        let refreshed = if self.engine.is_refresh_due() {
+            self.with_larger_backlog(|| self.engine.refresh())
+        } else {
+            self.engine.refresh()
         };
         self.flushes.fetch_add(1, Ordering::Relaxed);
         refreshed?;

@@ -557,9 +557,10 @@ impl Shared {
             let buffer = self.buffer.read();
             buffer.changes(table, from, to, limit.saturating_add(1))
         };
-        let mut next = match buffered.len() > limit {
-            true => buffered.pop().map(|(key, _)| key),
-            false => None,
+        let mut next = if buffered.len() > limit {
+            buffered.pop().map(|(key, _)| key)
+        } else {
+            None
         };
         // Read additional pairs from the engine, because each buffered deletion can hide one of them.
         let hidden = buffered.iter().filter(|(_, value)| value.is_none()).count();
@@ -635,9 +636,10 @@ pub(super) fn overlay(
             (None, Some(_)) => false,
             (None, None) => break,
         };
-        let next = match take_buffered {
-            true => buffered.next().and_then(|(key, value)| Some((key, value?))),
-            false => stored.next(),
+        let next = if take_buffered {
+            buffered.next().and_then(|(key, value)| Some((key, value?)))
+        } else {
+            stored.next()
         };
         if let Some((key, value)) = next {
             budget.spend(&key, &value);

@@ -204,9 +204,10 @@ impl Live {
     ) -> Result<()> {
         let known_new = table == Table::Revisions && *key > self.newest;
         // Only the length is needed. The checksum is not verified, so that a damaged value can be overwritten.
-        let old = match known_new {
-            true => None,
-            false => engine.get(table, key)?,
+        let old = if known_new {
+            None
+        } else {
+            engine.get(table, key)?
         };
         if let Some(sealed) = old {
             let bytes = (key.len() + sealed.len()) as u64;

@@ -318,9 +318,10 @@ fn a_crash_loses_whole_writes_from_the_end() {
                 Box::new(|_| ()),
             )
             .unwrap();
-            match random.bool() {
-                true => engine.fail_within(random.u64(1..30)),
-                false => engine.crash_in_next_flush(),
+            if random.bool() {
+                engine.fail_within(random.u64(1..30))
+            } else {
+                engine.crash_in_next_flush()
             }
             let mut known = index;
             for _ in 0..random.usize(1..100) {

@@ -183,10 +183,7 @@ impl Marker {
         let first = self.last.sequence == 0;
         self.file
             .write_all_at(&slot(flush), slot_offset(flush))
-            .and_then(|()| match first {
-                true => self.file.sync_all(),
-                false => Ok(()),
-            })
+            .and_then(|()| if first { self.file.sync_all() } else { Ok(()) })
             .map_err(|error| Fault::io("write", &self.path, error))?;
         self.last = flush;
         Ok(())
@@ -337,9 +334,10 @@ fn refuse_foreign(db: &Path) -> Result<()> {
         return Ok(());
     }
     let what = if db.is_dir() {
-        match exists(&db.join("durability_cookie"))? {
-            true => "is a sled directory",
-            false => "is a directory of another program",
+        if exists(&db.join("durability_cookie"))? {
+            "is a sled directory"
+        } else {
+            "is a directory of another program"
         }
     } else {
         let mut head = Vec::new();
@@ -349,9 +347,10 @@ fn refuse_foreign(db: &Path) -> Result<()> {
         if is_bbolt(&head) {
             return Err(Fault::Unsupported(format!("{} {BBOLT}", db.display())));
         }
-        match head.starts_with(b"redb") {
-            true => "is a redb file",
-            false => "is a file of another program",
+        if head.starts_with(b"redb") {
+            "is a redb file"
+        } else {
+            "is a file of another program"
         }
     };
     Err(Fault::WrongFiles(format!(

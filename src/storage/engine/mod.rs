@@ -173,9 +173,10 @@ pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<Fault> {
         location.file().rsplit('/').next().unwrap_or_default(),
         location.line()
     );
-    Some(match message.contains(HELPER_ENDED) {
-        true => Fault::Stopped(reason),
-        false => Fault::damaged(open.join(", "), reason),
+    Some(if message.contains(HELPER_ENDED) {
+        Fault::Stopped(reason)
+    } else {
+        Fault::damaged(open.join(", "), reason)
     })
 }
 

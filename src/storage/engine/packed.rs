@@ -490,9 +490,10 @@ mod tests {
         let keys: BTreeSet<_> = (0..random.usize(..60)).map(|_| any_key(random)).collect();
         for key in keys {
             let length = random.usize(..2 * MAX_INLINE_BYTES) / random.usize(1..9);
-            match random.bool() {
-                true => batch.put(Table::Revisions, key, vec![random.u8(..); length]),
-                false => batch.delete(Table::Revisions, key),
+            if random.bool() {
+                batch.put(Table::Revisions, key, vec![random.u8(..); length])
+            } else {
+                batch.delete(Table::Revisions, key)
             }
         }
         batch

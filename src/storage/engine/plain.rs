@@ -187,9 +187,10 @@ impl Engine for Plain {
         log.end += record.len() as u64;
         log.sum = sum;
         log.pending = Batch::default();
-        match log.end > 3 * self.pairs.size()? + WASTE_BYTES {
-            true => self.rewrite(&mut log),
-            false => Ok(()),
+        if log.end > 3 * self.pairs.size()? + WASTE_BYTES {
+            self.rewrite(&mut log)
+        } else {
+            Ok(())
         }
     }
 

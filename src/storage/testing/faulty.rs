@@ -97,9 +97,10 @@ impl<E: Engine> Faulty<E> {
             state.failed |= *left == 0;
             *left = left.saturating_sub(1);
         }
-        match state.failed {
-            true => Err(self.fault(ErrorKind::Other)),
-            false => Ok(()),
+        if state.failed {
+            Err(self.fault(ErrorKind::Other))
+        } else {
+            Ok(())
         }
     }
 

@@ -302,12 +302,13 @@ pub(crate) fn classify(sector: &[u8], index: u64) -> Sector {
         return Sector::Corrupt;
     }
     let group = trailer_group(sector);
-    match sector_crc(sector, index, group) == trailer_crc(sector) {
-        true => Sector::Written {
+    if sector_crc(sector, index, group) == trailer_crc(sector) {
+        Sector::Written {
             group,
             following: u32::from_le_bytes(sector[BODY + 8..BODY + 12].try_into().expect("4 bytes")),
-        },
-        false => Sector::Corrupt,
+        }
+    } else {
+        Sector::Corrupt
     }
 }
 

@@ -106,24 +106,23 @@ impl Listing {
         options: &Options,
     ) -> Result<Option<Found>> {
         let mut files = self.headers(disk, options)?;
-        let found = match files.is_empty() {
-            true => None,
-            false => {
-                let stale = stale_front(&files);
-                let stale: Vec<_> = files.drain(..stale).collect();
-                let (found, end) = replay(disk, &files, options)?;
-                repair_tail(&*found.active.file, &end, options)?;
-                if !options.no_sync {
-                    // Sync the earlier segments too, because the previous process may have run with `no_sync`.
-                    for before in &files[..files.len() - 1] {
-                        disk.open(&before.path, false)?.sync()?;
-                    }
+        let found = if files.is_empty() {
+            None
+        } else {
+            let stale = stale_front(&files);
+            let stale: Vec<_> = files.drain(..stale).collect();
+            let (found, end) = replay(disk, &files, options)?;
+            repair_tail(&*found.active.file, &end, options)?;
+            if !options.no_sync {
+                // Sync the earlier segments too, because the previous process may have run with `no_sync`.
+                for before in &files[..files.len() - 1] {
+                    disk.open(&before.path, false)?.sync()?;
                 }
-                for file in stale {
-                    disk.remove(&file.path)?;
-                }
-                Some(found)
             }
+            for file in stale {
+                disk.remove(&file.path)?;
+            }
+            Some(found)
         };
         for path in &self.leftovers {
             disk.remove(path)?;
@@ -288,9 +287,10 @@ impl Replay {
         let Some(last) = self.state.last else {
             return Ok(());
         };
-        let have_from = match self.index.slots.is_empty() {
-            true => last.index + 1,
-            false => self.index.first,
+        let have_from = if self.index.slots.is_empty() {
+            last.index + 1
+        } else {
+            self.index.first
         };
         let need_from = match (self.state.purged, first.header.last) {
             (Some(purged), _) => purged.index + 1,

@@ -371,9 +371,10 @@ impl Spares {
     }
 
     pub(crate) fn sync_dir(&self) -> Result<()> {
-        match self.no_sync {
-            true => Ok(()),
-            false => self.disk.sync_dir(&self.dir),
+        if self.no_sync {
+            Ok(())
+        } else {
+            self.disk.sync_dir(&self.dir)
         }
     }
 }

@@ -71,22 +71,22 @@ impl Check {
         if found.is_file() && is_certificate(&self.path) {
             let checked = tls::check_certificate(&shown, &globals.key, &globals.cacert);
             checked.map_err(|reason| Failure::error(format!("kv rejects {shown}: {reason}")))?;
-            let rest = match globals.key.is_empty() || globals.cacert.is_empty() {
-                true => " For a full check, add --key and --cacert.",
-                false => "",
+            let rest = if globals.key.is_empty() || globals.cacert.is_empty() {
+                " For a full check, add --key and --cacert."
+            } else {
+                ""
             };
             return kv_cli::write(format!("kv accepts {shown}.{rest}\n").as_bytes());
         }
         let bar = progress::time(Voice::Own, format!("reading {shown}"));
-        let report = match found.is_dir() {
-            true => {
-                directory(&Dirs {
-                    data: self.path,
-                    wal: self.wal_dir,
-                })
-                .await
-            }
-            false => file(&self.path),
+        let report = if found.is_dir() {
+            directory(&Dirs {
+                data: self.path,
+                wal: self.wal_dir,
+            })
+            .await
+        } else {
+            file(&self.path)
         };
         bar.finish_and_clear();
         let report =
@@ -139,12 +139,11 @@ async fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     let contents = (!is_running).then(|| database.read(&mut |_, _| Ok(())));
     let contents = contents.transpose()?;
     let needed = import::needed_bytes(&directory, contents.as_ref());
-    let free = import::check_space(dirs, needed).map_err(|fault| match is_running {
-        true => Fault::NoResource(format!(
+    let free = import::check_space(dirs, needed).map_err(|fault| if is_running { Fault::NoResource(format!(
             "{fault}. While etcd runs, this includes its free pages: defragment it, or check a snapshot"
-        )),
-        false => fault,
-    })?;
+        ))
+} else { fault
+})?;
     let mut report = describe(database, contents.as_ref());
     let members = directory.members.current.len();
     let (member, cluster) = (log.metadata.member_id, log.metadata.cluster_id);

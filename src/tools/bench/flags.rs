@@ -151,9 +151,10 @@ impl Global {
     pub(crate) fn plan(&self, total: i64, rate: i64) -> Plan {
         let positive = |number| u64::try_from(number).unwrap_or_default();
         Plan {
-            total: match self.duration.is_zero() {
-                true => positive(total),
-                false => u64::MAX,
+            total: if self.duration.is_zero() {
+                positive(total)
+            } else {
+                u64::MAX
             },
             rate: positive(rate),
             is_open: rate > 0 && self.voice == Voice::Own,

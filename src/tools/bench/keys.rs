@@ -86,18 +86,20 @@ impl Zipf {
     /// The area under the curve `x^-exponent`, from 1 to `x`.
     fn area(&self, x: f64) -> f64 {
         let power = 1.0 - self.exponent;
-        match power.abs() < 1e-9 {
-            true => x.ln(),
-            false => (x.powf(power) - 1.0) / power,
+        if power.abs() < 1e-9 {
+            x.ln()
+        } else {
+            (x.powf(power) - 1.0) / power
         }
     }
 
     /// The inverse of `area`.
     fn end(&self, area: f64) -> f64 {
         let power = 1.0 - self.exponent;
-        match power.abs() < 1e-9 {
-            true => area.exp(),
-            false => (1.0 + area * power).max(0.0).powf(1.0 / power),
+        if power.abs() < 1e-9 {
+            area.exp()
+        } else {
+            (1.0 + area * power).max(0.0).powf(1.0 / power)
         }
     }
 

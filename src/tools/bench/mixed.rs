@@ -83,9 +83,10 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
         };
         shares[kind] += f64::from(share);
     }
-    match shares.iter().any(|share| *share > 0.0) {
-        true => Ok(Shares(shares)),
-        false => Err(Failure::error("--mix needs at least one share above 0")),
+    if shares.iter().any(|share| *share > 0.0) {
+        Ok(Shares(shares))
+    } else {
+        Err(Failure::error("--mix needs at least one share above 0"))
     }
 }
 

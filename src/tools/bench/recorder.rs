@@ -103,9 +103,10 @@ impl Recorder {
 
     pub(crate) fn failure(&self, message: &str) {
         let errors = &mut self.0.lock().errors;
-        let name = match errors.len() < MAX_DISTINCT_ERRORS || errors.contains_key(message) {
-            true => message,
-            false => "other errors",
+        let name = if errors.len() < MAX_DISTINCT_ERRORS || errors.contains_key(message) {
+            message
+        } else {
+            "other errors"
         };
         *errors.entry(name.to_string()).or_default() += 1;
     }

@@ -152,9 +152,10 @@ impl TxnMixed {
         let plan = global.plan(self.total, self.rate);
         run.drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
-            let request = match writes {
-                true => txn([put(key(keys.pick(job.n), self.key_size), value())]),
-                false => read.clone(),
+            let request = if writes {
+                txn([put(key(keys.pick(job.n), self.key_size), value())])
+            } else {
+                read.clone()
             };
             counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);
             let recorder = &recorders[usize::from(writes)];

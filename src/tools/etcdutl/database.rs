@@ -73,9 +73,10 @@ impl Database {
             return Ok(Database::Member(member));
         }
         let saved = Saved::open(path).map_err(refused)?;
-        Ok(match kv_etcd_files::database::is_database(path) {
-            true => Database::Etcd(EtcdFile::open(path, saved, timeout)?.into()),
-            false => Database::Saved(saved),
+        Ok(if kv_etcd_files::database::is_database(path) {
+            Database::Etcd(EtcdFile::open(path, saved, timeout)?.into())
+        } else {
+            Database::Saved(saved)
         })
     }
 
@@ -256,12 +257,13 @@ impl Member {
         let machine =
             Machine::restore_from(None, prefetch::loader(&self.tables), &Default::default())?;
         let applied = machine.applied().map(|last| last.index);
-        match applied == Some(self.tables.flushed()) {
-            true => Ok(machine),
-            false => Err(Fault::damaged(
+        if applied == Some(self.tables.flushed()) {
+            Ok(machine)
+        } else {
+            Err(Fault::damaged(
                 "the tables of this member",
                 "they are incomplete, probably because a restore was interrupted; restore the snapshot again",
-            )),
+            ))
         }
     }
 

@@ -159,17 +159,19 @@ fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
     }
     text += "Never merge an export with an old data directory or --wal-dir of etcd.\n\
              Start etcd with the same URLs and certificates, and with:\n";
-    let quota = match size > DEFAULT_QUOTA_BYTES / 2 {
-        true => format!(
+    let quota = if size > DEFAULT_QUOTA_BYTES / 2 {
+        format!(
             " --quota-backend-bytes={}",
             (2 * size).next_multiple_of(1 << 30)
-        ),
-        false => String::new(),
+        )
+    } else {
+        String::new()
     };
     for (member, dir) in machine.cluster.members().zip(dirs) {
-        let name = match member.name.is_empty() {
-            true => String::new(),
-            false => format!(" --name={}", quote_for_shell(&member.name)),
+        let name = if member.name.is_empty() {
+            String::new()
+        } else {
+            format!(" --name={}", quote_for_shell(&member.name))
         };
         let dir = quote_for_shell(&dir.to_string_lossy());
         text += &format!("  --data-dir={dir}{name}{quota}\n");

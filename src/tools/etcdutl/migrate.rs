@@ -85,9 +85,10 @@ fn obstacle(current: Version, target: Version) -> Option<String> {
 
 /// Returns the versions that etcd steps through from `current` to a different `target`.
 fn steps(current: Version, target: Version) -> Vec<String> {
-    let minors: Vec<u64> = match current < target {
-        true => (current.minor + 1..=target.minor).collect(),
-        false => (target.minor..current.minor).rev().collect(),
+    let minors: Vec<u64> = if current < target {
+        (current.minor + 1..=target.minor).collect()
+    } else {
+        (target.minor..current.minor).rev().collect()
     };
     let step = |minor: u64| format!("{}.{minor}.0", current.major);
     minors.into_iter().map(step).collect()

@@ -52,9 +52,10 @@ impl Screen {
     pub(crate) fn print_for(&self, at: usize, name: &str, text: &str) {
         let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
         let margin = " ".repeat(format!("{time} {name} | ").len());
-        let name = match self.colours {
-            true => format!("\x1b[{}m{name} |\x1b[0m", COLOURS[at % COLOURS.len()]),
-            false => format!("{name} |"),
+        let name = if self.colours {
+            format!("\x1b[{}m{name} |\x1b[0m", COLOURS[at % COLOURS.len()])
+        } else {
+            format!("{name} |")
         };
         let text = match Terminal::output() {
             Some(terminal) => terminal::fit(text, terminal.width.saturating_sub(margin.len())),

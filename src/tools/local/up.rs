@@ -320,13 +320,15 @@ impl Cluster {
         let endpoints = self.members.iter().map(Member::endpoint);
         let endpoints = endpoints.collect::<Vec<_>>().join(",");
         let dir = self.home.path();
-        let flag = match dir == Path::new(DEFAULT_DIR) {
-            true => String::new(),
-            false => format!(" --dir={}", dir.display()),
+        let flag = if dir == Path::new(DEFAULT_DIR) {
+            String::new()
+        } else {
+            format!(" --dir={}", dir.display())
         };
-        let kept = match self.had_data {
-            true => "\nThe members use their existing data; --fresh deletes it.",
-            false => "",
+        let kept = if self.had_data {
+            "\nThe members use their existing data; --fresh deletes it."
+        } else {
+            ""
         };
         format!(
             "

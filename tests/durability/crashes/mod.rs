@@ -298,9 +298,10 @@ async fn caught_up(
         let last = record.borrow().last_seen();
         let is_behind = last < revision;
         assert!(!(is_behind && watch.is_finished()), "the watch has ended");
-        match is_behind {
-            true => Err(format!("it is at {last}, the store at {revision}")),
-            false => Ok(()),
+        if is_behind {
+            Err(format!("it is at {last}, the store at {revision}"))
+        } else {
+            Ok(())
         }
     })
     .await;

@@ -259,9 +259,10 @@ impl World {
         self.rng.shuffle(&mut hosts);
         for host in hosts {
             let member = self.members.get_mut(&host).expect("it is one of them");
-            match self.paused.contains(&host) {
-                true => member.computer.freeze(TICK),
-                false => member.computer.run(TICK),
+            if self.paused.contains(&host) {
+                member.computer.freeze(TICK)
+            } else {
+                member.computer.run(TICK)
             }
             if member.computer.is_up() && (member.ended().is_some() || !member.disk.has_power()) {
                 self.handle_exit(host);
@@ -688,9 +689,10 @@ impl World {
             }
             16 if is_up => {
                 let steps = self.rng.u64(..100);
-                let failure = match self.rng.bool() {
-                    true => Failure::Io,
-                    false => Failure::NoSpace,
+                let failure = if self.rng.bool() {
+                    Failure::Io
+                } else {
+                    Failure::NoSpace
                 };
                 self.log(|| format!("the disk of m{host} fails in {steps} steps: {failure:?}"));
                 member.disk.fail_at(steps, failure);

@@ -95,16 +95,15 @@ impl Du {
         let in_use = status.as_ref().map_or(0, |status| status.db_size_in_use);
         let is_short =
             revision - oldest <= SHORT_HISTORY_REVISIONS && in_use <= SHORT_HISTORY_BYTES;
-        let old_bytes = match self.history || is_short || oldest == revision {
-            true => {
-                usage
-                    .add_history(&client, &prefix, (oldest, revision), retention)
-                    .await
-            }
-            false => Err(format!(
+        let old_bytes = if self.history || is_short || oldest == revision {
+            usage
+                .add_history(&client, &prefix, (oldest, revision), retention)
+                .await
+        } else {
+            Err(format!(
                 "the history is large ({} revisions). To read it anyway:  kv du --history",
                 revision - oldest
-            )),
+            ))
         };
         let most = usize::try_from(self.limit).ok().filter(|limit| *limit > 0);
         let (rows, total) = usage.largest(most.unwrap_or(usize::MAX));
@@ -273,9 +272,10 @@ impl Report {
                 format!("at most {}", size(rest))
             }
         };
-        let which = match self.retention.period.is_zero() {
-            true => "all old versions",
-            false => "the versions from before --keep-history",
+        let which = if self.retention.period.is_zero() {
+            "all old versions"
+        } else {
+            "the versions from before --keep-history"
         };
         format!(
             "{text}Deleting {which} would free {freed}. Their changes could then not be undone.\n\

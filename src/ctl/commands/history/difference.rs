@@ -92,9 +92,10 @@ fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Ter
     let skipped = if is_cut { skipped } else { 0 };
     let mut text = String::from(if skipped > 0 { "…" } else { "" });
     for letter in line.chars().skip(skipped).take(width.saturating_add(1)) {
-        match letter.is_control() || !(letter.is_ascii() || go::is_printable(letter)) {
-            true => text.extend(letter.escape_default()),
-            false => text.push(letter),
+        if letter.is_control() || !(letter.is_ascii() || go::is_printable(letter)) {
+            text.extend(letter.escape_default())
+        } else {
+            text.push(letter)
         }
     }
     if text.chars().count() > width {

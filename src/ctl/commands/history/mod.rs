@@ -86,9 +86,10 @@ impl Output {
             return self.name(&bytes[..MAX_SHOWN_BYTES]) + "…";
         }
         let quoted = go::quote(bytes);
-        match quoted.len() == bytes.len() + 2 && bytes.trim_ascii() == bytes {
-            true => String::from_utf8_lossy(bytes).into_owned(),
-            false => quoted,
+        if quoted.len() == bytes.len() + 2 && bytes.trim_ascii() == bytes {
+            String::from_utf8_lossy(bytes).into_owned()
+        } else {
+            quoted
         }
     }
 
@@ -147,9 +148,10 @@ impl Output {
         let [left, middle, right] = self.widths.unwrap_or_default();
         let mut page = String::new();
         for (number, [revision, time, author, text]) in lines.iter().enumerate() {
-            let line = match self.has_origins {
-                true => format!("{revision:>left$}  {time:middle$}  {author:right$}  {text}"),
-                false => format!("{revision:>left$}  {text}"),
+            let line = if self.has_origins {
+                format!("{revision:>left$}  {time:middle$}  {author:right$}  {text}")
+            } else {
+                format!("{revision:>left$}  {text}")
             };
             let bold = self.terminal.filter(|_| has_heading && number == 0);
             page += &(Terminal::paint(bold, Colour::Bold, &line) + "\n");

@@ -158,9 +158,10 @@ impl Undo {
             let is_shown = output.is_text && output.terminal.is_some();
             confirm(if is_shown { "" } else { &preview }, context)?;
         }
-        let revision = match writes {
-            true => Some(apply(client, plan, &again, context).await?),
-            false => None,
+        let revision = if writes {
+            Some(apply(client, plan, &again, context).await?)
+        } else {
+            None
         };
         if !output.is_text {
             context.print(&Record(&|style| json(plan, revision, style)))?;
@@ -170,9 +171,10 @@ impl Undo {
                 "Changed {changed}. The revision is now {revision}."
             ))?;
         }
-        match plan.steps.is_empty() && !plan.skipped.is_empty() && !self.dry_run {
-            true => Err(Failure::error("nothing was undone: all keys were skipped")),
-            false => Ok(()),
+        if plan.steps.is_empty() && !plan.skipped.is_empty() && !self.dry_run {
+            Err(Failure::error("nothing was undone: all keys were skipped"))
+        } else {
+            Ok(())
         }
     }
 

@@ -60,9 +60,10 @@ impl History {
                     continue;
                 }
                 let is_known = until >= page.bounds.oldest;
-                let before = match is_known {
-                    true => history::read(&client, &key, until).await?,
-                    false => None,
+                let before = if is_known {
+                    history::read(&client, &key, until).await?
+                } else {
+                    None
                 };
                 context
                     .write((separator.to_string() + &text(version, before, &output)).as_bytes())?;

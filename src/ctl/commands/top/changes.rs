@@ -86,9 +86,10 @@ async fn count(mut watcher: Watcher, below: String, counts: Counts) {
 /// Truncates a key after the segment that follows `below`. If `below` is empty, keeps up to two segments.
 fn prefix(key: &[u8], below: &str) -> String {
     let first = group(key, below.len());
-    let two = match below.is_empty() && first.len() < key.len() {
-        true => group(key, first.len()),
-        false => first,
+    let two = if below.is_empty() && first.len() < key.len() {
+        group(key, first.len())
+    } else {
+        first
     };
     let shown = if two.ends_with(b"/") || two.ends_with(b":") {
         two

@@ -97,13 +97,14 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
 /// the requests of each method that was ever called, including those on streams.
 pub(crate) fn clients(cluster: &Cluster) -> Grid {
     let is_etcd = |(node, _): (&Node, _)| node.metrics.has_prefix("etcd_") && !node.is_kv();
-    let (metric, label, heading): (_, _, &[_]) = match cluster.alive().any(is_etcd) {
-        false => ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"]),
-        true => (
+    let (metric, label, heading): (_, _, &[_]) = if cluster.alive().any(is_etcd) {
+        (
             "grpc_server_msg_received_total",
             "grpc_method",
             &["CALLS/S", "METHOD (etcd does not name its clients)"],
-        ),
+        )
+    } else {
+        ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"])
     };
     let mut rates: HashMap<String, f64> = HashMap::new();
     for (node, _) in cluster.alive() {

@@ -57,9 +57,10 @@ impl Printer {
                 kv_cli::remark(format_args!("watch was canceled ({reason})"));
             }
             // If a watch is rejected at creation, etcd's client discards everything but the reason.
-            let response = match response.created && response.canceled {
-                true => WatchResponse::default(),
-                false => response,
+            let response = if response.created && response.canceled {
+                WatchResponse::default()
+            } else {
+                response
             };
             let revision = response.header.unwrap_or_default().revision;
             if reason.is_none() && response.events.is_empty() && revision != 0 {

@@ -185,12 +185,13 @@ pub(crate) fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn unsupported_certificate(cluster: &Cluster) -> Vec<Finding> {
     let report = |(what, reason): &(String, String)| {
-        let (level, problem) = match cluster.runs_kv() {
-            true => (Level::Broken, format!("The members reject {what}")),
-            false => (
+        let (level, problem) = if cluster.runs_kv() {
+            (Level::Broken, format!("The members reject {what}"))
+        } else {
+            (
                 Level::Risk,
                 format!("After a move from etcd, kv would reject {what}"),
-            ),
+            )
         };
         finding(
             level,

@@ -92,15 +92,12 @@ pub(crate) fn no_redundancy(cluster: &Cluster) -> Vec<Finding> {
         Level::Risk,
         "If one more member fails, the cluster loses its quorum",
         format!("{alive} of {all} members answer, {needed} are needed"),
-        match cluster.runs_kv() {
-            true => {
-                "Start the member that is down, with the same command as always. If it has lost its disk, it gets the \
+        if cluster.runs_kv() {
+            "Start the member that is down, with the same command as always. If it has lost its disk, it gets the \
                  data from the others.\n\
                  Remove it only if its machine is lost:  docs/guides/members.md#replace-a-lost-machine"
-            }
-            false => {
-                "Start the member that is down. If its data is lost, remove it from the cluster, and add it again."
-            }
+        } else {
+            "Start the member that is down. If its data is lost, remove it from the cluster, and add it again."
         },
     )]
 }

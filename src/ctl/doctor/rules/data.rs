@@ -32,26 +32,26 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
 fn compaction(cluster: &Cluster) -> String {
     let revision = cluster.revision();
     let compacted = |node: &Node| node.metrics.get("etcd_debugging_mvcc_compact_revision");
-    match cluster
+    if cluster
         .running()
         .any(|node| compacted(node) >= Some(revision as f64))
     {
         // A second compaction at this revision would fail.
-        true => "The history is already compacted.".into(),
-        false => format!(
+        "The history is already compacted.".into()
+    } else {
+        format!(
             "A compaction keeps the current values, but deletes all older versions. They can then no longer be read, \
              watched or restored with kv undo.\nkv compaction {revision}"
-        ),
+        )
     }
 }
 
 /// Returns how to replace a member whose data differs, and what that loses.
 fn replacement(cluster: &Cluster) -> String {
-    let steps = match cluster.runs_kv() {
-        true => {
-            "Then stop it, move its data directory away, and start it with the same command as always."
-        }
-        false => "Then remove it from the cluster, and add it again with an empty data directory.",
+    let steps = if cluster.runs_kv() {
+        "Then stop it, move its data directory away, and start it with the same command as always."
+    } else {
+        "Then remove it from the cluster, and add it again with an empty data directory."
     };
     format!(
         "Replacing a member loses the writes that only this member has, even acknowledged ones.\n\
@@ -190,16 +190,17 @@ pub(crate) fn data_differs(cluster: &Cluster) -> Vec<Finding> {
         .iter()
         .filter(|(_, response)| agree(response.hash) < most);
     let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
-    let (problem, fix) = match most > cluster.members.len() / 2 {
-        true => (
+    let (problem, fix) = if most > cluster.members.len() / 2 {
+        (
             format!("{} has other data than the majority", list(&wrong)),
             "Replace that member.",
-        ),
-        false => (
+        )
+    } else {
+        (
             "The members have different data".to_string(),
             "Find out which member is right, and replace the others one at a time.\n\
              To read from one member:  kv get KEY --consistency=s --endpoints=URL",
-        ),
+        )
     };
     let evidence = Vec::from_iter(lines).join("\n");
     let fix = format!("{fix}\n{}", replacement(cluster));
@@ -287,10 +288,9 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
         let since = age(last.max(start));
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
-        let evidence = match is_first {
-            true => format!("{revision} revisions, and no compaction"),
-            false => format!("{kept} revisions, and no compaction for {}", rounded_duration(since)),
-        };
+        let evidence = if is_first { format!("{revision} revisions, and no compaction")
+} else { format!("{kept} revisions, and no compaction for {}", rounded_duration(since))
+};
         (is_much && is_first || is_late).then(|| {
             finding(
                 Level::Risk,
@@ -322,9 +322,10 @@ pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
         };
         let level = if is_full { Level::Broken } else { Level::Risk };
         let consequence =
-            match is_full && (fails || node.unhealthy.as_deref() == Some("ALARM NOSPACE")) {
-                true => ", and writes fail",
-                false => "",
+            if is_full && (fails || node.unhealthy.as_deref() == Some("ALARM NOSPACE")) {
+                ", and writes fail"
+            } else {
+                ""
             };
         (is_full || free < FREE_BYTES_LOW).then(|| {
             finding(

@@ -86,9 +86,10 @@ pub(crate) fn learner(cluster: &Cluster) -> Vec<Finding> {
             format!("its ID is {:x}", member.id),
             format!(
                 "When it has received all data:  kv member promote {}",
-                match member.name.is_empty() {
-                    true => format!("{:x}", member.id),
-                    false => member.name.clone(),
+                if member.name.is_empty() {
+                    format!("{:x}", member.id)
+                } else {
+                    member.name.clone()
                 }
             ),
         )

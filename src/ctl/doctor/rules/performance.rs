@@ -31,12 +31,11 @@ fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> V
             _ if count >= MIN_SAMPLES_FOR_MEDIAN => (ever(0.5)?, "median", false),
             _ => return None,
         };
-        let when = match is_now {
-            true => "in the last second".to_string(),
-            false => {
-                let start = node.metrics.get("process_start_time_seconds")?;
-                format!("since its start {} ago", rounded_duration(age(start)))
-            }
+        let when = if is_now {
+            "in the last second".to_string()
+        } else {
+            let start = node.metrics.get("process_start_time_seconds")?;
+            format!("since its start {} ago", rounded_duration(age(start)))
         };
         (value > limit).then(|| {
             finding(

@@ -257,9 +257,10 @@ impl Answers {
         let length = self.rest.try_get_u8().and_then(|_| self.rest.try_get_u32());
         let length = length.map_err(|_| Unlisted::AnswerNotJson)? as usize;
         // Only small messages share a frame. A large message is not copied, because many watchers may share its bytes.
-        Ok(Some(match length < self.rest.remaining() {
-            true => Data::from(self.rest.copy_to_bytes(length)),
-            false => std::mem::take(&mut self.rest),
+        Ok(Some(if length < self.rest.remaining() {
+            Data::from(self.rest.copy_to_bytes(length))
+        } else {
+            std::mem::take(&mut self.rest)
         }))
     }
 }

@@ -34,9 +34,10 @@ impl Form {
     ) -> Result<Form, Refusal> {
         let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
         let query = request.uri().query().unwrap_or_default().to_string();
-        let body = match has_form(request) {
-            true => request.body().clone(),
-            false => Some(Bytes::new()),
+        let body = if has_form(request) {
+            request.body().clone()
+        } else {
+            Some(Bytes::new())
         };
         let body = body.ok_or_else(|| invalid("http: POST too large".into()))?;
         let is_large = body.len() >= LARGE_BYTES;

@@ -495,9 +495,10 @@ fn watch(
         // If the event cannot be sent, abort the response. After a normal end, the client would wait again, and miss
         // it.
         let page = async { charged_page(event?, listener.memory.account()).await }.await;
-        let page = match listener.may_read().await {
-            true => page,
-            false => Err(ApiError::PermissionDenied),
+        let page = if listener.may_read().await {
+            page
+        } else {
+            Err(ApiError::PermissionDenied)
         };
         Some((page, (events, listener)))
     });
@@ -512,15 +513,17 @@ fn watch(
 fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2Event>) -> bool {
     // Charge only a backlog: thousands of watchers that keep up share one copy of the event.
     let is_empty = queue.capacity() == queue.max_capacity();
-    let bytes = match is_empty {
-        true => 0,
+    let bytes = if is_empty {
+        0
+    } else {
         // The minimum limits the work that a burst of small writes causes for many watchers.
-        false => (BUDGET.share(Kind::Events) / BACKLOG_EVENTS).max(event.encoded_len()),
+        (BUDGET.share(Kind::Events) / BACKLOG_EVENTS).max(event.encoded_len())
     };
     let charge = account.try_charge(Kind::Events, bytes);
-    let queued = match is_empty && page::event_bytes(event) >= SMALL_BYTES {
-        true => QueuedEvent::InHistory(Arc::downgrade(event)),
-        false => QueuedEvent::Kept(event.clone()),
+    let queued = if is_empty && page::event_bytes(event) >= SMALL_BYTES {
+        QueuedEvent::InHistory(Arc::downgrade(event))
+    } else {
+        QueuedEvent::Kept(event.clone())
     };
     charge.is_ok_and(|charge| queue.try_send((queued, charge)).is_ok())
 }

@@ -160,15 +160,16 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
 
 fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
-    match member
+    if member
         .node
         .query_local(|machine| machine.cluster.is_removed(number))
     {
-        true => (
+        (
             StatusCode::GONE,
             format!("Member permanently removed: {id}"),
-        ),
-        false => (StatusCode::NOT_FOUND, format!("No such member: {id}")),
+        )
+    } else {
+        (StatusCode::NOT_FOUND, format!("No such member: {id}"))
     }
 }
 

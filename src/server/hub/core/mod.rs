@@ -304,9 +304,10 @@ impl Core {
         if start > self.tip {
             of.starts.insert((start, id));
         }
-        match (1..self.compacted).contains(&request.start_revision) {
-            true => self.end_compacted(id, self.compacted),
-            false => self.place(id),
+        if (1..self.compacted).contains(&request.start_revision) {
+            self.end_compacted(id, self.compacted)
+        } else {
+            self.place(id)
         }
     }
 
@@ -724,9 +725,10 @@ impl Core {
         for served in self.served.take().unwrap_or_default() {
             let watcher = &self.watchers[served.id];
             let is_wanted = |at: &usize| !events[*at].is_creation();
-            match watcher.prev_kv && served.found.iter().any(is_wanted) {
-                true => self.place(served.id),
-                false => others.push(served),
+            if watcher.prev_kv && served.found.iter().any(is_wanted) {
+                self.place(served.id)
+            } else {
+                others.push(served)
             }
             self.yield_if_due().await;
         }
@@ -753,9 +755,10 @@ impl Core {
     /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
     async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
         let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
-        let most = match self.lacks_memory {
-            true => 1,
-            false => WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER),
+        let most = if self.lacks_memory {
+            1
+        } else {
+            WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER)
         };
         let sorted = ByKey::new(events);
         let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);
@@ -820,9 +823,10 @@ impl Core {
             .filter(|_| !has_progress)
             .map(|largest| largest.0);
         for (bytes, id) in held {
-            match most.is_some_and(|most| bytes >= most / 2) {
-                true => self.end_compacted(id, revision + 1),
-                false => self.place(id),
+            if most.is_some_and(|most| bytes >= most / 2) {
+                self.end_compacted(id, revision + 1)
+            } else {
+                self.place(id)
             }
         }
         if most.is_some() {
@@ -865,15 +869,17 @@ impl Core {
                 .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
             if !wanted.is_empty() {
-                let many = match wanted.len() > EVENTS_PER_STEP && watcher.outbox.has_capacity() {
-                    true => Some(encoded.take_in_steps(&wanted, watcher.prev_kv).await),
-                    false => None,
+                let many = if wanted.len() > EVENTS_PER_STEP && watcher.outbox.has_capacity() {
+                    Some(encoded.take_in_steps(&wanted, watcher.prev_kv).await)
+                } else {
+                    None
                 };
                 // Check for space again: events for earlier watchers may have filled the response queue or the budget.
                 let encode = || many.unwrap_or_else(|| encoded.take(&wanted, watcher.prev_kv));
-                let admitted = match self.lacks_memory {
-                    true => watcher.outbox.admit_small(encode),
-                    false => watcher.outbox.admit(encode),
+                let admitted = if self.lacks_memory {
+                    watcher.outbox.admit_small(encode)
+                } else {
+                    watcher.outbox.admit(encode)
                 };
                 let Some(events) = admitted else {
                     self.place(id);

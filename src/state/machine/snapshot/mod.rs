@@ -112,12 +112,13 @@ impl Status {
 
     fn check_count(&self, found: i64) -> tables::Result<()> {
         let promised = self.total_keys;
-        match found == promised {
-            true => Ok(()),
-            false => Err(Fault::damaged(
+        if found == promised {
+            Ok(())
+        } else {
+            Err(Fault::damaged(
                 "snapshot",
                 format!("found {found} keys, expected {promised}"),
-            )),
+            ))
         }
     }
 }

@@ -152,9 +152,10 @@ impl Run {
     }
 
     fn put(&mut self) -> PutRequest {
-        let lease = match self.random.bool() {
-            true => self.random.i64(0..LEASES),
-            false => 0,
+        let lease = if self.random.bool() {
+            self.random.i64(0..LEASES)
+        } else {
+            0
         };
         PutRequest {
             key: self.key(),
@@ -357,9 +358,10 @@ impl Run {
         for _ in 0..12 {
             let request = RangeRequest {
                 key: self.key(),
-                range_end: match self.random.bool() {
-                    true => self.key(),
-                    false => vec![0],
+                range_end: if self.random.bool() {
+                    self.key()
+                } else {
+                    vec![0]
                 },
                 revision: self.random.i64(first..=last),
                 limit: self.random.i64(0..20),

@@ -116,9 +116,10 @@ impl<const N: usize> Builder<N> {
         {
             self.long_keys.add(self.keys.get(index), 1);
         }
-        let separator = match self.row.is_empty() {
-            true => Vec::new(),
-            false => bytes::separator(&self.before, self.keys.get(0)),
+        let separator = if self.row.is_empty() {
+            Vec::new()
+        } else {
+            bytes::separator(&self.before, self.keys.get(0))
         };
         self.before.clear();
         self.before

@@ -37,9 +37,10 @@ pub(super) fn bisect(range: Range<usize>, before: impl Fn(usize) -> bool) -> usi
     let (mut low, mut high) = (range.start, range.end);
     while low < high {
         let middle = low + (high - low) / 2;
-        match before(middle) {
-            true => low = middle + 1,
-            false => high = middle,
+        if before(middle) {
+            low = middle + 1
+        } else {
+            high = middle
         }
     }
     low

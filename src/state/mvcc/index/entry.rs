@@ -114,9 +114,10 @@ impl Entry {
     #[inline]
     pub(super) fn at(&self, revision: i64) -> Option<(Version, Handle)> {
         let stamp = self.stamp_at(revision)?;
-        let value = match self.newest.main() <= revision {
-            true => self.value,
-            false => Handle::NONE,
+        let value = if self.newest.main() <= revision {
+            self.value
+        } else {
+            Handle::NONE
         };
         stamp.is_live().then(|| (stamp.version(), value))
     }
@@ -169,9 +170,10 @@ impl Entry {
 
     /// The revision at which the key was last created or deleted.
     pub(super) fn last_transition(&self) -> i64 {
-        match self.is_live() {
-            true => self.newest.created(),
-            false => self.newest.main(),
+        if self.is_live() {
+            self.newest.created()
+        } else {
+            self.newest.main()
         }
     }
 
@@ -288,9 +290,10 @@ impl Versions<'_> {
     pub(crate) fn last_before(&self, at: Revision) -> (Version, Handle) {
         let range = self.next..self.end;
         let end = super::bytes::bisect(range, |i| self.entry.get(i).modified() < at);
-        let handle = match end == self.entry.len() {
-            true => self.entry.value,
-            false => Handle::NONE,
+        let handle = if end == self.entry.len() {
+            self.entry.value
+        } else {
+            Handle::NONE
         };
         let last = end.checked_sub(1).map(|last| self.entry.get(last));
         (last.map(Stamp::version).unwrap_or_default(), handle)

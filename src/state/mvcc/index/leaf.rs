@@ -100,9 +100,10 @@ impl Keys {
     }
 
     pub(super) fn push(&mut self, key: &[u8]) {
-        match key.len() > INLINE_KEY {
-            true => self.push_long(key.into()),
-            false => self.push_inline(&[], key),
+        if key.len() > INLINE_KEY {
+            self.push_long(key.into())
+        } else {
+            self.push_inline(&[], key)
         }
     }
 
@@ -120,9 +121,10 @@ impl Keys {
     pub(super) fn get(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |i| self.ends[i]);
         let inline = &self.heap[start..self.ends[index]];
-        match inline.is_empty() {
-            true => self.long.get(&index).map_or(inline, |key| &key[..]),
-            false => inline,
+        if inline.is_empty() {
+            self.long.get(&index).map_or(inline, |key| &key[..])
+        } else {
+            inline
         }
     }
 }
@@ -233,9 +235,10 @@ impl<const N: usize> Leaf<N> {
         let low = heads.partition_point(|other| *other < head);
         let ties = heads[low..].partition_point(|other| *other == head);
         let index = bytes::bisect(low..low + ties, |index| self.suffix(index) < suffix);
-        match index < low + ties && self.suffix(index) == suffix {
-            true => Ok(index),
-            false => Err(index),
+        if index < low + ties && self.suffix(index) == suffix {
+            Ok(index)
+        } else {
+            Err(index)
         }
     }
 
@@ -258,9 +261,10 @@ impl<const N: usize> Leaf<N> {
     pub(super) fn update(&mut self, index: usize, change: impl FnOnce(&mut Entry)) {
         change(&mut self.entries[index]);
         let bit = 1 << index;
-        match self.entries[index].is_live() {
-            true => self.live |= bit,
-            false => self.live &= !bit,
+        if self.entries[index].is_live() {
+            self.live |= bit
+        } else {
+            self.live &= !bit
         }
     }
 
@@ -273,9 +277,10 @@ impl<const N: usize> Leaf<N> {
         key: &[u8],
         entry: Entry,
     ) -> Option<(Vec<u8>, Box<Leaf<N>>)> {
-        let run = match index == self.len() {
-            true => (self.appends + 1).min(APPEND_RUN),
-            false => 0,
+        let run = if index == self.len() {
+            (self.appends + 1).min(APPEND_RUN)
+        } else {
+            0
         };
         self.appends = run;
         if self.len() < N {
@@ -285,9 +290,10 @@ impl<const N: usize> Leaf<N> {
         let cut = if run == APPEND_RUN { N } else { self.middle() };
         let mut right = self.split_off(cut);
         right.appends = run;
-        match index <= cut && cut < N {
-            true => self.insert_with_room(index, key, entry),
-            false => right.insert_with_room(index - cut, key, entry),
+        if index <= cut && cut < N {
+            self.insert_with_room(index, key, entry)
+        } else {
+            right.insert_with_room(index - cut, key, entry)
         }
         let (mut low, mut high) = (Vec::new(), Vec::new());
         let last = self.key(self.len() - 1, &mut low);

@@ -219,9 +219,10 @@ impl<const N: usize> Index<N> {
 
     /// How many keys of `range` were live at `revision`, which must not be compacted.
     pub(crate) fn count(&self, range: &KeyRange, revision: i64) -> u64 {
-        match range.is_empty() {
-            true => 0,
-            false => self.root.count(span(range), revision, false),
+        if range.is_empty() {
+            0
+        } else {
+            self.root.count(span(range), revision, false)
         }
     }
 

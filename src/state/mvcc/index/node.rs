@@ -469,9 +469,10 @@ impl<const N: usize> Inner<N> {
     }
 
     fn child_live_at(&self, index: usize, revision: i64) -> u64 {
-        match self.newest[index] <= revision {
-            true => u64::from(self.live[index]),
-            false => self.children[index].live_at(revision),
+        if self.newest[index] <= revision {
+            u64::from(self.live[index])
+        } else {
+            self.children[index].live_at(revision)
         }
     }
 
@@ -497,12 +498,11 @@ impl<const N: usize> Inner<N> {
         let (first, last) = self.children(span);
         let of_child = |index: usize| {
             let span = span.of(index, first, last);
-            match span.is_whole() {
-                true => self.child_live_at(index, revision),
-                false => {
-                    let settled = self.newest[index] <= revision;
-                    self.children[index].count(span, revision, settled)
-                }
+            if span.is_whole() {
+                self.child_live_at(index, revision)
+            } else {
+                let settled = self.newest[index] <= revision;
+                self.children[index].count(span, revision, settled)
             }
         };
         (first..=last).map(of_child).sum()
@@ -555,18 +555,18 @@ impl<const N: usize> Inner<N> {
             self.insert_child(index, &split.separator, split.right);
             return None;
         }
-        let (separator, mut right) = match index == N && split.right.len() == 1 {
+        let (separator, mut right) = if index == N && split.right.len() == 1 {
             // Keys arrive in sorted order, so keep this node full instead of halving it.
-            true => (split.separator, Inner::new(split.right)),
-            false => {
-                let cut = N / 2;
-                let (separator, mut right) = self.split_off(cut);
-                match index <= cut {
-                    true => self.insert_child(index, &split.separator, split.right),
-                    false => right.insert_child(index - cut, &split.separator, split.right),
-                }
-                (separator, right)
+            (split.separator, Inner::new(split.right))
+        } else {
+            let cut = N / 2;
+            let (separator, mut right) = self.split_off(cut);
+            if index <= cut {
+                self.insert_child(index, &split.separator, split.right)
+            } else {
+                right.insert_child(index - cut, &split.separator, split.right)
             }
+            (separator, right)
         };
         self.begin_log(now, compacted, REPLAY_LIMIT);
         right.begin_log(now, compacted, REPLAY_LIMIT);

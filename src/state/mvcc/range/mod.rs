@@ -232,9 +232,10 @@ impl RangeScan {
             longest: LONGEST_BYTES,
         };
         if request.range_end.is_empty() {
-            let most = match is_read_only {
-                true => MAX_UNRESERVED_BYTES.saturating_sub(copied),
-                false => usize::MAX,
+            let most = if is_read_only {
+                MAX_UNRESERVED_BYTES.saturating_sub(copied)
+            } else {
+                usize::MAX
             };
             scan.find_single(store, most);
         } else {

@@ -250,9 +250,10 @@ impl Fixture {
         txn::check(&request, max_ops)?;
         let mut out = String::new();
         if txn::is_read_only(&request) {
-            out += match txn::is_serializable(&request) {
-                true => "serializable ",
-                false => "read only ",
+            out += if txn::is_serializable(&request) {
+                "serializable "
+            } else {
+                "read only "
             };
             let response = read_txn(&self.store, &self.tables, &request)?;
             print_txn(&mut out, "", &response);
@@ -352,9 +353,10 @@ impl Fixture {
             let record = mvcc::record::Record::parse(&key, value).expect("a record");
             let at = format!("{}.{}", record.at.main, record.at.sub);
             let (key, value) = (text(&record.kv.key), text(&record.kv.value));
-            match record.is_tombstone() {
-                true => writeln!(out, "{at} {key} deleted").expect("a string"),
-                false => writeln!(out, "{at} {key}={value}").expect("a string"),
+            if record.is_tombstone() {
+                writeln!(out, "{at} {key} deleted").expect("a string")
+            } else {
+                writeln!(out, "{at} {key}={value}").expect("a string")
             }
         }
         out

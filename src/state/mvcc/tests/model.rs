@@ -153,9 +153,10 @@ impl Model {
             return Err(ApiError::LeaseNotFound);
         }
         let reuses = request.ignore_value || request.ignore_lease;
-        match reuses && self.get(&request.key, self.revision).is_none() {
-            true => Err(ApiError::KeyNotFound),
-            false => Ok(()),
+        if reuses && self.get(&request.key, self.revision).is_none() {
+            Err(ApiError::KeyNotFound)
+        } else {
+            Ok(())
         }
     }
 
@@ -421,9 +422,10 @@ impl Model {
 }
 
 fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    match succeeded {
-        true => &request.success,
-        false => &request.failure,
+    if succeeded {
+        &request.success
+    } else {
+        &request.failure
     }
 }
 

@@ -143,9 +143,10 @@ struct Written<'a> {
 
 impl<'a> Written<'a> {
     fn put(&mut self, key: &'a [u8]) -> Result<(), ApiError> {
-        match self.deletes.contains(key) || !self.puts.insert(key) {
-            true => Err(ApiError::DuplicateKey),
-            false => Ok(()),
+        if self.deletes.contains(key) || !self.puts.insert(key) {
+            Err(ApiError::DuplicateKey)
+        } else {
+            Ok(())
         }
     }
 
@@ -400,24 +401,24 @@ impl<'a> Decision<'a> {
         let mut visit = |key: &[u8], version: Version, _| {
             any = true;
             self.left = self.left.saturating_sub(1);
-            holds = match is_stored {
-                true => satisfies(
+            holds = if is_stored {
+                satisfies(
                     self.store.value(self.values, key, version.modified),
                     compare,
-                ),
-                false => {
-                    let kv = KeyValue {
-                        create_revision: version.created,
-                        mod_revision: version.modified.main,
-                        version: version.version,
-                        ..KeyValue::default()
-                    };
-                    satisfies(&kv, compare)
-                }
+                )
+            } else {
+                let kv = KeyValue {
+                    create_revision: version.created,
+                    mod_revision: version.modified.main,
+                    version: version.version,
+                    ..KeyValue::default()
+                };
+                satisfies(&kv, compare)
             };
-            match holds && self.left > 0 {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if holds && self.left > 0 {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         };
         let index = &self.store.index;
@@ -455,9 +456,10 @@ impl<'a> Decision<'a> {
 }
 
 fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    match succeeded {
-        true => &request.success,
-        false => &request.failure,
+    if succeeded {
+        &request.success
+    } else {
+        &request.failure
     }
 }
 
@@ -580,9 +582,10 @@ impl Store {
             revision,
             leases,
             values,
-            left: match values.is_none_or(|values| values.has_limits) {
-                true => MAX_COMPARED_KEYS,
-                false => usize::MAX,
+            left: if values.is_none_or(|values| values.has_limits) {
+                MAX_COMPARED_KEYS
+            } else {
+                usize::MAX
             },
             deleted: KeyRanges::default(),
             restored: BTreeSet::new(),

@@ -403,9 +403,10 @@ fn the_check_for_duplicate_keys_is_not_quadratic() {
         (0..WIDE).map(move |n| [&[kind][..], &(group * WIDE + n).to_be_bytes()].concat())
     };
     let groups = (0..2 * WIDE).map(|group| {
-        operation(Request::RequestTxn(txn(match group < WIDE {
-            true => keys(0, group).map(delete).collect(),
-            false => keys(1, group).map(put).collect(),
+        operation(Request::RequestTxn(txn(if group < WIDE {
+            keys(0, group).map(delete).collect()
+        } else {
+            keys(1, group).map(put).collect()
         })))
     });
     let request = nested(groups.collect(), 50);

@@ -184,9 +184,10 @@ impl Opened {
     /// Returns true if sled should be reopened to free memory, `age` after it was opened and with `bytes` written or
     /// scanned since. The threshold is `limit` bytes, or a multiple of it if the last reopen was recent.
     fn is_old(self, age: Duration, bytes: usize, limit: usize) -> bool {
-        match age >= self.took * REOPEN_PAUSE_FACTOR {
-            true => bytes >= limit,
-            false => bytes >= limit * REOPEN_MAX_FACTOR,
+        if age >= self.took * REOPEN_PAUSE_FACTOR {
+            bytes >= limit
+        } else {
+            bytes >= limit * REOPEN_MAX_FACTOR
         }
     }
 }
@@ -284,9 +285,10 @@ impl Sled {
         if self.handles.read().is_none() {
             return Err(closed(&self.db));
         }
-        match self.needs_reopen(&mut writer, memory_limit) {
-            true => self.reopen(&mut writer),
-            false => Ok(()),
+        if self.needs_reopen(&mut writer, memory_limit) {
+            self.reopen(&mut writer)
+        } else {
+            Ok(())
         }
     }
 
@@ -341,9 +343,10 @@ impl Sled {
         });
         let mut plan = Plan::default();
         for (key, value) in changes {
-            let old = match self.chunks.load(Ordering::Relaxed) {
-                true => self.read_once(|db| db.get(&key))?,
-                false => None,
+            let old = if self.chunks.load(Ordering::Relaxed) {
+                self.read_once(|db| db.get(&key))?
+            } else {
+                None
             };
             let new = value.and_then(|(table, value)| Chunks::for_value(table, value.len()));
             match value {
@@ -390,12 +393,13 @@ impl Sled {
     fn load_direct(&self, sequence: u64) -> Result<Direct> {
         let load = || Direct::load(&self.db);
         let direct = (1..DIRECT_ATTEMPTS).fold(load(), |loaded, _| loaded.or_else(|_| load()))?;
-        match read_sequence(Source::Files(&direct), &self.db)? == sequence {
-            true => Ok(direct),
-            false => Err(Fault::damaged(
+        if read_sequence(Source::Files(&direct), &self.db)? == sequence {
+            Ok(direct)
+        } else {
+            Err(Fault::damaged(
                 self.db.display().to_string(),
                 "the files lack the last flush",
-            )),
+            ))
         }
     }
 

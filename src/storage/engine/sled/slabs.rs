@@ -32,9 +32,12 @@ pub(super) fn trim(db: &Path, metadata: &Metadata) -> Result<()> {
     }
     for (Slab { path, slot_bytes }, slots) in list(db)?.into_iter().zip(slots) {
         let end = slots * slot_bytes;
-        let cut = || match fs::metadata(&path)?.len() > end {
-            true => fs::File::options().write(true).open(&path)?.set_len(end),
-            false => Ok(()),
+        let cut = || {
+            if fs::metadata(&path)?.len() > end {
+                fs::File::options().write(true).open(&path)?.set_len(end)
+            } else {
+                Ok(())
+            }
         };
         cut().map_err(|error| Fault::io("shorten", &path, error))?;
     }

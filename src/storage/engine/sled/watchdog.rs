@@ -84,9 +84,10 @@ impl Watchdog {
     fn is_stuck(&self, seen: &mut [(u64, u32); READERS]) -> bool {
         for (reader, seen) in seen.iter_mut().enumerate() {
             let now = self.in_progress[reader].load(Ordering::Relaxed);
-            *seen = match now != 0 && now == seen.0 {
-                true => (now, seen.1 + u32::from(self.is_running(reader))),
-                false => (now, 0),
+            *seen = if now != 0 && now == seen.0 {
+                (now, seen.1 + u32::from(self.is_running(reader)))
+            } else {
+                (now, 0)
             };
         }
         seen.iter().any(|(_, times)| *times >= CHECKS_UNTIL_STUCK)

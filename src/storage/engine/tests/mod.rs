@@ -40,9 +40,10 @@ fn copy_dir(from: &Path, to: &Path) {
     for entry in from.read_dir().unwrap() {
         let path = entry.unwrap().path();
         let target = to.join(path.file_name().unwrap());
-        match path.is_dir() {
-            true => copy_dir(&path, &target),
-            false => drop(std::fs::copy(&path, &target).unwrap()),
+        if path.is_dir() {
+            copy_dir(&path, &target)
+        } else {
+            drop(std::fs::copy(&path, &target).unwrap())
         }
     }
 }

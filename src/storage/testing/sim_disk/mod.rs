@@ -278,9 +278,10 @@ impl Operation<'_> {
     }
 
     fn check_power(&self, action: &'static str, path: &Path) -> Result<()> {
-        match self.state.powered {
-            true => Ok(()),
-            false => Err(no_power(action, path)),
+        if self.state.powered {
+            Ok(())
+        } else {
+            Err(no_power(action, path))
         }
     }
 
@@ -420,9 +421,10 @@ impl Disk for SimDisk {
             let (removed, names): (Vec<_>, Vec<_>) = moved.into_iter().unzip();
             let added = removed.iter().zip(names).map(|(path, name)| {
                 let below = path.strip_prefix(from).expect("it is below");
-                let target = match below.as_os_str().is_empty() {
-                    true => to.to_path_buf(),
-                    false => to.join(below),
+                let target = if below.as_os_str().is_empty() {
+                    to.to_path_buf()
+                } else {
+                    to.join(below)
                 };
                 (target, name)
             });

@@ -293,9 +293,10 @@ fn survive_kill(run: &Run, seed: u64) -> std::result::Result<(), String> {
     run.check(&found)?;
     let cut = killed.after_power_cut(seed);
     let (writer, recovered) = open(&cut, &run.options).map_err(explain)?;
-    match contents(&writer, &recovered) == found {
-        true => Ok(()),
-        false => Err("a power cut lost records that were recovered after a kill".into()),
+    if contents(&writer, &recovered) == found {
+        Ok(())
+    } else {
+        Err("a power cut lost records that were recovered after a kill".into())
     }
 }
 

@@ -66,13 +66,14 @@ pub(crate) async fn compare_count(source: &Side, target: &Side, revision: i64) -
         ..all_keys(revision)
     };
     let (ours, theirs) = tokio::try_join!(source.range(request.clone()), target.range(request))?;
-    match ours.count == theirs.count {
-        true => Ok(()),
-        false => Err(differ(
+    if ours.count == theirs.count {
+        Ok(())
+    } else {
+        Err(differ(
             source,
             target,
             format!("the number of keys at revision {revision}"),
-        )),
+        ))
     }
 }
 

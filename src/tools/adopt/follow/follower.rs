@@ -235,13 +235,14 @@ impl Follower {
         self.copy_rest().await?;
         // Compare the numbers of keys, because a watch can miss a deletion that is compacted at the same time.
         compare::compare_count(&self.source, &self.target, self.revision()).await?;
-        match self.target.revision().await? == self.revision() {
-            true => Ok(()),
-            false => Err(compare::differ(
+        if self.target.revision().await? == self.revision() {
+            Ok(())
+        } else {
+            Err(compare::differ(
                 &self.source,
                 &self.target,
                 "their revisions".into(),
-            )),
+            ))
         }
     }
 
@@ -271,15 +272,16 @@ impl Follower {
     /// took over.
     async fn check_retirement(&self) -> Result<()> {
         let fences = self.source.fences().await?.into_iter();
-        match fences
+        if fences
             .filter(|fence| fence.stage == Stage::Retired)
             .eq(self.retired)
         {
-            true => Ok(()),
-            false => Err(Stop::Retry(format!(
+            Ok(())
+        } else {
+            Err(Stop::Retry(format!(
                 "another process has cut over from {}",
                 self.source
-            ))),
+            )))
         }
     }
 
@@ -365,9 +367,10 @@ impl Follower {
                 next = self.watcher()?.next().now_or_never();
             }
         }
-        match self.is_kv {
-            true => self.append(records, 0).await,
-            false => self.replay(&records).await,
+        if self.is_kv {
+            self.append(records, 0).await
+        } else {
+            self.replay(&records).await
         }
     }
 
@@ -429,9 +432,10 @@ impl Follower {
         }
         while low + 1 < high {
             let middle = low.midpoint(high);
-            match self.source.has_compacted(middle).await? {
-                true => low = middle,
-                false => high = middle,
+            if self.source.has_compacted(middle).await? {
+                low = middle
+            } else {
+                high = middle
             }
         }
         self.compact(high).await
@@ -439,12 +443,11 @@ impl Follower {
 
     async fn compact(&mut self, compacted: i64) -> Result<()> {
         let records = Vec::new();
-        match self.is_kv {
-            true => {
-                self.step(Step::Changes(FollowChanges { records, compacted }))
-                    .await?
-            }
-            false => replay::compact(&self.target, compacted).await?,
+        if self.is_kv {
+            self.step(Step::Changes(FollowChanges { records, compacted }))
+                .await?
+        } else {
+            replay::compact(&self.target, compacted).await?
         }
         self.compacted = self.compacted.max(compacted);
         self.revision.set(self.revision().max(compacted));

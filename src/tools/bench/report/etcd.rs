@@ -103,9 +103,10 @@ fn seconds(report: &Report, out: &mut String) {
 }
 
 fn number(value: f64, precise: bool) -> String {
-    match precise {
-        true => go::format_float(value),
-        false => format!("{value:.4}"),
+    if precise {
+        go::format_float(value)
+    } else {
+        format!("{value:.4}")
     }
 }
 
@@ -115,9 +116,10 @@ fn perfdash(part: &Part) -> Value {
         let nanos = part.report.percentile(percent).unwrap_or_default();
         let millis = (nanos as f64 / 100.0).round() / 10_000.0;
         // Write whole numbers without `.0`, as Go does.
-        match millis.fract() == 0.0 {
-            true => json!(millis as u64),
-            false => json!(millis),
+        if millis.fract() == 0.0 {
+            json!(millis as u64)
+        } else {
+            json!(millis)
         }
     };
     let item = json!({

@@ -186,9 +186,10 @@ pub(crate) async fn may_use<const N: usize>(
 
 /// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.
 pub(crate) async fn is_root(member: &Member, login: &Login) -> bool {
-    match is_enabled(member) {
-        true => login.has_root_role(member).await,
-        false => passes_v3(member, &login.v3).await,
+    if is_enabled(member) {
+        login.has_root_role(member).await
+    } else {
+        passes_v3(member, &login.v3).await
     }
 }
 

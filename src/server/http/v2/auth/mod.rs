@@ -383,9 +383,10 @@ async fn entry<E: Entry>(
         }
         Method::DELETE => {
             E::check_removal(member, name)?;
-            match remove(member, &file(E::DIRECTORY, name)).await? {
-                true => Ok(done()),
-                false => Err(unknown(E::KIND, name, E::MISSING)),
+            if remove(member, &file(E::DIRECTORY, name)).await? {
+                Ok(done())
+            } else {
+                Err(unknown(E::KIND, name, E::MISSING))
             }
         }
         _ => {
@@ -402,9 +403,10 @@ async fn entry<E: Entry>(
 
 async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, HttpError> {
     let (kind, name) = (E::KIND, entry.name());
-    match write(member, &file(E::DIRECTORY, name), None, print(&entry)).await? {
-        true => Ok(entry),
-        false => Err(conflict(format!("{kind} {name} already exists."))),
+    if write(member, &file(E::DIRECTORY, name), None, print(&entry)).await? {
+        Ok(entry)
+    } else {
+        Err(conflict(format!("{kind} {name} already exists.")))
     }
 }
 
@@ -454,9 +456,10 @@ async fn create_user(member: &Member, mut user: User) -> Result<User, HttpError>
 
 async fn update_user(member: &Member, wanted: User) -> Result<User, HttpError> {
     let name = &wanted.user;
-    let password = match wanted.password.is_empty() {
-        true => None,
-        false => Some(hash(member, wanted.password.clone()).await?),
+    let password = if wanted.password.is_empty() {
+        None
+    } else {
+        Some(hash(member, wanted.password.clone()).await?)
     };
     let change = |mut user: User| {
         let roles = user.roles.get_or_insert_default();

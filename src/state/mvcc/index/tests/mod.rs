@@ -283,13 +283,12 @@ impl<const N: usize> Pair<N> {
         while self.compacting {
             self.slice();
         }
-        let tail = match self.random.bool() {
-            true => self.rebuild(),
-            false => {
-                self.tree = Index::with_nodes();
-                self.tree.begin_at(self.compacted);
-                0
-            }
+        let tail = if self.random.bool() {
+            self.rebuild()
+        } else {
+            self.tree = Index::with_nodes();
+            self.tree.begin_at(self.compacted);
+            0
         };
         for (key, version) in self.model.stored() {
             if version.modified.main > tail {
@@ -359,9 +358,10 @@ fn page(limit: usize, walk: impl FnOnce(&mut super::Visit<'_>)) -> Seen {
     let mut seen = Vec::new();
     walk(&mut |key, version, handle| {
         seen.push((key.to_vec(), version, handle));
-        match seen.len() == limit {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if seen.len() == limit {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     });
     seen
@@ -440,9 +440,10 @@ impl Cluster {
             format!("/registry/pods/namespace-{namespace:05}/deployment-{pod:06}-{tail:015x}")
         };
         let mut keys: Vec<_> = (0..count).map(key).map(String::into_bytes).collect();
-        match in_order {
-            true => keys.sort(),
-            false => random.shuffle(&mut keys),
+        if in_order {
+            keys.sort()
+        } else {
+            random.shuffle(&mut keys)
         }
         keys
     }
@@ -502,9 +503,10 @@ impl Cluster {
             page = page.max(touched::by(|| {
                 self.tree.walk(&open, revision, &mut |_, _, _| {
                     seen += 1;
-                    match seen == 500 {
-                        true => ControlFlow::Break(()),
-                        false => ControlFlow::Continue(()),
+                    if seen == 500 {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
                     }
                 });
             }));
@@ -757,9 +759,10 @@ fn reads(cluster: &mut Cluster, when: &str, revision: i64) {
         let (open, mut seen, mut bytes) = (KeyRange { start, end: None }, 0, 0);
         cluster.tree.walk(&open, revision, &mut |key, _, _| {
             (seen, bytes) = (seen + 1, bytes + key.len());
-            match seen == 500 {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if seen == 500 {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         });
         assert!(bytes > 0 || seen == 0);
