@@ -1,9 +1,8 @@
 //! Compiles the `.proto` files without protoc, and keeps their descriptors for JSON.
 
-use std::env;
 use std::error::Error;
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fs};
 
 /// This directory, as seen from the crate `kv-api`.
 const DIRECTORY: &str = "../../proto";

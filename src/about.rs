@@ -5,14 +5,11 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use kv_cli::complete::shells;
-use kv_cli::examples;
 use kv_cli::failure::Failure;
-use kv_cli::help;
-use kv_cli::parse;
 use kv_cli::voice::Voice;
+use kv_cli::{examples, help, parse};
 
-use crate::manual;
-use crate::programs;
+use crate::{manual, programs};
 
 const HELP: &str = "\
 kv: a distributed key-value store, compatible with etcd 3.7

@@ -6,10 +6,7 @@ use std::process::ExitCode;
 
 use kv_cli::complete::shells;
 use kv_server::discovery;
-use kv_tools::adopt;
-use kv_tools::bench;
-use kv_tools::etcdutl;
-use kv_tools::local;
+use kv_tools::{adopt, bench, etcdutl, local};
 
 mod about;
 mod manual;

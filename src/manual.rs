@@ -5,12 +5,9 @@
 
 use std::io;
 
-use clap::Arg;
-use clap::Command;
+use clap::{Arg, Command};
 use clap_mangen::Man;
-use clap_mangen::roff::Roff;
-use clap_mangen::roff::roman;
-
+use clap_mangen::roff::{Roff, roman};
 use kv_cli::voice::Voice;
 use kv_server::flags;
 use kv_server::flags::Support;

@@ -4,26 +4,16 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Arg;
-use clap::ArgAction;
-use clap::Command;
-use clap::CommandFactory;
-
-use kv_cli::complete::Candidate;
-use kv_cli::complete::Cursor;
-use kv_cli::complete::shells;
+use clap::{Arg, ArgAction, Command, CommandFactory};
 use kv_cli::complete::shells::PartialLine;
+use kv_cli::complete::{Candidate, Cursor, shells};
 use kv_cli::voice::Voice;
 use kv_ctl::Ctl;
 use kv_server::discovery::serve;
 use kv_server::flags;
-use kv_server::flags::Flag;
-use kv_server::flags::Kind;
-use kv_server::flags::Support;
-use kv_tools::adopt;
-use kv_tools::bench;
+use kv_server::flags::{Flag, Kind, Support};
 use kv_tools::etcdutl::Utl;
-use kv_tools::local;
+use kv_tools::{adopt, bench, local};
 
 /// The names under which the executable can be invoked.
 pub(crate) const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];

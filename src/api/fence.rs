@@ -1,9 +1,7 @@
 //! The state of a live migration, which both clusters record as an alarm.
 
-use crate::etcdserverpb::AlarmMember;
-use crate::etcdserverpb::AlarmRequest;
-use crate::etcdserverpb::AlarmType;
 use crate::etcdserverpb::alarm_request::AlarmAction;
+use crate::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
 /// A CORRUPT alarm whose member ID records the state of a migration. In etcd and in kv, it is the only alarm that stops
 /// all changes of keys and leases, including expiry.

@@ -32,8 +32,7 @@ package!(kvpb, "kvpb");
 
 #[allow(missing_docs, clippy::all)]
 pub mod etcdserverpb {
-    pub use super::txn::TxnRequest;
-    pub use super::txn::TxnResponse;
+    pub use super::txn::{TxnRequest, TxnResponse};
     tonic::include_proto!("etcdserverpb");
 }
 

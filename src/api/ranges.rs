@@ -1,7 +1,6 @@
 //! Sets of keys, stored as ranges.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::ops::Bound;
 
@@ -111,8 +110,9 @@ pub fn first_within<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_runtime::testing::seed::test_seed;
+
+    use super::*;
 
     #[test]
     fn set_contains_exactly_the_added_ranges() {

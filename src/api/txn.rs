@@ -4,29 +4,16 @@
 //! send could then exceed the limit once it is wrapped in a log entry. This code counts only nested transactions,
 //! from the outermost one. So a transaction that decodes once also decodes inside any other message.
 
-use bytes::Buf;
-use bytes::BufMut;
-use prost::DecodeError;
-use prost::Message;
-use prost::encoding;
-use prost::encoding::DecodeContext;
-use prost::encoding::WireType;
-use prost::encoding::check_wire_type;
-use prost::encoding::decode_key;
-use prost::encoding::decode_varint;
-use prost::encoding::encode_key;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-use prost::encoding::merge_loop;
-use prost::encoding::message;
-use prost::encoding::skip_field;
+use bytes::{Buf, BufMut};
+use prost::encoding::{
+    DecodeContext, WireType, check_wire_type, decode_key, decode_varint, encode_key, encode_varint,
+    encoded_len_varint, merge_loop, message, skip_field,
+};
+use prost::{DecodeError, Message, encoding};
 
-use super::etcdserverpb::Compare;
-use super::etcdserverpb::RequestOp;
-use super::etcdserverpb::ResponseHeader;
-use super::etcdserverpb::ResponseOp;
 use super::etcdserverpb::request_op::Request;
 use super::etcdserverpb::response_op::Response;
+use super::etcdserverpb::{Compare, RequestOp, ResponseHeader, ResponseOp};
 
 /// Maximum nesting depth of transactions, not counting the outermost one. It matches what etcd accepts by default.
 pub const MAX_DEPTH: usize = 128;
@@ -421,8 +408,7 @@ fn too_deep() -> DecodeError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::etcdserverpb::PutRequest;
-    use crate::etcdserverpb::PutResponse;
+    use crate::etcdserverpb::{PutRequest, PutResponse};
     use crate::kvpb;
     use crate::kvpb::internal_raft_request::Command;
 

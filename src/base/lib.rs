@@ -10,6 +10,5 @@ pub mod tables;
 pub mod text;
 mod uptime;
 
-pub use fault::Fault;
-pub use fault::os_text;
+pub use fault::{Fault, os_text};
 pub use uptime::Uptime;

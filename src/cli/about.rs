@@ -2,19 +2,15 @@
 
 use std::ffi::OsString;
 
-use clap::Arg;
-use clap::Command;
+use clap::{Arg, Command};
+pub use kv_base::release::{CLUSTER_VERSION as API_VERSION, VERSION};
+use kv_base::text::go;
 
 use super::complete::shells;
 use super::failure::Failure;
-use super::help;
-use super::parse;
 use super::parse::Line;
 use super::voice::Voice;
-use kv_base::text::go;
-
-pub use kv_base::release::CLUSTER_VERSION as API_VERSION;
-pub use kv_base::release::VERSION;
+use super::{help, parse};
 
 pub(crate) const HELP: &str = "help";
 pub(crate) const COMPLETION: &str = "completion";

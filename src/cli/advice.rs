@@ -3,9 +3,9 @@
 //! Servers, clients and file tools of all versions use etcd's fixed error texts, so the text identifies the cause. Only
 //! `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
+use kv_api::error::{ApiError, Unlisted};
+
 use crate::diagnostics::Diagnostics;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
 
 /// A substring of an error message, and the advice for that error. The advice is an explanation, followed by commands
 /// to run.

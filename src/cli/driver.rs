@@ -1,12 +1,11 @@
 //! The steps that all programs take between a parsed command line and its command.
 
 use clap::FromArgMatches;
-
-use crate::about;
-use crate::failure::Failure;
-use crate::help;
-use crate::parse::Line;
 use kv_runtime::task;
+
+use crate::failure::Failure;
+use crate::parse::Line;
+use crate::{about, help};
 
 /// Returns the command that `line` selects, after `check` has accepted its arguments.
 ///

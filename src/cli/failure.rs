@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use crate::diagnostics::Diagnostics;
 use kv_client::history;
+
+use crate::diagnostics::Diagnostics;
 
 /// The exit codes of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

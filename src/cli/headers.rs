@@ -2,8 +2,7 @@
 
 use std::sync::LazyLock;
 
-use http::Request;
-use http::Version;
+use http::{Request, Version};
 
 /// True with `GODEBUG=http2debug=2`, which operators and etcd's test suites use to see what clients send.
 static ENABLED: LazyLock<bool> = LazyLock::new(|| {

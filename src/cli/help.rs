@@ -6,21 +6,13 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::Arg;
-use clap::Command;
-use clap::Parser;
+use clap::{Arg, Command, Parser};
 
-use crate::about;
-use crate::examples;
 use crate::failure::Failure;
-use crate::parse::Kind;
-use crate::parse::flags;
-use crate::parse::synopsis;
-use crate::terminal;
-use crate::terminal::Colour;
-use crate::terminal::Terminal;
-use crate::voice;
+use crate::parse::{Kind, flags, synopsis};
+use crate::terminal::{Colour, Terminal};
 use crate::voice::Voice;
+use crate::{about, examples, terminal, voice};
 
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;

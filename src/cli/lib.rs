@@ -31,10 +31,8 @@ use std::io;
 use std::io::Write;
 use std::process::ExitCode;
 
-use failure::Exit;
-use failure::Failure;
-use terminal::Colour;
-use terminal::Terminal;
+use failure::{Exit, Failure};
+use terminal::{Colour, Terminal};
 use voice::Voice;
 
 /// Prints the error, if any, and returns the exit code.

@@ -6,22 +6,17 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
-use clap::Arg;
-use clap::ArgAction;
-use clap::Command;
-use clap::FromArgMatches;
+use clap::{Arg, ArgAction, Command, FromArgMatches};
+use kv_base::text::go;
 
 use crate::failure::Failure;
 use crate::help;
 use crate::voice::Voice;
-use kv_base::text::go;
 
 /// A parsed command line.
 #[derive(Debug)]

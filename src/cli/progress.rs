@@ -3,13 +3,11 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use indicatif::ProgressBar;
-use indicatif::ProgressState;
-use indicatif::ProgressStyle;
+use indicatif::{ProgressBar, ProgressState, ProgressStyle};
+use kv_base::text::human_size;
 
 use crate::terminal::Terminal;
 use crate::voice::Voice;
-use kv_base::text::human_size;
 
 /// Interval at which the time and the rate are redrawn.
 const TICK: Duration = Duration::from_millis(200);

@@ -3,9 +3,9 @@
 //! At a terminal, the heading is bold, states have colours, and the table fits the width. In a pipe, it is plain text
 //! with all columns. etcd's format for `-w table` is in [`kv_base::text::table`].
 
-use crate::terminal::Colour;
-use crate::terminal::Terminal;
 use kv_base::text::table::Grid;
+
+use crate::terminal::{Colour, Terminal};
 
 const GAP: &str = "  ";
 

@@ -6,8 +6,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use clap::Arg;
-use clap::Command;
+use clap::{Arg, Command};
 
 /// The help heading of flags and commands that etcd's tools do not have.
 pub const OWN: &str = "Commands not in etcdctl";

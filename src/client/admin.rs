@@ -1,14 +1,12 @@
 //! Clients for the Cluster, Maintenance, Auth and Lock services. All calls except `snapshot` are unary.
 
-use crate::Client;
-use crate::Responses;
-use crate::Result;
-use crate::channel::Method;
 use kv_api::etcdserverpb::*;
-use kv_api::kvpb::FollowRequest;
-use kv_api::kvpb::FollowResponse;
+use kv_api::kvpb::{FollowRequest, FollowResponse};
 use kv_api::v3lockpb::*;
 use kv_net::rpc;
+
+use crate::channel::Method;
+use crate::{Client, Responses, Result};
 
 macro_rules! calls {
     ($(#[$doc:meta])* $group:ident: $($call:ident = $rpc:ident ($request:ty) -> $response:ty;)*) => {

@@ -2,24 +2,16 @@
 
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use futures_util::StreamExt;
+use kv_api::error::Detailed;
 use tokio_stream::Stream;
-use tonic::Status;
-use tonic::Streaming;
-use tonic::codec::Codec;
-use tonic::codec::DecodeBuf;
-use tonic::codec::Decoder;
-use tonic::codec::EncodeBuf;
-use tonic::codec::Encoder;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::{Status, Streaming};
 
 use crate::error::Error;
-use kv_api::error::Detailed;
 
 /// The responses of an open stream.
 pub struct Responses<R> {

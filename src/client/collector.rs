@@ -1,8 +1,7 @@
 //! The subset of the OpenTelemetry protocol (OTLP) that is needed to export spans to a collector.
 
-use crate::Client;
-use crate::Result;
 use crate::channel::Method;
+use crate::{Client, Result};
 
 const EXPORT: Method<Export, Exported> =
     Method::foreign("/opentelemetry.proto.collector.trace.v1.TraceService/Export");

@@ -7,35 +7,20 @@
 use std::future::Future;
 use std::time::Duration;
 
-use crate::Client;
-use crate::Error;
-use crate::KeepAlive;
-use crate::Result;
-use crate::Watcher;
-use crate::prefix_end;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
-use kv_api::etcdserverpb::range_request::SortOrder;
-use kv_api::etcdserverpb::range_request::SortTarget;
+use kv_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::KeyValue;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest,
+    WatchResponse,
+};
 use kv_api::mvccpb::event::EventType;
+use kv_api::mvccpb::{Event, KeyValue};
+
+use crate::{Client, Error, KeepAlive, Result, Watcher, prefix_end};
 
 /// A lease that is kept alive, so that its keys are deleted when their owner dies.
 pub struct Session {

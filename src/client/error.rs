@@ -3,15 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use kv_api::error::{ApiError, Detailed, Unlisted, is_size_limit, received_status};
 use tokio::time::Instant;
-use tonic::Code;
-use tonic::Status;
-
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
-use kv_api::error::is_size_limit;
-use kv_api::error::received_status;
+use tonic::{Code, Status};
 
 /// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);

@@ -4,28 +4,20 @@ use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::Request;
-use http::Response;
-use http::Uri;
-use http::header;
-use http_body::Frame;
-use http_body::SizeHint;
+use http::{Request, Response, Uri, header};
+use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
+use kv_net::rpc::{RetryPolicy, paths};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::Client;
-use crate::Endpoint;
-use kv_net::rpc::RetryPolicy;
-use kv_net::rpc::paths;
+use crate::{Client, Endpoint};
 
 impl Client {
     /// Returns the endpoints for plain HTTP requests, best first.

@@ -1,24 +1,14 @@
 //! The client for the KV service. It applies the client's namespace to all keys.
 
-use crate::Client;
-use crate::Result;
-use crate::channel::Method;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::CompactionResponse;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RangeStreamResponse;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::kvpb::OriginsRequest;
-use kv_api::kvpb::OriginsResponse;
-use kv_api::kvpb::RevisionAtRequest;
-use kv_api::kvpb::RevisionAtResponse;
+use kv_api::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
+use kv_api::kvpb::{OriginsRequest, OriginsResponse, RevisionAtRequest, RevisionAtResponse};
 use kv_net::rpc;
+
+use crate::channel::Method;
+use crate::{Client, Result};
 
 const RANGE: Method<RangeRequest, RangeResponse> = Method::of(rpc::Method::Range);
 const RANGE_STREAM: Method<RangeRequest, RangeStreamResponse> =

@@ -2,33 +2,24 @@
 
 use std::time::Duration;
 
-use futures_util::Stream;
-use futures_util::TryFutureExt;
 use futures_util::stream::BoxStream;
+use futures_util::{Stream, TryFutureExt};
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use kv_net::rpc;
+use kv_runtime::task;
+use kv_runtime::task::Task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::Client;
-use crate::Error;
-use crate::Result;
 use crate::channel::Method;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseGrantResponse;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_api::etcdserverpb::LeaseLeasesRequest;
-use kv_api::etcdserverpb::LeaseLeasesResponse;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseRevokeResponse;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_net::rpc;
-use kv_runtime::task;
-use kv_runtime::task::Task;
+use crate::{Client, Error, Result};
 
 const GRANT: Method<LeaseGrantRequest, LeaseGrantResponse> = Method::of(rpc::Method::LeaseGrant);
 const REVOKE: Method<LeaseRevokeRequest, LeaseRevokeResponse> =

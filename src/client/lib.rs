@@ -30,46 +30,26 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataValue;
-
 pub use admin::Auth;
-use admin::Cluster;
-use admin::Locks;
-use admin::Maintenance;
+use admin::{Cluster, Locks, Maintenance};
+use channel::{CallOptions, Channel, Method};
 pub use codec::Responses;
-pub use concurrency::Observer;
-pub use concurrency::QueueEntry;
-pub use concurrency::Session;
+pub use concurrency::{Observer, QueueEntry, Session};
 pub use discovery::discover;
-pub use endpoint::Endpoint;
-pub use endpoint::Keepalive;
-pub use endpoint::Meter;
-pub use endpoint::ResponseBody;
+pub use endpoint::{Endpoint, Keepalive, Meter, ResponseBody};
 pub use error::Error;
-pub use forward::Forwarded;
-pub use forward::ForwardedBody;
+pub use forward::{Forwarded, ForwardedBody};
 pub use kv::Kv;
-use lease::KeepAlive;
-use lease::Lease;
+use kv_api::etcdserverpb::{AuthenticateRequest, MemberListRequest};
+use kv_net::Dialer;
+use lease::{KeepAlive, Lease};
 pub use metrics::Metrics;
 use namespace::Namespace;
 pub use namespace::prefix_end;
 pub use relay::Relayed;
-pub use watch::Inbox;
-pub use watch::MAX_UNREAD_BYTES;
-pub use watch::MAX_UNREAD_RESPONSES;
-pub use watch::Output;
-pub use watch::Watch;
-pub use watch::Watcher;
-
-use channel::CallOptions;
-use channel::Channel;
-use channel::Method;
-use kv_api::etcdserverpb::AuthenticateRequest;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_net::Dialer;
+use tokio::time::Instant;
+use tonic::metadata::{Ascii, MetadataValue};
+pub use watch::{Inbox, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES, Output, Watch, Watcher};
 
 pub type Result<T> = std::result::Result<T, Error>;
 

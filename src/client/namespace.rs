@@ -3,11 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{TxnRequest, TxnResponse};
 use kv_api::mvccpb::KeyValue;
 
 /// The key prefix of a client. It is usually empty.

@@ -4,20 +4,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_runtime::task;
+use kv_runtime::task::Task;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::Config;
-use crate::endpoint::Connection;
-use crate::endpoint::DIALING;
-use crate::endpoint::Endpoint;
-use crate::endpoint::Keepalive;
-use crate::endpoint::Problem;
+use crate::endpoint::{Connection, DIALING, Endpoint, Keepalive, Problem};
 use crate::ranking::Ranking;
-use kv_runtime::task;
-use kv_runtime::task::Task;
 
 /// Timeout for one dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(20);

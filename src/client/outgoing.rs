@@ -6,16 +6,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
-
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
-use tokio::sync::oneshot;
+use std::task::{Context, Poll, ready};
 
 use kv_net::packet::Packet;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
 
 /// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
 /// writes.
@@ -104,12 +99,12 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kv_net::packet::FULL_BYTES;
     use std::future::poll_fn;
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
-    use tokio::io::DuplexStream;
+
+    use kv_net::packet::FULL_BYTES;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+    use super::*;
 
     /// Polls the stream three times like an HTTP/2 connection: each poll reads, then writes the next of `parts`.
     async fn write_parts(stream: &mut Outgoing<DuplexStream>, parts: &[&[u8]]) {

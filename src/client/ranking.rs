@@ -5,20 +5,15 @@
 //! calls avoid unreachable and leaderless servers, and pending streams and reads fail over.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU8;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::HeaderValue;
+use kv_net::rpc::RetryPolicy;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataValue;
-
-use kv_net::rpc::RetryPolicy;
+use tonic::metadata::{Ascii, MetadataValue};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 

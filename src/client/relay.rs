@@ -3,29 +3,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::Request;
-use http::Response;
-use http::Uri;
-use http::header;
 use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response, Uri, header};
 use http_body_util::Full;
+use kv_api::error::{ApiError, Detailed, Unlisted};
+use kv_net::rpc::{Method, RetryPolicy};
 use tokio::time::Instant;
-use tonic::Code;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 use tower_service::Service;
 
 use crate::Client;
 use crate::channel::RETRY_PAUSE;
-use crate::endpoint::Connection;
-use crate::endpoint::ResponseBody;
+use crate::endpoint::{Connection, ResponseBody};
 use crate::ranking::Preference;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
-use kv_net::rpc::Method;
-use kv_net::rpc::RetryPolicy;
 
 /// A server's response, whose body may still be arriving.
 pub type Relayed = Response<ResponseBody>;

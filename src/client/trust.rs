@@ -5,9 +5,9 @@
 
 use std::net::IpAddr;
 
+use kv_net::{Address, Scheme};
+
 use super::Config;
-use kv_net::Address;
-use kv_net::Scheme;
 
 impl Config {
     /// Returns the configuration for a single endpoint. It has no credentials if [`Config::distrust`] rejects the

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
 use kv_cli::failure::Failure;
 
 /// The arguments of a command that has no flags.

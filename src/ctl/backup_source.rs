@@ -7,16 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::progress;
+use kv_client::{Client, Config};
 
 use crate::context::Context;
 use crate::doctor;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_client::Client;
-use kv_client::Config;
 
 /// An endpoint that responds.
 struct Candidate {
@@ -131,8 +128,9 @@ fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::etcdserverpb::ResponseHeader;
+
+    use super::*;
 
     /// Returns a member of a cluster that member 1 leads. A member with a lower ID has applied more entries.
     fn member(id: u64, state: &str) -> Candidate {

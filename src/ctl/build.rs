@@ -1,9 +1,8 @@
 //! Lists the files of the web console, so that the binary contains them.
 
-use std::env;
 use std::error::Error;
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fs};
 
 const PAGE: &str = "console/page";
 

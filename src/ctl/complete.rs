@@ -2,21 +2,17 @@
 
 use std::time::Duration;
 
-use crate::flags::Globals;
-use kv_api::etcdserverpb::AuthRoleListRequest;
-use kv_api::etcdserverpb::AuthUserListRequest;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::{
+    AuthRoleListRequest, AuthUserListRequest, Member, MemberListRequest, StatusRequest,
+};
 use kv_base::text::go;
-use kv_cli::complete::Candidate;
-use kv_cli::complete::Cursor;
-use kv_cli::complete::keys::MAX_CANDIDATES;
-use kv_cli::complete::keys::keys;
+use kv_cli::complete::keys::{MAX_CANDIDATES, keys};
+use kv_cli::complete::{Candidate, Cursor};
 use kv_cli::driver;
 use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
+
+use crate::flags::Globals;
 
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.
 const TIMEOUT: Duration = Duration::from_millis(80);

@@ -3,30 +3,23 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
-use std::io::BufRead;
-use std::io::IsTerminal;
+use std::io::{BufRead, IsTerminal};
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
-use crate::flags::GivenFlags;
-use crate::flags::Globals;
-use crate::flags::variable_name;
-use crate::input;
-use crate::render;
-use crate::render::Render;
-use crate::render::RenderOptions;
 use kv_base::text::quote_bytes_for_shell;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
 use kv_cli::parse::Line;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
 use kv_runtime::telemetry;
-use kv_runtime::telemetry::Level;
-use kv_runtime::telemetry::tool;
+use kv_runtime::telemetry::{Level, tool};
+
+use crate::flags::{GivenFlags, Globals, variable_name};
+use crate::render::{Render, RenderOptions};
+use crate::{input, render};
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);

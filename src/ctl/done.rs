@@ -1,13 +1,10 @@
 //! The shared output of commands that change users or roles.
 
+use kv_api::etcdserverpb::{AuthUserAddResponse, ResponseHeader};
 use prost::Message;
-
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::AuthUserAddResponse;
-use kv_api::etcdserverpb::ResponseHeader;
 use serde_json::Value;
+
+use crate::render::{JsonStyle, Page, Render};
 
 /// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
 pub(crate) struct Done {

@@ -1,27 +1,17 @@
 //! The global flags, their `ETCDCTL_` environment variables, and the resulting client configuration.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-use clap::Arg;
-use clap::Args;
-use clap::Command;
-
-use kv_base::text::format_duration;
-use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use clap::{Arg, Args, Command};
+use kv_base::text::{format_duration, go};
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::parse;
-use kv_cli::parse::Kind;
-use kv_cli::parse::Line;
-use kv_cli::voice::OWN;
-use kv_cli::voice::Voice;
-use kv_net::Dialer;
-use kv_net::tls;
-use kv_runtime::telemetry::Level;
-use kv_runtime::telemetry::tool;
+use kv_cli::parse::{Kind, Line};
+use kv_cli::voice::{OWN, Voice};
+use kv_net::{Dialer, tls};
+use kv_runtime::telemetry::{Level, tool};
 
 /// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[

@@ -3,8 +3,7 @@
 use std::io::BufRead;
 
 use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 pub(crate) use kv_cli::password::ask as ask_password;
 
 /// Asks on standard error, and fails unless the user answers yes.

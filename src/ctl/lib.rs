@@ -25,21 +25,13 @@ mod v2;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
-
+use clap::{CommandFactory, Parser, Subcommand};
 use context::Context;
 use flags::Globals;
-
-use kv_cli::about;
-use kv_cli::driver;
-use kv_cli::examples;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::help::Group;
-use kv_cli::parse;
 use kv_cli::voice::Voice;
+use kv_cli::{about, driver, examples, parse};
 
 /// The command line.
 #[derive(Debug, Parser)]

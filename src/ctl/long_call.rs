@@ -3,16 +3,15 @@
 //! The API reports no progress for them. A client can only know the size of the database, which `Status` returns, and
 //! how fast the previous member was. Without a terminal, or under etcd's names, no extra request is sent.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::context::Context;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_base::text::human_size;
 use kv_cli::failure::Failure;
 use kv_cli::progress;
 use kv_client::Client;
+
+use crate::context::Context;
 
 /// Returns the client for a defragment, hash or compact call. If progress is shown, also returns the member's status.
 ///

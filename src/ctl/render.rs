@@ -2,22 +2,20 @@
 
 use std::fmt::Display;
 
-use crate::decode;
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_api::json;
-use kv_api::json::Escape;
-use kv_api::json::ShowBytes;
+use kv_api::json::{Escape, ShowBytes};
 use kv_api::mvccpb::KeyValue;
-use kv_base::text::go;
-use kv_base::text::human_size;
 use kv_base::text::table::Grid;
+use kv_base::text::{go, human_size};
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::table;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
+use kv_cli::terminal::{Colour, Terminal};
 use prost::Message;
 use serde_json::Value;
+
+use crate::decode;
 
 /// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]

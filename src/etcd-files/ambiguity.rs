@@ -5,30 +5,22 @@
 //!
 //! The check follows users, roles and alarms exactly, but not keys. So it may refuse an entry that was harmless.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::directory::Directory;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::TxnRequest;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{AlarmType, PutRequest, TxnRequest};
 use kv_api::kvpb::Proposal;
 use kv_base::Fault;
 use kv_base::tables::Result;
-use kv_state::auth::Access;
-use kv_state::auth::EVERY_REVISION;
-use kv_state::auth::Who;
+use kv_state::auth::{Access, EVERY_REVISION, Who};
 use kv_state::lease::LeaseId;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
-use kv_state::machine::command;
 use kv_state::machine::command::Class;
+use kv_state::machine::{Command, Context, Machine, command};
+
+use super::directory::Directory;
 
 const RELEASES_DIFFER: &str = "some releases of etcd accept this request, and others reject it";
 const ALARMS_INTERFERE: &str =

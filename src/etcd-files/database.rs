@@ -3,58 +3,37 @@
 //! The file has no checksums for its data. So every record must agree with its key, every name must be known, and the
 //! history since the last compaction must be complete. The bytes of a client's key or value cannot be checked.
 
-use std::fs::File;
-use std::fs::TryLockError;
+use std::fs::{File, TryLockError};
 use std::iter::Peekable;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use prost::Message;
-
-use super::RevisionKey;
-use super::bolt::read::Bolt;
-use super::bolt::read::Cursor;
-use super::bucket;
-use super::key;
-use super::members::Members;
-use super::messages::Member;
-use kv_api::authpb::Role;
-use kv_api::authpb::User;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
+use kv_api::authpb::{Role, User};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::kvpb::AuthRecord;
-use kv_api::kvpb::LeaseRecord;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::UserRecord;
+use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use kv_api::kvpb::{AuthRecord, LeaseRecord, Origin, UserRecord};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
 use kv_base::release::CLUSTER_VERSION;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_state::auth;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Result, Table, View};
 use kv_state::cluster::Cluster;
-use kv_state::lease;
 use kv_state::lease::Lessor;
 use kv_state::machine::snapshot::Status;
-use kv_state::mvcc::Revision;
-use kv_state::mvcc::compact;
-use kv_state::mvcc::index::Index;
-use kv_state::mvcc::index::REVISION_LIMIT;
-use kv_state::mvcc::index::Version;
-use kv_state::mvcc::record;
+use kv_state::mvcc::index::{Index, REVISION_LIMIT, Version};
 use kv_state::mvcc::record::Encoder;
+use kv_state::mvcc::{Revision, compact, record};
+use kv_state::{auth, lease};
 use kv_storage::engine;
 use kv_storage::engine::memory::Memory;
+use parking_lot::Mutex;
+use prost::Message;
+
+use super::bolt::read::{Bolt, Cursor};
+use super::members::Members;
+use super::messages::Member;
+use super::{RevisionKey, bucket, key};
 
 /// The newest version of etcd whose files are known.
 const NEWEST: (u64, u64) = (3, 7);

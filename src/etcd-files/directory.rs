@@ -1,31 +1,25 @@
 //! Reads etcd's data directory: the database, the members at its last entry, and the log entries after that.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::kvpb::{LogEntry, Origin, RequestHeader};
+use kv_base::Fault;
+use kv_base::tables::Result;
+use kv_state::machine::{Command, command};
+use kv_storage::wal::Position;
 
-use super::DATABASE;
-use super::SNAP_DIR;
 use super::database::Database;
 use super::members::Members;
 use super::messages::Entry;
 use super::requests::Request;
-use super::wal;
 use super::wal::read::Log;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::kvpb::LogEntry;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::RequestHeader;
-use kv_base::Fault;
-use kv_base::tables::Result;
-use kv_state::machine::Command;
-use kv_state::machine::command;
-use kv_storage::wal::Position;
+use super::{DATABASE, SNAP_DIR, wal};
 
 /// The values of etcd's flags that affect how a log entry is applied.
 #[derive(Clone, Copy, Debug)]

@@ -14,24 +14,16 @@ use std::fs;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::path::absolute;
+use std::path::{Path, PathBuf, absolute};
 
-use tracing::info;
-
-use super::DATABASE;
-use super::SNAP_DIR;
-use super::WAL_DIR;
-use super::database;
-use super::wal;
 use kv_base::Fault;
 use kv_base::tables::Result;
 use kv_base::text::quote_for_shell;
-use kv_storage::disk;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine;
+use kv_storage::disk::{Disk, RealDisk};
+use kv_storage::{disk, engine};
+use tracing::info;
+
+use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
 
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";

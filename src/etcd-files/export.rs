@@ -3,49 +3,30 @@
 //! One form works for all three versions: it has no storage version, and its cluster version is 3.5 or missing. etcd
 //! raises both when it starts. Values are streamed, so memory use depends only on the index of the keys.
 
-use std::fs;
 use std::fs::File;
-use std::io;
 use std::io::Write;
-use std::mem;
-use std::os::unix::fs::FileExt;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io, mem};
 
-use prost::Message;
-use serde_json::Value;
-use serde_json::json;
-
-use super::DATABASE;
-use super::RevisionKey;
-use super::SNAP_DIR;
-use super::WAL_DIR;
-use super::bolt::write::Writer;
-use super::bucket;
-use super::key;
-use super::messages;
-use super::messages::ConfState;
-use super::messages::SnapshotMetadata;
-use super::wal;
 use kv_api::error::Error;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::Member;
-use kv_api::kvpb::LeaseRecord;
-use kv_api::kvpb::UserRecord;
+use kv_api::etcdserverpb::{AlarmType, Member};
+use kv_api::kvpb::{LeaseRecord, UserRecord};
 use kv_base::Fault;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Pair, Table, View};
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
-use kv_state::machine::snapshot::Format;
-use kv_state::machine::snapshot::Walk;
+use kv_state::machine::snapshot::{Format, Walk};
 use kv_state::mvcc::record::Record;
 use kv_state::v2;
 use kv_storage::disk;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
+use kv_storage::disk::{Disk, RealDisk};
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::bolt::write::Writer;
+use super::messages::{ConfState, SnapshotMetadata};
+use super::{DATABASE, RevisionKey, SNAP_DIR, WAL_DIR, bucket, key, messages, wal};
 
 /// The cluster version that is written into an export. It is the oldest supported version of etcd, because etcd rejects
 /// a version that is newer than its own.

@@ -3,39 +3,23 @@
 //! The import applies nothing. The database becomes kv's tables, and the later entries become kv's log, so the member
 //! continues like after a restart: see "Import from etcd" in `docs/architecture.md`.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use tracing::info;
-use tracing::warn;
-
-use super::DATABASE;
-use super::ambiguity;
-use super::database;
-use super::database::Contents;
-use super::directory::Directory;
-use super::directory::Rules;
-use super::dirs::Dirs;
-use super::dirs::MARKER;
-use super::dirs::OUTER_MARKER;
-use super::dirs::check_target;
-use super::dirs::lost_data;
-use super::wal;
-use kv_base::Fault;
-use kv_base::disk_space;
-use kv_base::tables::Batch;
-use kv_base::tables::Result;
-use kv_base::text::format_duration;
-use kv_base::text::human_size;
+use kv_base::tables::{Batch, Result};
+use kv_base::text::{format_duration, human_size};
+use kv_base::{Fault, disk_space};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
-use kv_state::machine::Context;
-use kv_state::machine::founding;
-use kv_storage::disk;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine;
+use kv_state::machine::{Context, founding};
+use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::wal::Position;
+use kv_storage::{disk, engine};
+use tracing::{info, warn};
+
+use super::database::Contents;
+use super::directory::{Directory, Rules};
+use super::dirs::{Dirs, MARKER, OUTER_MARKER, check_target, lost_data};
+use super::{DATABASE, ambiguity, database, wal};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 

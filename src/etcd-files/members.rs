@@ -1,19 +1,13 @@
 //! The members of an etcd cluster at one position of its log.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use kv_api::kvpb::membership::{Config, Node};
+use kv_api::kvpb::{ClusterMemberAttrSetRequest, Membership};
 use prost::Message;
 use serde::Deserialize;
 
-use super::messages::ConfChange;
-use super::messages::Member;
-use super::messages::SnapFile;
-use super::messages::Snapshot;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
-use kv_api::kvpb::Membership;
-use kv_api::kvpb::membership::Config;
-use kv_api::kvpb::membership::Node;
+use super::messages::{ConfChange, Member, SnapFile, Snapshot};
 
 #[derive(Clone, Debug, Default)]
 pub struct Members {

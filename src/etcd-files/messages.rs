@@ -1,8 +1,7 @@
 //! The messages in etcd's files that are not part of its API. A missing field is read as zero.
 
 use kv_api::etcdserverpb;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A record of the log. [`super::wal::record`] lists the kinds.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -1,19 +1,11 @@
 //! Decodes the entries of etcd's log. Most requests have the same encoding in kv's log.
 
-use prost::Message;
-use prost::encoding::DecodeContext;
-use prost::encoding::WireType;
-use prost::encoding::decode_key;
-use prost::encoding::skip_field;
-
-use super::messages::ConfChange;
-use super::messages::Entry;
-use super::messages::Member;
-use kv_api::kvpb::Attributes;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
-use kv_api::kvpb::InternalRaftRequest;
-use kv_api::kvpb::RequestHeader;
+use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest, InternalRaftRequest, RequestHeader};
 use kv_state::machine::Command;
+use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
+
+use super::messages::{ConfChange, Entry, Member};
 
 /// The effect of one entry of etcd's log.
 pub(crate) enum Request {

@@ -3,30 +3,20 @@
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body::Body;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use http_body_util::Limited;
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use kv_runtime::task;
 
 use super::stream::Stream;
-use super::tls::Connector;
-use super::tls::Options;
-use super::tls::Summary;
-use super::url::Address;
-use super::url::Target;
-use kv_runtime::task;
+use super::tls::{Connector, Options, Summary};
+use super::url::{Address, Target};
 
 /// The size limit in bytes for the body of an HTTP response. It is enough for all plain HTTP responses that members and
 /// tools exchange.

@@ -3,19 +3,13 @@
 //! The standard library resolves host names, and `/etc/hosts` answers some reverse lookups. All other queries are sent
 //! to the name servers, one server after the other.
 
-use std::fs;
-use std::io;
-use std::net::IpAddr;
-use std::net::SocketAddr;
-use std::net::ToSocketAddrs;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
-
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
-use tokio::net::UdpSocket;
+use std::{fs, io};
 
 use kv_runtime::blocking::blocking;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
 
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
 const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";

@@ -5,17 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
-
-use parking_lot::Mutex;
-use tokio::sync::watch;
+use std::time::{Duration, Instant};
 
 use kv_runtime::blocking::blocking;
 use kv_runtime::task::detach;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 
 /// After this time, a caller uses the addresses from an earlier lookup.
 const SLOW_LOOKUP: Duration = Duration::from_millis(200);
@@ -94,9 +91,9 @@ mod tests {
     use std::sync::mpsc;
 
     use futures_util::FutureExt;
+    use kv_runtime::testing::wait::until;
 
     use super::*;
-    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn result_of_an_abandoned_lookup_replaces_a_slow_one() {

@@ -6,35 +6,23 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Request;
-use http::Response;
+use http::{Request, Response};
 use http_body::Body;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::server::conn::http2;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
-use hyper_util::rt::TokioTimer;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use super::outgoing;
 use super::remote::Remote;
-use super::stream::FIRST_BYTES;
-use super::stream::Stream;
+use super::stream::{FIRST_BYTES, Stream};
 use super::timed_writes::TimedWrites;
-use super::tls;
 use super::tls::Acceptor;
-use super::unread::Calls;
-use super::unread::FRAME_OVERHEAD;
-use super::unread::Reader;
-use super::unread::RequestBody;
-use super::unread::Unread;
+use super::unread::{Calls, FRAME_OVERHEAD, Reader, RequestBody, Unread};
+use super::{outgoing, tls};
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -342,8 +330,7 @@ async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

@@ -3,51 +3,28 @@
 //! Connections wait in the backlog until they are accepted, so a member can bind its addresses long before it is ready.
 //! One task accepts, and one task serves each connection. The stop token ends all of them.
 
-use std::fs;
-use std::io;
-use std::net::Ipv4Addr;
-use std::net::Ipv6Addr;
-use std::net::SocketAddr;
-use std::net::ToSocketAddrs;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
+use kv_base::os_text;
+use kv_runtime::task::{Tracker, boxed};
 use rustix::io::Errno;
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
-use socket2::Domain;
-use socket2::Protocol;
-use socket2::SockAddr;
-use socket2::SockRef;
-use socket2::Socket;
-use socket2::Type;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-use tokio::net::UnixListener;
-use tokio::net::UnixStream;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::Turns;
-use super::http::Connection;
-use super::http::PREFACE;
-use super::http::Service;
-use super::http::Settings;
-use super::memory::CONNECTIONS;
-use super::memory::Slot;
+use super::http::{Connection, PREFACE, Service, Settings};
+use super::memory::{CONNECTIONS, Slot};
 use super::remote::Remote;
-use super::stream::FIRST_BYTES;
-use super::stream::Stream;
+use super::stream::{FIRST_BYTES, Stream};
 use super::url::Url;
-use kv_base::os_text;
-use kv_runtime::task::Tracker;
-use kv_runtime::task::boxed;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
@@ -447,8 +424,7 @@ impl Acceptor {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::net::UnixListener;
-    use std::os::unix::net::UnixStream;
+    use std::os::unix::net::{UnixListener, UnixStream};
 
     use super::*;
 

@@ -9,22 +9,16 @@
 //! wake the client between its request and the response.
 
 use std::cell::Cell;
-use std::future::Future;
-use std::future::poll_fn;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
 
 use crate::packet::Packet;
 use crate::timed_writes::TimedWrites;
@@ -165,13 +159,13 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
     use super::*;
     use crate::packet::FULL_BYTES;
     use crate::timed_writes::WRITE_TIMEOUT;
-    use std::pin::pin;
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
-    use tokio::io::DuplexStream;
 
     const ONE: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 1];
     const TWO: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 2, 2, 2, 2, 2, 2, 2];

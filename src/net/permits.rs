@@ -2,17 +2,15 @@
 
 use std::collections::HashMap;
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::spawn;
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Turns;
 use super::memory::Account;
-use kv_runtime::blocking::blocking;
-use kv_runtime::task::spawn;
 
 /// Permits to encode or decode large messages. Hundreds of such threads would starve all others.
 static CONVERSIONS: LazyLock<Permits> = LazyLock::new(|| Permits::new(8));
@@ -133,10 +131,10 @@ mod tests {
 
     use futures_util::FutureExt;
     use futures_util::future::join_all;
+    use kv_runtime::testing::wait::inject_delay;
 
     use super::*;
     use crate::Remote;
-    use kv_runtime::testing::wait::inject_delay;
 
     #[test]
     fn one_address_leaves_half_of_the_permits_to_the_others() {

@@ -9,34 +9,22 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::Request;
-use http::Response;
-use http_body::Body;
-use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::Either;
-use http_body_util::StreamBody;
+use http::{Request, Response};
+use http_body::{Body, Frame};
+use http_body_util::{BodyExt, Either, StreamBody};
+use kv_runtime::task;
+use kv_runtime::threads::Entrance;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::Bound;
-use super::Remote;
-use super::Service;
-use super::Settings;
-use super::Turns;
-use super::http::Connection;
-use super::http::Failure;
-use super::listen;
+use super::http::{Connection, Failure};
 use super::listen::Accepted;
-use super::memory::HEADERS_BYTES;
-use super::memory::Kind;
+use super::memory::{HEADERS_BYTES, Kind};
 use super::unread::RequestBody;
-use kv_runtime::task;
-use kv_runtime::threads::Entrance;
+use super::{Bound, Remote, Service, Settings, Turns, listen};
 
 /// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
 /// Kubernetes gives a probe one second by default.
@@ -222,18 +210,16 @@ mod tests {
     use std::thread;
 
     use bytes::Bytes;
-    use futures_util::StreamExt;
-    use futures_util::stream;
+    use futures_util::{StreamExt, stream};
     use http_body_util::combinators::UnsyncBoxBody;
+    use kv_runtime::testing::wait::inject_delay;
+    use kv_runtime::threads::Threads;
     use tempfile::TempDir;
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::UnixStream;
 
     use super::*;
     use crate::Url;
-    use kv_runtime::testing::wait::inject_delay;
-    use kv_runtime::threads::Threads;
 
     /// Responds with the name of the thread that polls the body.
     struct ThreadName;

@@ -1,19 +1,14 @@
 //! The client at the other end of a connection.
 
-use std::hash::BuildHasher;
-use std::hash::RandomState;
-use std::net::IpAddr;
-use std::net::Ipv6Addr;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 
+use kv_base::metrics;
 use prometheus::IntCounter;
 
 use super::Turns;
-use super::memory::Account;
-use super::memory::BUDGET;
-use kv_base::metrics;
+use super::memory::{Account, BUDGET};
 
 #[derive(Clone)]
 pub struct Remote {

@@ -2,36 +2,22 @@
 
 use std::io;
 use std::io::IoSlice;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rustix::event::PollFd;
-use rustix::event::PollFlags;
-use rustix::event::Timespec;
-use socket2::SockRef;
-use socket2::TcpKeepalive;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWrite;
-use tokio::io::Interest;
-use tokio::io::ReadBuf;
-use tokio::net::TcpSocket;
-use tokio::net::TcpStream;
-use tokio::net::UnixStream;
+use rustix::event::{PollFd, PollFlags, Timespec};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
+use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
-use super::hosts;
-use super::tls;
 use super::tls::Summary;
 use super::url::Address;
+use super::{hosts, tls};
 
 /// The idle time before a TCP keepalive probe, and the interval between probes.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
@@ -325,8 +311,9 @@ impl AsyncWrite for PeekableUnix {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncWriteExt;
+
+    use super::*;
 
     #[tokio::test]
     async fn peeked_bytes_are_read_again() {

@@ -3,12 +3,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::ClientKey;
-use crate::memory::Account;
-use crate::memory::Budget;
-use crate::memory::Charge;
-use crate::memory::Kind;
 use kv_runtime::process_memory::Limit;
+
+use crate::ClientKey;
+use crate::memory::{Account, Budget, Charge, Kind};
 
 /// Returns a separate budget with this capacity and limit.
 pub fn budget(capacity: usize) -> &'static Budget {

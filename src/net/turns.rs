@@ -5,28 +5,22 @@
 //! connections from one address for [`ADDRESS_TURN`]. All connections without a verified user share [`ANONYMOUS_TURN`].
 //! The rest wait until the other tasks have run, and the thread has checked its sockets.
 
-use std::cell::Cell;
-use std::cell::RefCell;
-use std::future::Future;
-use std::future::poll_fn;
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Weak;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
-use std::task::ready;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use kv_runtime::task::detach;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::ClientKey;
 use super::memory::Account;
-use kv_runtime::task::detach;
 
 /// About a thousand small calls fit into one turn.
 const TURN: Duration = Duration::from_millis(10);
@@ -163,11 +157,11 @@ impl Turn {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::Permits;
-    use crate::Remote;
     use kv_runtime::task::boxed;
     use kv_runtime::testing::wait::inject_delay;
+
+    use super::*;
+    use crate::{Permits, Remote};
 
     /// Spawns `calls` slow calls of one connection. Returns the counter of those that have finished.
     fn flood(thread: &Handle, turns: &Arc<Turns>, calls: u64) -> Arc<AtomicU64> {

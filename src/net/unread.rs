@@ -14,44 +14,28 @@
 //! For a SETTINGS or GOAWAY frame of a few bytes, the library visits every stream of the connection. So a connection
 //! that sends many of these frames is closed.
 
-use std::future::Future;
-use std::future::poll_fn;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Wake;
-use std::task::Waker;
-use std::task::ready;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::task::{Context, Poll, Wake, Waker, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::task::AtomicWaker;
-use http_body::Body;
-use http_body::Frame;
-use http_body::SizeHint;
+use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use kv_runtime::task;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep};
 use tracing::warn;
 
 use super::Turns;
-use super::memory::CONNECTIONS;
-use super::memory::Charge;
-use super::memory::Kind;
-use super::memory::SMALL_BYTES;
+use super::memory::{CONNECTIONS, Charge, Kind, SMALL_BYTES};
 use super::remote::Remote;
-use kv_runtime::task;
 
 /// The timeout for receiving one gRPC message, or the body of another request.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);

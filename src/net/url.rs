@@ -5,10 +5,9 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use kv_base::os_text;
 use kv_base::text::go;

@@ -2,45 +2,26 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::Bytes;
 use bytes::buf::Chain;
-use http::HeaderMap;
-use http::HeaderValue;
-use http::Response;
-use http_body::Frame;
-use http_body::SizeHint;
+use bytes::{Buf, Bytes};
+use http::{HeaderMap, HeaderValue, Response};
+use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
-use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::mpsc;
-use tonic::Code;
-use tonic::Status;
-
 use kv_api::encoded::Encoded;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
-use kv_client::Forwarded;
-use kv_client::Meter;
-use kv_client::Relayed;
-use kv_client::ResponseBody;
+use kv_api::error::{Detailed, Unlisted};
+use kv_client::{Forwarded, Meter, Relayed, ResponseBody};
 use kv_net::Remote;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::Method;
-use kv_net::rpc::head;
-use kv_net::rpc::message::PREFIX;
-use kv_net::rpc::message::pack;
+use kv_net::memory::{Charge, Kind};
+use kv_net::rpc::message::{PREFIX, pack};
+use kv_net::rpc::{Encoding, Method, head};
 use kv_runtime::task;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tonic::{Code, Status};
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 << 10;

@@ -3,19 +3,13 @@
 
 use std::sync::Arc;
 
-use http::HeaderMap;
-use http::HeaderValue;
-use http::Request;
-use tonic::Status;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataValue;
-
+use http::{HeaderMap, HeaderValue, Request};
 use kv_client::Client;
-use kv_net::Remote;
-use kv_net::RequestBody;
 use kv_net::memory::Charge;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::Inbound;
+use kv_net::rpc::{Encoding, Inbound};
+use kv_net::{Remote, RequestBody};
+use tonic::Status;
+use tonic::metadata::{Ascii, MetadataValue};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Caller {

@@ -3,17 +3,10 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::Args;
-use clap::Command;
-use clap::CommandFactory;
-use clap::FromArgMatches;
-use clap::Parser;
-use clap::Subcommand;
-
+use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::driver;
 use kv_cli::failure::Failure;
-use kv_cli::parse;
+use kv_cli::{driver, parse};
 
 /// Proxy between a cluster and many clients
 #[derive(Debug, Parser)]

@@ -1,11 +1,11 @@
 //! Finds the cluster's endpoints in the same DNS SRV records that etcd's clients use.
 
-use tracing::warn;
-
-use super::command::Discovery;
 use kv_base::os_text;
 use kv_net::dns;
 use kv_net::dns::SrvRecord;
+use tracing::warn;
+
+use super::command::Discovery;
 
 /// SRV service names and their URL schemes. TLS comes first.
 const SERVICES: [(&str, &str); 2] = [("etcd-client-ssl", "https"), ("etcd-client", "http")];

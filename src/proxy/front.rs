@@ -4,43 +4,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::Request;
-use http::Response;
+use http::{HeaderMap, Request, Response};
 use http_body_util::Full;
-use tokio_util::sync::CancellationToken;
-use tonic::Status;
-use tracing::info;
-
-use super::body;
-use super::body::Body;
-use super::caller;
-use super::caller::Caller;
-use super::caller::MAX_REQUEST_BYTES;
-use super::namespaced;
-use super::pages;
-use super::pages::Pages;
-use super::registry::Registry;
-use super::renewals::Renewals;
-use super::watch;
-use super::watch::Hub;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
+use kv_api::error::{Detailed, Unlisted};
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::txn;
 use kv_cli::headers;
 use kv_client::Client;
-use kv_net::Permits;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Service;
-use kv_net::keyed_methods;
-use kv_net::keyless_methods;
 use kv_net::memory::Kind;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::Method;
-use kv_net::rpc::head;
-use kv_net::rpc::message;
+use kv_net::rpc::{Encoding, Method, head, message};
+use kv_net::{Permits, Remote, RequestBody, Service, keyed_methods, keyless_methods};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tracing::info;
+
+use super::body::Body;
+use super::caller::{Caller, MAX_REQUEST_BYTES};
+use super::pages::Pages;
+use super::registry::Registry;
+use super::renewals::Renewals;
+use super::watch::Hub;
+use super::{body, caller, namespaced, pages, watch};
 
 /// The service that handles all client connections of the proxy.
 pub(crate) struct Front {
@@ -310,8 +294,9 @@ async fn within<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_runtime::blocking::SimScheduler;
+
+    use super::*;
 
     #[test]
     fn reads_of_one_key_are_recognised() {

@@ -5,28 +5,23 @@
 //! client's connection is closed.
 
 use std::io;
-use std::net::SocketAddr;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::io::copy_bidirectional;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
-use tracing::info;
-use tracing::warn;
-
-use super::command::Gateway;
-use super::discovery;
 use kv_base::os_text;
 use kv_net::dns;
 use kv_net::dns::SrvRecord;
 use kv_runtime::systemd::notify_init;
 use kv_runtime::task;
 use kv_runtime::telemetry::raw;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tracing::{info, warn};
+
+use super::command::Gateway;
+use super::discovery;
 
 /// How long the gateway waits before it tries a failed endpoint again, if `--retry-delay` is zero.
 const DEFAULT_RETRY: Duration = Duration::from_secs(300);
@@ -207,11 +202,9 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
 mod tests {
     use std::ffi::OsString;
 
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    use super::super::command::Program;
-    use super::super::command::read_etcd;
+    use super::super::command::{Program, read_etcd};
     use super::*;
 
     async fn listener() -> (TcpListener, String) {

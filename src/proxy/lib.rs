@@ -34,12 +34,12 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-
-use self::command::Program;
 use kv_cli::failure::Failure;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
 use kv_runtime::telemetry;
+
+use self::command::Program;
 
 /// The command definition of `kv proxy`, for help, completions and the manual page.
 pub fn command() -> clap::Command {

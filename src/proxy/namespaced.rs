@@ -3,18 +3,14 @@
 //! As in etcd, the prefix does not apply to locks, elections and auth calls.
 
 use bytes::Bytes;
-use tonic::Status;
-
 use kv_api::encoded::Encoded;
 use kv_api::error::Detailed;
 use kv_api::etcdserverpb::RangeStreamResponse;
 use kv_client::Client;
-use kv_net::keyed_methods;
-use kv_net::keyless_methods;
 use kv_net::rpc::Method;
-use kv_net::rpc::message::check_origins;
-use kv_net::rpc::message::decode;
-use kv_net::rpc::message::write;
+use kv_net::rpc::message::{check_origins, decode, write};
+use kv_net::{keyed_methods, keyless_methods};
+use tonic::Status;
 
 /// Returns true if the prefix applies to keys in this method's request or response.
 pub(crate) fn concerns(method: Method) -> bool {

@@ -4,24 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderValue;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
 use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, header};
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use kv_base::metrics;
+use kv_client::{Client, Config, ForwardedBody};
+use kv_net::RequestBody;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::body::Body;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_base::metrics;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::ForwardedBody;
-use kv_net::RequestBody;
 
 /// Timeout for the read in a health check.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

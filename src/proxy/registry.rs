@@ -5,18 +5,12 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
-use tracing::info;
-use tracing::warn;
-
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MemberListResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_client::Client;
-use kv_client::prefix_end;
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, Member, MemberListResponse, PutRequest, RangeRequest,
+};
+use kv_client::{Client, prefix_end};
+use serde_json::{Value, json};
+use tracing::{info, warn};
 
 /// Pause before registering again after the registration failed or expired.
 const REGISTER_AGAIN_AFTER: Duration = Duration::from_secs(1);

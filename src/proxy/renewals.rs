@@ -6,40 +6,29 @@
 //! A member checks the token only when a stream opens. So the first renewal of a client with a token uses a new stream.
 //! Otherwise an expired token would keep working on a shared stream that was opened earlier.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{FutureExt, StreamExt, stream};
 use http::Response;
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use kv_client::Client;
+use kv_net::memory::{Charge, Kind};
+use kv_net::rpc::{Encoding, message, renewals};
+use kv_runtime::task;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::body;
-use super::body::Body;
-use super::body::Piece;
-use super::caller::Caller;
-use super::caller::Requests;
+use super::body::{Body, Piece};
+use super::caller::{Caller, Requests};
 use super::watch::Hub;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_client::Client;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::message;
-use kv_net::rpc::renewals;
-use kv_runtime::task;
 
 /// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
 const MAX_IN_FLIGHT: usize = 1024;
@@ -293,8 +282,9 @@ fn lost() -> kv_client::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_client::Config;
+
+    use super::*;
 
     #[tokio::test]
     async fn error_of_an_abandoned_renewal_does_not_fail_the_next_one() {

@@ -4,41 +4,27 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_client::{Client, Config, Keepalive};
+use kv_net::dns::SrvRecord;
+use kv_net::{Bound, Dialer, Settings, Url, tls};
+use kv_runtime::signals::{ShutdownCause, Signals};
+use kv_runtime::systemd::notify_init;
+use kv_runtime::telemetry::raw;
+use kv_runtime::{task, telemetry};
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
-use super::body;
-use super::command::Discovery;
-use super::command::Gateway;
-use super::command::Start;
-use super::discovery;
-use super::front::Front;
-use super::front::MetricsService;
-use super::gateway;
+use super::command::{Discovery, Gateway, Start};
+use super::front::{Front, MetricsService};
 use super::pages::Pages;
 use super::registry::Registry;
 use super::renewals::Renewals;
 use super::watch::Hub;
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::Keepalive;
-use kv_net::Bound;
-use kv_net::Dialer;
-use kv_net::Settings;
-use kv_net::Url;
-use kv_net::dns::SrvRecord;
-use kv_net::tls;
-use kv_runtime::signals::ShutdownCause;
-use kv_runtime::signals::Signals;
-use kv_runtime::systemd::notify_init;
-use kv_runtime::task;
-use kv_runtime::telemetry;
-use kv_runtime::telemetry::raw;
+use super::{body, discovery, gateway};
 
 /// Timeout for fetching the member list during an endpoint sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -371,8 +357,7 @@ fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, String> {
 mod tests {
     use std::ffi::OsString;
 
-    use super::super::command::Program;
-    use super::super::command::read_etcd;
+    use super::super::command::{Program, read_etcd};
     use super::*;
 
     #[test]

@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use openraft::Config;
-use openraft::SnapshotPolicy;
-use openraft::StepDownPolicy;
-
 use kv_base::Fault;
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 
 /// The heartbeat interval and the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,10 @@
 //! Handles faults after which this member cannot continue: logs one line, and exits the process.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-
-use tracing::error;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_base::Fault;
+use tracing::error;
 
 /// The handler of fatal faults. Only the first fault is reported.
 #[derive(Clone)]
@@ -44,8 +42,9 @@ impl Fatal {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use parking_lot::Mutex;
+
+    use super::*;
 
     #[test]
     fn only_the_first_fault_is_reported() {

@@ -4,19 +4,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_runtime::clock::{Clock, RealClock};
+use kv_runtime::threads::Threads;
+use kv_state::machine;
+use kv_storage::disk::{Disk, RealDisk};
+use kv_storage::{buffer, engine, wal};
+
 use super::config::Timing;
 use super::fatal::Fatal;
 use super::peers::wire::Connect;
 use super::start::initial::Initial;
-use kv_runtime::clock::Clock;
-use kv_runtime::clock::RealClock;
-use kv_runtime::threads::Threads;
-use kv_state::machine;
-use kv_storage::buffer;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine;
-use kv_storage::wal;
 
 #[derive(Clone, Debug)]
 pub struct Options {

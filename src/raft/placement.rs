@@ -7,23 +7,17 @@
 //! A cluster of one has no heartbeats, and each change of thread would add about 15 µs to a write. Its tasks therefore
 //! start on the main thread. They move when a second member is added, and never move back.
 
-use std::future::Future;
-use std::future::poll_fn;
+use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
+use kv_runtime::task::{Boxed, boxed, for_openraft};
+use kv_runtime::threads::{Threads, run_on};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
-
-use kv_runtime::task::Boxed;
-use kv_runtime::task::boxed;
-use kv_runtime::task::for_openraft;
-use kv_runtime::threads::Threads;
-use kv_runtime::threads::run_on;
 
 tokio::task_local! {
     /// The member's placement, set while openraft's code runs on the main thread. A task-local is needed because
@@ -113,12 +107,11 @@ pub(crate) fn spawn<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use kv_runtime::threads::is_consensus_thread;
     use tokio::runtime::Handle;
-    use tokio::sync::mpsc;
-    use tokio::sync::oneshot;
+    use tokio::sync::{mpsc, oneshot};
 
     use super::*;
-    use kv_runtime::threads::is_consensus_thread;
 
     type Queries = mpsc::UnboundedSender<oneshot::Sender<[bool; 2]>>;
 

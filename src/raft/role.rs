@@ -3,15 +3,12 @@
 //! openraft reports the leader from its vote. This member acts as the leader only once it has applied an entry of its
 //! own term. Until then, its state may lack writes that the previous leader has acknowledged.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_base::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use kv_base::Uptime;
 
 /// Whether this member leads, and in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,8 +5,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::time::Duration;
 
-use openraft::AsyncRuntime;
-use openraft::OptionalSend;
+use openraft::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use rand_core::TryRng;
 

@@ -21,16 +21,12 @@
 //! The fast path applies entries from openraft's core task, so that task must be on the main thread, like the one that
 //! applies all other entries. The path therefore ends before the core task moves: see `placement.rs`.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use kv_base::metrics;
 use parking_lot::Mutex;
 
-use super::log::entry::Entry;
-use super::log::entry::Membership;
-use kv_base::metrics;
+use super::log::entry::{Entry, Membership};
 
 /// Tracks whether this member is the only voter, and which entries took the fast path.
 pub(crate) struct SoleVoter {

@@ -6,15 +6,14 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use super::state::State;
-use super::state::recent_changes::Behind;
-use super::state::recent_changes::Change;
-use super::state::recent_changes::Cursor;
 use kv_api::KeyRange;
 use kv_base::Fault;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
 use kv_state::mvcc::Event;
+
+use super::state::State;
+use super::state::recent_changes::{Behind, Change, Cursor};
 
 /// A read from the store may always use this much memory. It is enough for a put of the default size limit.
 const MIN_MEMORY_BYTES: usize = 8 << 20;

@@ -1,40 +1,23 @@
 //! A network and a disk for tests.
 
-use crate::Connect;
-use crate::Identity;
-use crate::Lane;
-use crate::Wire;
-use bytes::Bytes;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_runtime::testing::wait::holds_within;
-use kv_runtime::testing::wait::inject_delay;
-use kv_storage::disk::DirLock;
-use kv_storage::disk::Disk;
-use kv_storage::disk::File;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine::Kind;
-use kv_storage::engine::OpenEngine;
-use kv_storage::engine::memory::Memory;
-use kv_storage::engine::upkeep::Condition;
-use kv_storage::engine::upkeep::Upkeep;
-use openraft::base::BoxFuture;
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::ThreadId;
 use std::time::Duration;
+
+use bytes::Bytes;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Table, View};
+use kv_base::{Fault, tables};
+use kv_runtime::testing::wait::{holds_within, inject_delay};
+use kv_storage::disk::{DirLock, Disk, File, RealDisk};
+use kv_storage::engine::memory::Memory;
+use kv_storage::engine::upkeep::{Condition, Upkeep};
+use kv_storage::engine::{Kind, OpenEngine};
+use openraft::base::BoxFuture;
+
+use crate::{Connect, Identity, Lane, Wire};
 
 /// A `Connect` for a cluster of one: every connection fails.
 pub struct Alone;

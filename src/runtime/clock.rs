@@ -1,8 +1,6 @@
 //! The clock, as an interface that tests and simulations replace.
 
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kv_base::Uptime;
 

@@ -2,9 +2,8 @@
 
 use std::fs::read_to_string;
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 /// The limit until one is set, as in simulations.
 pub const DEFAULT_LIMIT: usize = 16 << 30;

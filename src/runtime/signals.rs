@@ -3,9 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The reason for a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

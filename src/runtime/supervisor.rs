@@ -9,21 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use kv_base::Fault;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
-use tracing::error;
-use tracing::warn;
+use tracing::{debug, error, warn};
 
-use super::task::Boxed;
-use super::task::Tracker;
-use super::task::boxed;
+use super::task::{Boxed, Tracker, boxed};
 use super::threads::Threads;
-use kv_base::Fault;
 
 /// Tasks that stop together. The groups are listed in the order in which they stop.
 #[derive(Clone, Copy, Debug)]
@@ -235,8 +230,7 @@ impl Tasks {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
-    use std::future::ready;
+    use std::future::{pending, ready};
 
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;

@@ -1,11 +1,9 @@
 //! Readiness notification for systemd services with `Type=notify`.
 
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::SocketAddr;
-use std::os::unix::net::UnixDatagram;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use tracing::error;
-use tracing::info;
+use tracing::{error, info};
 
 /// Sends `READY=1` to `NOTIFY_SOCKET`, if it is set.
 pub fn notify_init() {

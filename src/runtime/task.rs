@@ -20,14 +20,9 @@
 use std::future::Future;
 use std::pin::Pin;
 
-use tokio::runtime::Handle;
-use tokio::runtime::Runtime;
-use tokio::task::JoinError;
-use tokio::task::JoinHandle;
-use tokio::task::JoinSet;
-use tokio_util::task::AbortOnDropHandle;
-use tokio_util::task::LocalPoolHandle;
-use tokio_util::task::TaskTracker;
+use tokio::runtime::{Handle, Runtime};
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+use tokio_util::task::{AbortOnDropHandle, LocalPoolHandle, TaskTracker};
 
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 

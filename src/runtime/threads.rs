@@ -10,17 +10,12 @@
 //! Simulations and most unit tests run all of this on one runtime: see [`Threads::current`].
 
 use std::future::Future;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
-use std::io;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::thread;
+use std::{io, thread};
 
-use nix::sys::signal::SigSet;
-use nix::sys::signal::Signal;
-use tokio::runtime::Builder;
-use tokio::runtime::Handle;
-use tokio::runtime::Runtime;
+use nix::sys::signal::{SigSet, Signal};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 

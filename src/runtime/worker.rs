@@ -4,13 +4,10 @@
 //! work is scheduled through [`SimScheduler`], and a caller that would wait for the work does it itself. Callers supply the
 //! code for both modes, and need not know which one is active.
 
-use std::io;
-use std::thread;
 use std::thread::JoinHandle;
+use std::{io, thread};
 
-use parking_lot::Condvar;
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::blocking::SimScheduler;
 

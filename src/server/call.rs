@@ -7,9 +7,13 @@
 
 use std::sync::Arc;
 
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_net::Remote;
+use kv_net::memory::{Account, Charge, Kind};
+use kv_net::rpc::{Access, Method, head};
+use kv_state::auth::{Caller, EVERY_REVISION, Who, tokens};
+use kv_state::machine::{Command, Machine, Reply};
 use prost::Message;
 use tokio::time::Instant;
 use tracing::warn;
@@ -17,23 +21,6 @@ use tracing::warn;
 use super::http::is_v2_root;
 use super::logins::Tokens;
 use super::member::Member;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_net::Remote;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::Access;
-use kv_net::rpc::Method;
-use kv_net::rpc::head;
-use kv_state::auth::Caller;
-use kv_state::auth::EVERY_REVISION;
-use kv_state::auth::Who;
-use kv_state::auth::tokens;
-use kv_state::machine::Command;
-use kv_state::machine::Machine;
-use kv_state::machine::Reply;
 
 /// As in etcd, a transaction without any key needs no login. But a large one is rejected.
 const ANONYMOUS_TXN_BYTES: usize = 256;

@@ -39,23 +39,16 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tracing::error;
-use tracing::warn;
-
-use self::flags::Refusal;
-use crate::config::load::ConfigError;
-use crate::config::load::Configured;
-use crate::config::load::configure;
-use crate::config::load::log_command_line;
-use kv_base::release::ARCH;
-use kv_base::release::VERSION;
+use kv_base::release::{ARCH, VERSION};
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
-use kv_runtime::task;
-use kv_runtime::telemetry;
-use kv_runtime::threads;
 use kv_runtime::threads::Threads;
+use kv_runtime::{task, telemetry, threads};
 use kv_storage::engine;
+use tracing::{error, warn};
+
+use self::flags::Refusal;
+use crate::config::load::{ConfigError, Configured, configure, log_command_line};
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;

@@ -2,14 +2,22 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use tokio::sync::watch;
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::ResponseHeader;
+use kv_base::{Fault, metrics};
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_net::rpc::Method;
+use kv_raft::{Identity, Node};
+use kv_runtime::blocking::{Permit, blocking};
+use kv_runtime::task::Tracker;
+use kv_state::auth::Caller;
+use kv_state::machine::{Command, Reply};
+use kv_state::mvcc::{HashKv, HashScan, Store};
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -19,26 +27,6 @@ use super::hub::Hub;
 use super::logins::Logins;
 use super::tls::Tls;
 use super::traces::Traces;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_net::Permits;
-use kv_net::memory::Account;
-use kv_net::rpc::Method;
-use kv_raft::Identity;
-use kv_raft::Node;
-use kv_runtime::blocking::Permit;
-use kv_runtime::blocking::blocking;
-use kv_runtime::task::Tracker;
-use kv_state::auth::Caller;
-use kv_state::machine::Command;
-use kv_state::machine::Reply;
-use kv_state::mvcc::HashKv;
-use kv_state::mvcc::HashScan;
-use kv_state::mvcc::Store;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.

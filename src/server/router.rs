@@ -2,8 +2,12 @@
 
 use std::sync::Arc;
 
-use ::http::Request;
-use ::http::Response;
+use ::http::{Request, Response};
+use kv_cli::terminal::Terminal;
+use kv_cli::{headers, terminal};
+use kv_net::memory::HEADERS_BYTES;
+use kv_net::{Remote, RequestBody, Settings, Url};
+use kv_runtime::telemetry;
 
 use super::body::Body;
 use super::call::Credentials;
@@ -12,15 +16,6 @@ use super::grpc::Grpc;
 use super::http;
 use super::http::Http;
 use super::member::Member;
-use kv_cli::headers;
-use kv_cli::terminal;
-use kv_cli::terminal::Terminal;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Settings;
-use kv_net::Url;
-use kv_net::memory::HEADERS_BYTES;
-use kv_runtime::telemetry;
 
 /// The services of one client address.
 pub(crate) struct Router {

@@ -2,22 +2,16 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use kv_base::metrics;
+use kv_net::tls::{Acceptor, Endpoint, Options, make_certificate};
+use kv_net::{Dialer, Url};
+use kv_runtime::blocking::blocking;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::config::Config;
-use kv_base::metrics;
-use kv_net::Dialer;
-use kv_net::Url;
-use kv_net::tls::Acceptor;
-use kv_net::tls::Endpoint;
-use kv_net::tls::Options;
-use kv_net::tls::make_certificate;
-use kv_runtime::blocking::blocking;
 
 const DAY: i64 = 24 * 3600;
 

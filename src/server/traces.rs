@@ -3,29 +3,20 @@
 //! A call with a `traceparent` header follows the sampling decision in it. Other calls are sampled at random. Spans
 //! wait in a bounded queue and are dropped when it is full, so a slow or unreachable collector never delays a call.
 
-use std::time::Duration;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::HeaderMap;
+use kv_base::release::VERSION;
+use kv_client::collector::{
+    Attribute, Export, Resource, ResourceSpans, Scope, ScopeSpans, Span, SpanStatus,
+};
+use kv_client::{Client, Config};
+use kv_net::rpc::Method;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::warn;
-
-use kv_base::release::VERSION;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::collector::Attribute;
-use kv_client::collector::Export;
-use kv_client::collector::Resource;
-use kv_client::collector::ResourceSpans;
-use kv_client::collector::Scope;
-use kv_client::collector::ScopeSpans;
-use kv_client::collector::Span;
-use kv_client::collector::SpanStatus;
-use kv_net::rpc::Method;
 
 /// Maximum number of spans that wait to be exported: the default of OpenTelemetry's batch processor, which etcd uses.
 const MAX_QUEUED_SPANS: usize = 2048;
@@ -260,8 +251,9 @@ impl Settings {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use http::HeaderValue;
+
+    use super::*;
 
     const TRACED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 

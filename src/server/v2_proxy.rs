@@ -3,62 +3,37 @@
 //! This is the proxy of etcd 2 to 3.5, for v2 clients. It periodically fetches the members' client URLs. It saves their
 //! peer URLs in `proxy/cluster` in its data directory, and on a restart that file takes precedence over the flags.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Method;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
 use http::request::Parts;
-use http_body_util::BodyExt;
-use http_body_util::Full;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use kv_api::error::Detailed;
+use kv_base::{Fault, metrics};
+use kv_net::{Bound, Dialer, Remote, RequestBody, Settings, Target, Url};
+use kv_raft::InitialCluster;
+use kv_runtime::signals::{ShutdownCause, Signals};
+use kv_runtime::systemd::notify_init;
+use kv_runtime::task;
 use parking_lot::Mutex;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::body::Body;
 use super::call::VIA_GATEWAY;
 use super::config::Config;
-use super::config::proxy::Mode;
-use super::config::proxy::Options;
+use super::config::proxy::{Mode, Options};
 use super::discovery;
-use super::http::EXPOSITION;
-use super::http::JSON;
-use super::http::MAX_FORM_BYTES;
-use super::http::answer;
-use super::http::empty;
+use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty};
 use super::router::settings;
 use super::tls::Tls;
-use kv_api::error::Detailed;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_net::Bound;
-use kv_net::Dialer;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Settings;
-use kv_net::Target;
-use kv_net::Url;
-use kv_raft::InitialCluster;
-use kv_runtime::signals::ShutdownCause;
-use kv_runtime::signals::Signals;
-use kv_runtime::systemd::notify_init;
-use kv_runtime::task;
 
 /// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,21 +1,15 @@
 //! Reads that run to completion in one call, for the tests of this crate.
 
 use kv_api::error::Error;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RangeStreamResponse;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
+use kv_api::etcdserverpb::{
+    RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
+};
 use kv_base::tables::View;
 use kv_storage::engine::memory::Memory;
 use prost::Message;
 
-use crate::mvcc::Chunks;
-use crate::mvcc::RangeScan;
-use crate::mvcc::Store;
-use crate::mvcc::Values;
-use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
+use crate::mvcc::{Chunks, RangeScan, Store, Values, txn};
 
 /// Loads the values on which a command depends.
 pub(crate) fn load_values(

@@ -10,16 +10,13 @@
 //! end      a block of length 0, at the end of the file
 //! ```
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::disk::Disk;
-use super::disk::File;
-use super::disk::remove_if_there;
-use kv_base::Fault;
-use kv_base::disk_space;
 use kv_base::tables::Result;
+use kv_base::{Fault, disk_space};
+
+use super::disk::{Disk, File, remove_if_there};
 
 const FILE: &str = "index";
 pub(crate) const UNFINISHED: &str = "index.tmp";
@@ -304,9 +301,10 @@ fn damaged(path: &Path, reason: &str) -> Fault {
 mod tests {
     use std::time::Duration;
 
+    use kv_runtime::testing::wait::inject_delay;
+
     use super::*;
     use crate::testing::sim_disk::SimDisk;
-    use kv_runtime::testing::wait::inject_delay;
 
     const OWNER: Owner = Owner {
         cluster_id: 1,

@@ -4,26 +4,18 @@
 //! contents, [`Disk::sync_dir`] for names. Files are created with mode 0600, directories with 0700.
 
 use std::any::Any;
-use std::fs;
-use std::fs::DirBuilder;
-use std::fs::OpenOptions;
-use std::fs::TryLockError;
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::fs::FileExt;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{DirBuilder, OpenOptions, TryLockError};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
-use rustix::fs::Advice;
-use rustix::fs::FallocateFlags;
-
-use super::engine;
-use super::engine::Kind;
-use super::engine::OpenEngine;
 use kv_base::Fault;
 use kv_base::tables::Result;
+use rustix::fs::{Advice, FallocateFlags};
+
+use super::engine;
+use super::engine::{Kind, OpenEngine};
 
 /// The name of the lock file that is used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";

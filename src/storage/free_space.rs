@@ -8,19 +8,14 @@
 //! Deletions, compactions, defragmentations and restarts need some space before they free any. The *reserve*, the file
 //! `.reserve` in the data directory, holds that space, even if another program fills the disk.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::disk::Disk;
-use super::disk::File;
-use kv_base::disk_space::LOW_BYTES;
-use kv_base::disk_space::full;
-use kv_base::disk_space::low;
+use kv_base::disk_space::{LOW_BYTES, full, low};
 use kv_base::metrics;
+
+use super::disk::{Disk, File};
 
 /// The name of the reserve file. It is hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";

@@ -3,9 +3,8 @@
 use std::sync::mpsc;
 use std::thread;
 
-use kv_base::tables::Result;
-use kv_base::tables::View;
 use kv_base::tables::loader::Loader;
+use kv_base::tables::{Result, View};
 
 /// The caller reads the first items itself, up to this number. For so few, starting a thread takes longer than reading.
 const READ_INLINE: usize = 16;

@@ -5,24 +5,18 @@
 //! either immediately or at the next start. The empty `ready` directory remains until the log has caught up with the
 //! new engine. The engine may be ahead of the log only while `ready` exists.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use super::buffer;
-use super::buffer::Tables;
-use super::checkpoint;
-use super::disk::Disk;
-use super::disk::is_missing;
-use super::disk::remove_if_there;
-use super::engine::Kind;
-use super::engine::OpenEngine;
 use kv_base::Fault;
 use kv_base::tables::Result;
+
+use super::buffer::Tables;
+use super::disk::{Disk, is_missing, remove_if_there};
+use super::engine::{Kind, OpenEngine};
+use super::{buffer, checkpoint};
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "next.";
@@ -238,14 +232,13 @@ pub fn forget(disk: &dyn Disk, dir: &Path) -> Result<()> {
 mod tests {
     use std::fs;
 
+    use kv_base::tables::{Batch, Table, View};
+    use kv_runtime::blocking::SimScheduler;
+
     use super::*;
     use crate::disk::RealDisk;
     use crate::engine;
     use crate::testing::sim_disk::SimDisk;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Table;
-    use kv_base::tables::View;
-    use kv_runtime::blocking::SimScheduler;
 
     fn tables(kind: Kind, dir: &Path) -> Tables {
         let engine = engine::open(kind, dir).expect("an engine");

@@ -2,42 +2,27 @@
 //!
 //! The matrix of all methods and all callers is in `auth_matrix.rs`.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::uri::PathAndQuery;
 use kv_api::etcdserverpb::*;
 use kv_net::rpc::Method;
 use prost::Message;
-use tonic::Request;
-use tonic::Status;
 use tonic::client::Grpc;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::auth::PASSWORD;
-use crate::harness::auth::World;
+use crate::harness::auth::{PASSWORD, World};
 use crate::harness::files::files_below;
-use crate::harness::number;
-use crate::harness::rpc::RawCodec;
-use crate::harness::rpc::call;
-use crate::harness::rpc::create;
-use crate::harness::rpc::letter;
-use crate::harness::rpc::login;
-use crate::harness::rpc::put;
-use crate::harness::rpc::range;
-use crate::harness::rpc::watch;
+use crate::harness::rpc::{RawCodec, call, create, letter, login, put, range, watch};
+use crate::harness::{Server, TempDir, number};
 
 #[tokio::test]
 async fn password_change_invalidates_tokens() {

@@ -3,35 +3,22 @@
 //! The tests pause a follower with SIGSTOP and change permissions through the other members. As soon as the follower
 //! resumes, it receives a request that was allowed before the change.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::*;
 use kv_net::rpc::Method;
 use prost::Message;
-use tonic::Status;
-use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic::{Status, Streaming};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::eventually;
 use crate::harness::http::get;
-use crate::harness::rpc::allow;
-use crate::harness::rpc::call;
-use crate::harness::rpc::create;
-use crate::harness::rpc::letter;
-use crate::harness::rpc::login;
-use crate::harness::rpc::put;
-use crate::harness::rpc::range;
-use crate::harness::rpc::watch;
-use crate::harness::v2;
+use crate::harness::rpc::{allow, call, create, letter, login, put, range, watch};
+use crate::harness::{Server, TempDir, eventually, v2};
 
 const PASSWORD: &str = "secret";
 

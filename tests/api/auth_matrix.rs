@@ -10,31 +10,18 @@ use futures_util::future::join_all;
 use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::*;
 use kv_api::healthpb::HealthCheckRequest;
-use kv_api::kvpb::OriginsRequest;
-use kv_api::kvpb::RevisionAtRequest;
 use kv_api::kvpb::origins_request::Change;
-use kv_api::v3electionpb::CampaignRequest;
-use kv_api::v3electionpb::LeaderKey;
-use kv_api::v3electionpb::LeaderRequest;
-use kv_api::v3electionpb::ProclaimRequest;
-use kv_api::v3electionpb::ResignRequest;
-use kv_api::v3lockpb::LockRequest;
-use kv_api::v3lockpb::UnlockRequest;
+use kv_api::kvpb::{OriginsRequest, RevisionAtRequest};
+use kv_api::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
+use kv_api::v3lockpb::{LockRequest, UnlockRequest};
 use kv_net::rpc::Method;
 use prost::Message;
 use request_op::Request;
 
-use crate::harness::auth::Caller;
-use crate::harness::auth::Grant;
-use crate::harness::auth::USERS;
-use crate::harness::auth::World;
-use crate::harness::rpc::allow;
-use crate::harness::rpc::create;
-use crate::harness::rpc::letter;
-use crate::harness::rpc::login;
-use crate::harness::rpc::put;
-use crate::harness::rpc::range;
-use crate::harness::rpc::watch;
+use crate::harness::auth::{Caller, Grant, USERS, World};
+use crate::harness::rpc::{allow, create, letter, login, put, range, watch};
 
 /// The test must check at least this many combinations of request and caller.
 const MIN_CELLS: usize = 5000;
@@ -120,8 +107,7 @@ fn keys() -> impl Iterator<Item = &'static str> {
 const LEASED_KEYS: [(i64, Span); 2] = [(7, ("app/held", "")), (8, ("z/held", ""))];
 
 fn ranges() -> Vec<Row> {
-    use range_request::SortOrder;
-    use range_request::SortTarget;
+    use range_request::{SortOrder, SortTarget};
     let sorted = |target: SortTarget| {
         move |request: &mut RangeRequest| {
             request.sort_target = target as i32;

@@ -2,24 +2,15 @@
 
 use std::time::Duration;
 
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::QueueEntry;
-use kv_client::Session;
-use kv_client::Watcher;
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseTimeToLiveRequest, MemberAddRequest, PutRequest, RangeRequest,
+    WatchCreateRequest,
+};
+use kv_client::{Client, Config, QueueEntry, Session, Watcher};
 use tokio::io::AsyncReadExt;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::eventually;
-use crate::harness::initial_cluster;
+use crate::harness::{Server, TempDir, eventually, initial_cluster};
 
 /// A timeout that is long enough for a slow machine. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,14 +1,10 @@
 //! The JSON gateway and its WebSockets, including clients that are malicious or disconnect.
 
-use std::io::ErrorKind;
-use std::io::Read;
-use std::io::Write;
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::wait_within;
+use crate::harness::{Server, TempDir, wait_within};
 
 fn connect(server: &Server) -> TcpStream {
     let address = ("127.0.0.1", server.client_port());

@@ -2,25 +2,16 @@
 
 use std::time::Duration;
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::OriginsRequest;
-use kv_api::kvpb::RevisionAtRequest;
-use kv_api::kvpb::RevisionAtResponse;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RangeResponse,
+};
 use kv_api::kvpb::origin::Kind;
 use kv_api::kvpb::origins_request::Change;
-use kv_client::Client;
-use kv_client::Config;
+use kv_api::kvpb::{Origin, OriginsRequest, RevisionAtRequest, RevisionAtResponse};
+use kv_client::{Client, Config};
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
+use crate::harness::{LONG_REQUESTS, Server, TempDir};
 
 async fn connect(server: &Server) -> Client {
     let config = Config::new([server.client_url()]);

@@ -6,27 +6,21 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::{
+    AlarmRequest, AlarmType, LeaseGrantRequest, RangeRequest, StatusRequest,
+};
 use kv_api::mvccpb::KeyValue;
-use kv_api::v3lockpb::LockRequest;
-use kv_api::v3lockpb::UnlockRequest;
 use kv_api::v3lockpb::lock_client::LockClient;
+use kv_api::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::cluster::leader;
-use crate::harness::eventually_within;
+use crate::harness::{LONG_REQUESTS, Server, TempDir, eventually_within};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

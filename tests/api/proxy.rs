@@ -4,50 +4,23 @@ use std::fs;
 use std::path::Path;
 
 use futures_util::StreamExt;
-use kv_api::authpb::Permission;
-use kv_api::authpb::permission;
+use kv_api::authpb::{Permission, permission};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::AuthUserRevokeRoleRequest;
-use kv_api::etcdserverpb::AuthenticateRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::Endpoint;
-use kv_client::Output;
+use kv_api::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, AuthenticateRequest, CompactionRequest,
+    DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseTimeToLiveRequest, MemberListRequest, PutRequest, RangeRequest, StatusRequest,
+    WatchCreateRequest,
+};
+use kv_client::{Client, Config, Endpoint, Output};
 use kv_net::Dialer;
 use kv_net::tls::Options;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::client::TIMEOUT;
-use crate::harness::client::connect;
-use crate::harness::client::metric;
-use crate::harness::client::put;
-use crate::harness::client::read_in_json;
-use crate::harness::client::revisions;
-use crate::harness::client::watch;
-use crate::harness::eventually;
-use crate::harness::eventually_within;
-use crate::harness::free_port;
+use crate::harness::client::{TIMEOUT, connect, metric, put, read_in_json, revisions, watch};
 use crate::harness::process::signal;
-use crate::harness::proxy::NOTIFIED;
-use crate::harness::proxy::OWN_ADDRESS;
-use crate::harness::proxy::Proxy;
+use crate::harness::proxy::{NOTIFIED, OWN_ADDRESS, Proxy};
+use crate::harness::{Server, TempDir, eventually, eventually_within, free_port};
 
 /// Waits until the proxy has received the client's pending requests. The proxy answers MemberList itself, even if the
 /// cluster is down.

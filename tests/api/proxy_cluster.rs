@@ -2,26 +2,15 @@
 
 use std::time::Duration;
 
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::MoveLeaderRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, MoveLeaderRequest, PutRequest, RangeRequest, StatusRequest,
+};
 use kv_client::Client;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::client::TIMEOUT;
-use crate::harness::client::connect;
-use crate::harness::client::metric;
-use crate::harness::client::put;
-use crate::harness::client::read_in_json;
-use crate::harness::client::revisions;
-use crate::harness::client::watch;
+use crate::harness::client::{TIMEOUT, connect, metric, put, read_in_json, revisions, watch};
 use crate::harness::cluster::leader;
-use crate::harness::eventually;
-use crate::harness::eventually_within;
 use crate::harness::proxy::Proxy;
+use crate::harness::{Server, TempDir, eventually, eventually_within};
 
 async fn calls(server: &Server, method: &str) -> f64 {
     let labels =

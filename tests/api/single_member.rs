@@ -1,47 +1,29 @@
 //! Tests of a single server process: invalid flags, startup, basic client requests and shutdown.
 
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
-use std::os::unix::process::ExitStatusExt;
-use std::process::Command;
-use std::process::Output;
-use std::time::Duration;
-use std::time::Instant;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
+    PutRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use kv_api::healthpb::HealthCheckRequest;
 use kv_api::healthpb::health_client::HealthClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
-use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic::{Code, Streaming};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::block_on;
-use crate::harness::eventually;
-use crate::harness::http::get;
-use crate::harness::http::http;
-use crate::harness::http::metric;
-use crate::harness::wait_until;
-use crate::harness::wait_within;
+use crate::harness::http::{get, http, metric};
+use crate::harness::{Server, TempDir, binary, block_on, eventually, wait_until, wait_within};
 
 /// Service managers and shells set a soft limit of 1024 open files, which a process has to raise itself.
 #[test]

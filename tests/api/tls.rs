@@ -4,36 +4,19 @@ use std::fs;
 use std::time::Duration;
 
 use kv_api::etcdserverpb::PutRequest;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
 use kv_ctl::doctor::peer_objection;
-use kv_net::Address;
-use kv_net::Dialer;
-use kv_net::Url;
 use kv_net::rpc::Method;
-use kv_net::tls::Options;
-use kv_net::tls::make_certificate;
-use rcgen::CertificateParams;
-use rcgen::DnType;
+use kv_net::tls::{Options, make_certificate};
+use kv_net::{Address, Dialer, Url};
+use rcgen::{CertificateParams, DnType};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::eventually;
-use crate::harness::free_port;
-use crate::harness::rpc::call;
-use crate::harness::rpc::secure_channel;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
-use crate::harness::tls::Authority;
-use crate::harness::tls::TIMEOUT;
-use crate::harness::tls::ask;
-use crate::harness::tls::files;
-use crate::harness::tls::greet;
-use crate::harness::tls::named;
-use crate::harness::tls::replace;
-use crate::harness::tls::secure;
+use crate::harness::rpc::{call, secure_channel};
+use crate::harness::shell::{run, text};
+use crate::harness::tls::{Authority, TIMEOUT, ask, files, greet, named, replace, secure};
+use crate::harness::{Server, TempDir, eventually, free_port};
 
 #[tokio::test]
 async fn trusted_client_certificate_is_accepted_with_its_common_name() {

@@ -4,29 +4,22 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderValue;
-use http::Request;
-use http::Response;
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioExecutor;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
-use kv_client::collector::Export;
-use kv_client::collector::Span;
+use kv_client::collector::{Export, Span};
 use kv_net::Remote;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::message;
+use kv_net::rpc::{Encoding, message};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
+use crate::harness::{Server, TempDir};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

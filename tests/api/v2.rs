@@ -1,20 +1,14 @@
 //! etcd's v2 API, and the discovery and proxy features that v2 clients rely on.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
 use crate::harness::process::peak;
-use crate::harness::v2::ask;
-use crate::harness::v2::poll;
-use crate::harness::v2::send;
-use crate::harness::wait_within;
+use crate::harness::v2::{ask, poll, send};
+use crate::harness::{Server, TempDir, binary, wait_within};
 
 /// Starts a member that finds its peers through a discovery service.
 fn spawn_with_discovery(dir: &Path, number: usize, flags: &[String]) -> Server {

@@ -2,55 +2,32 @@
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
-use std::process::Output;
-use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::time::Duration;
-use std::time::Instant;
+use std::process::{Command, Output, Stdio};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::Request;
-use http::Response;
+use http::{Request, Response};
 use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use http_body_util::StreamBody;
 use http_body_util::combinators::UnsyncBoxBody;
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchRequest;
+use http_body_util::{BodyExt, Full, StreamBody};
 use kv_api::etcdserverpb::watch_request::RequestUnion;
-use kv_client::Client;
-use kv_client::Config;
-use kv_net::Bound;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Service;
-use kv_net::Settings;
-use kv_net::Url;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::Method;
-use kv_net::rpc::head;
-use kv_net::rpc::message;
+use kv_api::etcdserverpb::{
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, RangeRequest, WatchRequest,
+};
+use kv_client::{Client, Config};
+use kv_net::rpc::{Encoding, Method, head, message};
+use kv_net::{Bound, Remote, RequestBody, Service, Settings, Url};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
-use tonic::Streaming;
 use tonic::codec::BufferSettings;
+use tonic::{Status, Streaming};
 use tonic_prost::ProstDecoder;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::free_port;
-use crate::harness::inject_delay_async;
+use crate::harness::{Server, TempDir, binary, free_port, inject_delay_async};
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 

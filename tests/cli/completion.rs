@@ -4,12 +4,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::shell::Shell;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
+use crate::harness::shell::{Shell, run, text};
+use crate::harness::{Server, TempDir, binary};
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 

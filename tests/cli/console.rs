@@ -1,30 +1,18 @@
 //! The API of `kv console`. tests/console/ tests the page in a browser.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
-use kv_api::etcdserverpb::request_op;
-use kv_net::Dialer;
-use kv_net::Page;
-use kv_net::Url;
-use serde_json::Value;
-use serde_json::json;
+use kv_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
+use kv_net::{Dialer, Page, Url};
+use serde_json::{Value, json};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::binary;
+use crate::harness::{Server, TempDir, ask_until, binary};
 
 const WRITES: [&str; 6] = [
     "put",

@@ -6,11 +6,8 @@ use std::process::Command;
 
 use kv_client::Config;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::free_port;
 use crate::harness::tls::Authority;
+use crate::harness::{Server, TempDir, binary, free_port};
 
 #[test]
 fn credentials_go_only_to_endpoints_that_cannot_reveal_them() {

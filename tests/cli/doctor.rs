@@ -5,38 +5,22 @@ use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_client::Client;
-use kv_client::Config;
+use kv_api::etcdserverpb::{
+    AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, LeaseGrantRequest, PutRequest,
+    RequestOp, TxnRequest, WatchCreateRequest,
+};
+use kv_client::{Client, Config};
 use prost::Message;
 use serde_json::Value;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::ask_until;
 use crate::harness::files::corrupt_files;
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::initial_cluster;
-use crate::harness::inject_delay;
 use crate::harness::proxy::between;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
-use crate::harness::tls::Authority;
-use crate::harness::tls::files;
-use crate::harness::tls::named;
-use crate::harness::tls::replace;
-use crate::harness::tls::secure;
-use crate::harness::wait_within;
+use crate::harness::shell::{run, text};
+use crate::harness::tls::{Authority, files, named, replace, secure};
+use crate::harness::{Server, TempDir, ask_until, initial_cluster, inject_delay, wait_within};
 
 /// A timeout that is long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(300);

@@ -4,12 +4,8 @@
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::free_port;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
+use crate::harness::shell::{run, text};
+use crate::harness::{Server, TempDir, binary, free_port};
 
 /// A directory with links named `kv` and `etcdctl`, and a shell prefix that points commands at the cluster.
 struct Fixture {

@@ -3,11 +3,9 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::shell;
 use kv_runtime::testing::transcript;
+
+use crate::harness::{Server, TempDir, binary, shell};
 
 /// IDs are derived from the peer URL and the token, so both are fixed. This token gives a very high member ID, so that
 /// the member always comes last in member lists.

@@ -2,43 +2,26 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Command as Process;
-use std::process::Stdio;
+use std::path::{Path, PathBuf};
+use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::kvpb::ClusterVersionSetRequest;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::Vote;
+use kv_api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use kv_api::kvpb::{ClusterVersionSetRequest, Origin, Vote};
 use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Table;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
-use kv_state::machine::Options;
-use kv_state::machine::command;
+use kv_base::tables::{Batch, Engine, Table};
+use kv_runtime::testing::transcript;
 use kv_state::machine::snapshot::Export;
-use kv_storage::buffer;
+use kv_state::machine::{Command, Context, Machine, Options, command};
 use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
-use kv_storage::engine;
 use kv_storage::engine::memory::Memory;
-use kv_storage::wal;
 use kv_storage::wal::Wal;
+use kv_storage::{buffer, engine, wal};
 use prost::Message;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::wait_for_moment;
-use kv_runtime::testing::transcript;
+use crate::harness::{Server, TempDir, binary, wait_for_moment};
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
 fn run(dir: &Path, words: &[&str]) -> String {

@@ -1,14 +1,7 @@
 //! What a new user sees: output at a terminal, errors without a server, and suggestions after a typing mistake.
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::binary;
-use crate::harness::free_port;
-use crate::harness::shell::Shell;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
-use crate::harness::shell::without_colours;
+use crate::harness::shell::{Shell, run, text, without_colours};
+use crate::harness::{Server, TempDir, ask_until, binary, free_port};
 
 #[test]
 fn usage_errors_suggest_the_right_command() {

@@ -4,12 +4,10 @@
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::harness::TempDir;
-use crate::harness::binary;
 use crate::harness::release::create_release;
+use crate::harness::{TempDir, binary};
 
 /// True if a line of output matches the line in the guide, in which `…` matches any text.
 fn matches_pattern(shown: &str, wanted: &str) -> bool {

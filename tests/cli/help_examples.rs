@@ -1,14 +1,10 @@
 //! Every command of `kv` has examples in its help, and they work.
 
 use std::fmt::Write;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
-use crate::harness::shell::without_colours;
+use crate::harness::shell::{run, text, without_colours};
+use crate::harness::{TempDir, binary};
 
 const EXAMPLES: &str = include_str!("../../src/cli/examples.txt");
 

@@ -1,26 +1,15 @@
 //! `history`, `blame`, `log`, `undo` and `get --at`. tests/compat/migration/test_history.py runs them against the real
 //! etcd.
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::history;
-use kv_client::history::Error;
-use kv_client::history::Filter;
-use kv_client::history::Keys;
-use kv_client::history::Plan;
-use kv_client::history::Target;
-use kv_client::history::Undo;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+};
+use kv_client::history::{Error, Filter, Keys, Plan, Target, Undo};
+use kv_client::{Client, Config, history};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::shell::Fixture;
-use crate::harness::test_seed;
+use crate::harness::{Server, TempDir, test_seed};
 
 /// Runs a shell line on a terminal of 80 columns, and types `input`.
 fn at_terminal(line: &str, input: &str) -> String {

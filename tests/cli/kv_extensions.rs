@@ -1,10 +1,7 @@
 //! What `kv` accepts or rejects unlike `etcdctl` and `etcd`: aliases, `--ttl`, names, extra arguments, and `du`.
 
-use crate::harness::Server;
-use crate::harness::ask_until;
-use crate::harness::free_port;
-use crate::harness::free_ports;
 use crate::harness::shell::Fixture;
+use crate::harness::{Server, ask_until, free_port, free_ports};
 
 #[test]
 fn extra_arguments_are_rejected_with_a_suggestion() {

@@ -1,24 +1,16 @@
 //! Tests of `kv local`: one process runs the cluster with `kv local up`, and other commands control it.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::binary;
-use crate::harness::free_ports;
 use crate::harness::process::signal;
-use crate::harness::wait_within;
+use crate::harness::{TempDir, ask_until, binary, free_ports, wait_within};
 
 /// A running `kv local up` and its output lines.
 struct Up {

@@ -3,12 +3,9 @@
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
+use crate::harness::{Server, TempDir, binary};
 
 #[test]
 fn readme_first_session_works() {

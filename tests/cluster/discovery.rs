@@ -1,18 +1,13 @@
 //! Cluster discovery: through the built-in discovery service, and through DNS SRV records from a name server on
 //! loopback.
 
-use std::fs;
 use std::net::UdpSocket;
 use std::process::Command;
-use std::thread;
+use std::{fs, thread};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::free_port;
 use crate::harness::tls::Authority;
-use crate::harness::v2::ask;
-use crate::harness::v2::poll;
+use crate::harness::v2::{ask, poll};
+use crate::harness::{Server, TempDir, binary, free_port};
 
 const DOMAIN: &str = "kv.test";
 

@@ -4,29 +4,19 @@
 use std::fs;
 use std::process::Command as Process;
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseCheckpoint;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::kvpb::LeaseCheckpointRequest;
-use kv_api::kvpb::LeaseRecord;
-use kv_api::kvpb::Membership;
-use kv_api::kvpb::membership;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest,
+};
+use kv_api::kvpb::{LeaseCheckpointRequest, LeaseRecord, Membership, membership};
 use kv_base::tables::Engine;
 use kv_etcd_files::export::Export;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
-use kv_state::machine::command;
+use kv_state::machine::{Command, Context, Machine, command};
 use kv_storage::engine::is_bbolt;
 use kv_storage::engine::memory::Memory;
 use prost::Message;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
+use crate::harness::shell::{run, text};
+use crate::harness::{Server, TempDir};
 
 /// Runs shell commands in the directory of `server`, and returns their output.
 fn shell(server: &Server, line: &str) -> String {

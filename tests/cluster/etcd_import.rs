@@ -5,36 +5,22 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::fs::File;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::kvpb::LogEntry;
-use kv_api::kvpb::RequestHeader;
+use kv_api::etcdserverpb::{
+    AuthRoleAddRequest, CompactionRequest, DeleteRangeRequest, LeaseRevokeRequest,
+};
+use kv_api::kvpb::{LogEntry, RequestHeader};
 use kv_base::Fault;
 use kv_base::tables::Write;
 use kv_etcd_files::database::Database;
-use kv_etcd_files::directory::Directory;
-use kv_etcd_files::directory::Rules;
+use kv_etcd_files::directory::{Directory, Rules};
 use kv_state::machine;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
+use kv_state::machine::{Context, Machine};
 
-use crate::harness::Server;
-use crate::harness::ask_until;
-use crate::harness::etcd_files::Fixture;
-use crate::harness::etcd_files::ROOT;
-use crate::harness::etcd_files::WAL;
-use crate::harness::etcd_files::assert_refused;
-use crate::harness::etcd_files::ctl;
-use crate::harness::files::contents;
-use crate::harness::files::edit;
-use crate::harness::number;
-use crate::harness::test_seed;
-use crate::harness::wait_for_moment;
+use crate::harness::etcd_files::{Fixture, ROOT, WAL, assert_refused, ctl};
+use crate::harness::files::{contents, edit};
+use crate::harness::{Server, ask_until, number, test_seed, wait_for_moment};
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";

@@ -7,22 +7,14 @@ use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::*;
-use kv_api::kvpb::InternalRaftRequest;
-use kv_api::kvpb::RequestHeader;
+use kv_api::kvpb::{InternalRaftRequest, RequestHeader};
 use kv_etcd_files::directory::Directory;
-use kv_etcd_files::messages::ConfChange;
-use kv_etcd_files::messages::Entry;
-use kv_etcd_files::messages::Record;
+use kv_etcd_files::messages::{ConfChange, Entry, Record};
 use kv_etcd_files::wal;
-use kv_state::machine::Command;
-use kv_state::machine::Machine;
+use kv_state::machine::{Command, Machine};
 use prost::Message;
 
-use crate::harness::etcd_files::Fixture;
-use crate::harness::etcd_files::ROOT;
-use crate::harness::etcd_files::WAL;
-use crate::harness::etcd_files::assert_refused;
-use crate::harness::etcd_files::ctl;
+use crate::harness::etcd_files::{Fixture, ROOT, WAL, assert_refused, ctl};
 use crate::harness::files::edit;
 
 #[derive(Clone)]

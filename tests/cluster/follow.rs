@@ -1,57 +1,35 @@
 //! `kv adopt follow` between real servers. The tests in `real_etcd` run the same migration with each version of etcd.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::{Duration, Instant};
 
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AuthenticateRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseStatus;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_api::fence::Fence;
-use kv_api::fence::Stage;
+use kv_api::etcdserverpb::{
+    AuthenticateRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    LeaseStatus, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest,
+};
+use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::FollowRequest;
 use kv_api::kvpb::follow_request::Step;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::KeyValue;
-use kv_client::Client;
-use kv_client::Config;
+use kv_api::mvccpb::{Event, KeyValue};
+use kv_client::{Client, Config};
 use kv_net::Dialer;
 use kv_net::tls::Options;
 use tokio::task::JoinHandle;
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::binary;
-use crate::harness::eventually;
 use crate::harness::http::metric;
-use crate::harness::inject_delay;
-use crate::harness::inject_delay_async;
-use crate::harness::number;
-use crate::harness::process::Process;
-use crate::harness::process::signal;
-use crate::harness::test_seed;
-use crate::harness::tls;
+use crate::harness::process::{Process, signal};
+use crate::harness::{
+    LONG_REQUESTS, Server, TempDir, ask_until, binary, eventually, inject_delay,
+    inject_delay_async, number, test_seed, tls,
+};
 
 /// A cluster of one member, and a client that is root if authentication is on.
 struct Cluster {

@@ -1,48 +1,28 @@
 //! Replays how kubeadm and Kamaji use etcd, with their flags, names and certificates.
 
 use std::net::TcpStream;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use kv_api::authpb::UserAddOptions;
 use kv_api::authpb::permission::Type;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthRoleGetRequest;
-use kv_api::etcdserverpb::AuthStatusRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserDeleteRequest;
-use kv_api::etcdserverpb::AuthUserGetRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberPromoteRequest;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_client::Client;
-use kv_client::Config;
-use kv_net::Dialer;
-use kv_net::Url;
+use kv_api::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleGetRequest, AuthStatusRequest,
+    AuthUserAddRequest, AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest,
+    MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, RangeResponse,
+    StatusRequest,
+};
+use kv_client::{Client, Config};
 use kv_net::tls::Options;
-use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
-use rcgen::ExtendedKeyUsagePurpose::ServerAuth;
+use kv_net::{Dialer, Url};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::eventually;
-use crate::harness::free_port;
 use crate::harness::process::Process;
-use crate::harness::rpc::allow;
-use crate::harness::rpc::put;
-use crate::harness::rpc::range;
-use crate::harness::tls::Authority;
-use crate::harness::tls::files;
-use crate::harness::tls::named;
+use crate::harness::rpc::{allow, put, range};
+use crate::harness::tls::{Authority, files, named};
+use crate::harness::{Server, TempDir, binary, eventually, free_port};
 
 /// Timeout for a call. kubeadm itself waits two seconds and then retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,19 +8,11 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::MemberListRequest;
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
-use kv_net::Dialer;
-use kv_net::Url;
+use kv_net::{Dialer, Url};
 use tokio::time::timeout;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::count;
-use crate::harness::cluster::member_id;
-use crate::harness::cluster::put;
-use crate::harness::cluster::same_everywhere;
-use crate::harness::eventually;
-use crate::harness::free_port;
-use crate::harness::initial_cluster;
+use crate::harness::cluster::{count, member_id, put, same_everywhere};
+use crate::harness::{Server, TempDir, eventually, free_port, initial_cluster};
 
 const KEYS: i64 = 20;
 

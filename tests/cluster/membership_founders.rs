@@ -4,25 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
+use kv_api::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::added;
-use crate::harness::cluster::count;
-use crate::harness::cluster::member_id;
-use crate::harness::cluster::put;
-use crate::harness::cluster::restore;
-use crate::harness::cluster::save;
-use crate::harness::eventually;
-use crate::harness::initial_cluster;
-use crate::harness::inject_delay_async;
-use crate::harness::number;
+use crate::harness::cluster::{added, count, member_id, put, restore, save};
+use crate::harness::{Server, TempDir, eventually, initial_cluster, inject_delay_async, number};
 
 const MISMATCH: &str = "cluster ID mismatch";
 

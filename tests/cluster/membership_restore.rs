@@ -7,17 +7,8 @@ use std::path::Path;
 use kv_api::etcdserverpb::MoveLeaderRequest;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::added;
-use crate::harness::cluster::count;
-use crate::harness::cluster::member_id;
-use crate::harness::cluster::put;
-use crate::harness::cluster::restore;
-use crate::harness::cluster::same_everywhere;
-use crate::harness::cluster::save;
-use crate::harness::eventually;
-use crate::harness::initial_cluster;
+use crate::harness::cluster::{added, count, member_id, put, restore, same_everywhere, save};
+use crate::harness::{Server, TempDir, eventually, initial_cluster};
 
 /// The text that a member without a leader logs about members of another cluster.
 const OTHER_CLUSTER: &str = "other members belong to another cluster";

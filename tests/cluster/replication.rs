@@ -2,48 +2,27 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures_util::StreamExt;
-use futures_util::stream;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::MoveLeaderRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::TxnRequest;
+use futures_util::{StreamExt, stream};
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
 use kv_api::etcdserverpb::compare::CompareResult;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    AlarmRequest, CompactionRequest, Compare, DeleteRangeRequest, LeaseKeepAliveRequest,
+    MemberAddRequest, MemberListRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest,
+    RangeRequest, RequestOp, StatusRequest, TxnRequest,
+};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::added;
-use crate::harness::cluster::count;
-use crate::harness::cluster::leader;
-use crate::harness::cluster::member_id;
-use crate::harness::cluster::put;
-use crate::harness::cluster::same_everywhere;
-use crate::harness::eventually;
-use crate::harness::files::corrupt_files;
-use crate::harness::files::files_below;
-use crate::harness::initial_cluster;
-use crate::harness::inject_delay;
-use crate::harness::process_state;
+use crate::harness::cluster::{added, count, leader, member_id, put, same_everywhere};
+use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::proxy::between;
-use crate::harness::wait_until;
+use crate::harness::{
+    Server, TempDir, eventually, initial_cluster, inject_delay, process_state, wait_until,
+};
 
 #[tokio::test]
 async fn killing_each_member_loses_no_acknowledged_write() {

@@ -11,30 +11,23 @@ use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::watch_client::WatchClient;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+};
 use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::block_on;
 use crate::harness::client::TIMEOUT;
-use crate::harness::eventually;
 use crate::harness::files::files_below;
-use crate::harness::test_seed;
+use crate::harness::{Server, TempDir, block_on, eventually, test_seed};
 
 const KEYS: usize = 150;
 const WRITES: usize = 1500;

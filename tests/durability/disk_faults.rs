@@ -3,44 +3,28 @@
 //! A member that refuses to start logs one clear line that names the file, exits with a non-zero status, and leaves the
 //! data unchanged.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AuthenticateRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DefragmentRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::auth_client::AuthClient;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    AuthenticateRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
+    DeleteRangeResponse, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+};
 use tonic::Status;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::ask_until;
-use crate::harness::block_on;
-use crate::harness::files::corrupt_files;
-use crate::harness::files::files_below;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
-use crate::harness::wait_for_moment;
-use crate::harness::wait_until;
+use crate::harness::files::{corrupt_files, files_below};
+use crate::harness::shell::{run, text};
+use crate::harness::{Server, TempDir, ask_until, block_on, wait_for_moment, wait_until};
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
 

@@ -7,17 +7,13 @@
 
 use std::time::Instant;
 
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use tonic::transport::Channel;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::files::files_below;
+use crate::harness::{Server, TempDir};
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;

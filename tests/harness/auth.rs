@@ -8,16 +8,9 @@ use prost::Message;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::free_port;
-use crate::harness::rpc::allow;
-use crate::harness::rpc::call;
-use crate::harness::rpc::login;
-use crate::harness::rpc::put;
-use crate::harness::rpc::secure_channel;
-use crate::harness::tls::Authority;
-use crate::harness::tls::files;
+use crate::harness::rpc::{allow, call, login, put, secure_channel};
+use crate::harness::tls::{Authority, files};
+use crate::harness::{Server, TempDir, free_port};
 
 pub const PASSWORD: &str = "secret";
 

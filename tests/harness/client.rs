@@ -2,11 +2,8 @@
 
 use std::time::Duration;
 
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::Watcher;
+use kv_api::etcdserverpb::{PutRequest, WatchCreateRequest};
+use kv_client::{Client, Config, Watcher};
 
 use crate::harness::Server;
 

@@ -4,22 +4,16 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use kv_api::etcdserverpb::{
+    HashKvRequest, MemberAddRequest, PutRequest, RangeRequest, StatusRequest,
+};
 use tonic::Status;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
 use crate::harness::client::connect;
-use crate::harness::eventually;
-use crate::harness::initial_cluster;
+use crate::harness::{Server, TempDir, binary, eventually, initial_cluster};
 
 pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
     let request = PutRequest {

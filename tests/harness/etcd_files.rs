@@ -1,13 +1,10 @@
 //! Starts kv on files that the real etcd has written.
 
 use std::path::PathBuf;
-use std::process::Command;
-use std::process::Output;
+use std::process::{Command, Output};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
 use crate::harness::files::contents;
+use crate::harness::{Server, TempDir, binary};
 
 pub const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
 

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub fn files_below(dir: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();

@@ -1,7 +1,6 @@
 //! Plain HTTP requests to a member.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 

@@ -19,25 +19,14 @@ mod wait;
 
 use std::path::PathBuf;
 
-pub use kv_runtime::testing::seed::test_seed;
-
 pub use files::TempDir;
+pub use kv_runtime::testing::seed::test_seed;
 pub use process::process_state;
-pub use server::LONG_REQUESTS;
-pub use server::Server;
-pub use server::free_port;
-pub use server::free_ports;
-pub use server::initial_cluster;
-pub use wait::ask_until;
-pub use wait::block_on;
-pub use wait::eventually;
-pub use wait::eventually_within;
-pub use wait::exit_after;
-pub use wait::inject_delay;
-pub use wait::inject_delay_async;
-pub use wait::wait_for_moment;
-pub use wait::wait_until;
-pub use wait::wait_within;
+pub use server::{LONG_REQUESTS, Server, free_port, free_ports, initial_cluster};
+pub use wait::{
+    ask_until, block_on, eventually, eventually_within, exit_after, inject_delay,
+    inject_delay_async, wait_for_moment, wait_until, wait_within,
+};
 
 /// Returns the program under test: `KV_BIN`, or the one built with the tests.
 pub fn binary() -> PathBuf {

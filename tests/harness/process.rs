@@ -4,10 +4,7 @@ use std::fmt::Display;
 use std::fs;
 use std::fs::File;
 use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::ExitStatus;
-use std::process::Stdio;
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use crate::harness::Server;
 

@@ -1,21 +1,15 @@
 //! Starts `kv proxy`, or a TCP proxy that changes or delays bytes.
 
-use std::io::Read;
-use std::io::Write;
-use std::net::Shutdown;
-use std::net::TcpListener;
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
 use kv_client::Client;
 
-use crate::harness::Server;
-use crate::harness::ask_until;
-use crate::harness::binary;
 use crate::harness::client::connect;
-use crate::harness::free_port;
 use crate::harness::process::Process;
+use crate::harness::{Server, ask_until, binary, free_port};
 
 /// Placeholder for the proxy's own address in its arguments.
 pub const OWN_ADDRESS: &str = "ITSELF";

@@ -2,35 +2,23 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use futures_util::StreamExt;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::Uri;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use kv_api::authpb::Permission;
 use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::*;
-use kv_net::Dialer;
-use kv_net::Target;
-use kv_net::Url;
-use kv_net::rpc::Method;
-use kv_net::rpc::Shape;
+use kv_net::rpc::{Method, Shape};
+use kv_net::{Dialer, Target, Url};
 use prost::Message;
-use prost::bytes::Buf;
-use prost::bytes::BufMut;
-use tonic::Request;
-use tonic::Status;
+use prost::bytes::{Buf, BufMut};
 use tonic::client::Grpc;
-use tonic::codec::Codec;
-use tonic::codec::DecodeBuf;
-use tonic::codec::Decoder;
-use tonic::codec::EncodeBuf;
-use tonic::codec::Encoder;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 /// A codec that leaves messages as bytes, so that one function can call every method.
 #[derive(Default)]

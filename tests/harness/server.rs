@@ -2,23 +2,15 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Command;
-use std::process::ExitStatus;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitStatus};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::binary;
-use crate::harness::eventually;
-use crate::harness::process::Process;
-use crate::harness::process::signal;
-use crate::harness::wait_until;
-use crate::harness::wait_within;
+use crate::harness::process::{Process, signal};
+use crate::harness::{binary, eventually, wait_until, wait_within};
 
 /// The log line that shows that a server accepts requests.
 const READY: &str = "ready to serve client requests";

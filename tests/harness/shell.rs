@@ -1,19 +1,13 @@
 //! Runs shell lines, with or without a terminal.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
+use crate::harness::{Server, TempDir, binary};
 
 /// Runs a shell line with `kv` on the PATH. With `terminal`, it runs on a pseudo-terminal of 100 columns.
 pub fn run(line: &str, terminal: bool) -> Output {

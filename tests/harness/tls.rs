@@ -6,35 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
-use http::Response;
+use http::{Request, Response};
 use http_body_util::Full;
-use kv_net::Bound;
-use kv_net::Dialer;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Service;
-use kv_net::Settings;
-use kv_net::Target;
-use kv_net::Url;
-use kv_net::tls::Acceptor;
-use kv_net::tls::Endpoint;
-use kv_net::tls::Options;
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::CertificateRevocationListParams;
-use rcgen::DnType;
-use rcgen::IsCa;
-use rcgen::Issuer;
-use rcgen::KeyIdMethod;
-use rcgen::KeyPair;
-use rcgen::KeyUsagePurpose;
-use rcgen::RevokedCertParams;
-use rcgen::SerialNumber;
+use kv_net::tls::{Acceptor, Endpoint, Options};
+use kv_net::{Bound, Dialer, Remote, RequestBody, Service, Settings, Target, Url};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
+    KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
+};
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::Server;
-use crate::harness::free_port;
+use crate::harness::{Server, free_port};
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 

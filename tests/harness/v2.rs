@@ -1,12 +1,10 @@
 //! Requests to the v2 API.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::harness::Server;
-use crate::harness::wait_within;
+use crate::harness::{Server, wait_within};
 
 pub fn send(server: &Server, head: &str, form: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", server.client_port()))?;

@@ -2,10 +2,8 @@
 
 #![expect(clippy::disallowed_methods, reason = "the one place that sleeps")]
 
-use std::fmt::Debug;
-use std::fmt::Display;
-use std::time::Duration;
-use std::time::Instant;
+use std::fmt::{Debug, Display};
+use std::time::{Duration, Instant};
 
 /// The default limit for a wait. Tests wait for log lines, and some lines are logged only once a minute.
 const WAIT_LIMIT: Duration = Duration::from_secs(180);

@@ -2,27 +2,19 @@
 //!
 //! `KV_MUTANTS_SECONDS` sets the duration of each test, and `SEED` repeats a run.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
 use kv_net::rpc::Method;
-use kv_net::tls::Acceptor;
-use kv_net::tls::Endpoint;
+use kv_net::tls::{Acceptor, Endpoint};
 use x509_parser::pem::parse_x509_pem;
 
-use crate::harness::TempDir;
 use crate::harness::auth::World;
-use crate::harness::number;
 use crate::harness::rpc::letter;
-use crate::harness::test_seed;
-use crate::harness::tls::Authority;
-use crate::harness::tls::ask;
-use crate::harness::tls::files;
-use crate::harness::tls::greet;
-use crate::harness::tls::replace;
+use crate::harness::tls::{Authority, ask, files, greet, replace};
+use crate::harness::{TempDir, number, test_seed};
 
 /// Returns the seeded random generator and the time at which to stop.
 fn seed_and_deadline() -> (Rng, Instant) {

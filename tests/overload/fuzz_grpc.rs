@@ -6,53 +6,30 @@
 //! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fastrand::Rng;
 use futures_util::future::join_all;
-use http_body_util::BodyExt;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2;
 use hyper::client::conn::http2::SendRequest;
-use hyper_util::rt::TokioExecutor;
-use hyper_util::rt::TokioIo;
-use prost::Message;
-use prost::encoding::decode_varint;
-use prost::encoding::encode_varint;
-
-use kv_api::authpb::Permission;
-use kv_api::authpb::UserAddOptions;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthRoleDeleteRequest;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserChangePasswordRequest;
-use kv_api::etcdserverpb::AuthUserDeleteRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use kv_api::authpb::{Permission, UserAddOptions};
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kv_api::txn::MAX_DEPTH;
+use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::put;
-use crate::harness::cluster::same_everywhere;
-use crate::harness::eventually;
-use crate::harness::number;
-use crate::harness::test_seed;
+use crate::harness::cluster::{put, same_everywhere};
+use crate::harness::{Server, TempDir, eventually, number, test_seed};
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];
 /// Default duration of fuzzing in seconds. With it, both tests and their final checks take about a minute together.

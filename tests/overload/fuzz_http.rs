@@ -3,26 +3,17 @@
 //!
 //! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
 
-use std::io::Read;
-use std::io::Write;
-use std::net::Shutdown;
-use std::net::TcpStream;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
-use kv_server::config::Config;
-use kv_server::config::config_file;
+use kv_server::config::{Config, config_file};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::inject_delay;
-use crate::harness::number;
-use crate::harness::test_seed;
+use crate::harness::{Server, TempDir, inject_delay, number, test_seed};
 
 /// Fragments that are inserted at random positions of a request or a file.
 const FRAGMENTS: &[&[u8]] = &[

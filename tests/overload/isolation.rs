@@ -2,33 +2,21 @@
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    DeleteRangeRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
+    TxnRequest,
+};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::cluster::added;
-use crate::harness::cluster::count;
-use crate::harness::cluster::leader;
-use crate::harness::cluster::member_id;
-use crate::harness::cluster::put;
-use crate::harness::eventually;
+use crate::harness::cluster::{added, count, leader, member_id, put};
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::http::get;
-use crate::harness::http::metric;
-use crate::harness::number;
+use crate::harness::http::{get, metric};
+use crate::harness::{Server, TempDir, eventually, number};
 
 /// The number of puts in one transaction.
 const BATCH: u64 = 2000;

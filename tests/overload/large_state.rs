@@ -2,9 +2,8 @@
 
 use std::fs;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use kv_api::authpb::permission::Type;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::*;
@@ -15,14 +14,8 @@ use kv_state::machine::snapshot;
 use prost::Message;
 use tonic::transport::Channel;
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::number;
-use crate::harness::rpc::allow;
-use crate::harness::rpc::call;
-use crate::harness::rpc::login;
-use crate::harness::rpc::put;
+use crate::harness::rpc::{allow, call, login, put};
+use crate::harness::{LONG_REQUESTS, Server, TempDir, number};
 
 const LEASE: i64 = 7;
 

@@ -2,8 +2,7 @@
 //!
 //! The expected errors were recorded from etcd 3.7.1, where grpc-go produces them.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::pin::Pin;
 use std::time::Duration;
@@ -11,31 +10,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::select_all;
 use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::client::conn::http2;
-use hyper_util::rt::TokioExecutor;
-use hyper_util::rt::TokioIo;
-
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::SnapshotRequest;
-use kv_api::etcdserverpb::TxnRequest;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use kv_api::etcdserverpb::auth_client::AuthClient;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget};
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, Compare, DeleteRangeRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
+    RequestOp, SnapshotRequest, TxnRequest,
+};
 use kv_api::healthpb::HealthCheckRequest;
 use kv_api::txn::MAX_DEPTH;
 use kv_api::v3electionpb::LeaderRequest;
@@ -46,19 +33,13 @@ use prost::Message;
 use prost::encoding::encode_varint;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::block_on;
 use crate::harness::client::metric;
-use crate::harness::eventually;
-use crate::harness::eventually_within;
 use crate::harness::process::peak;
-use crate::harness::process_state;
 use crate::harness::proxy::Proxy;
-use crate::harness::rpc::create;
-use crate::harness::rpc::put;
-use crate::harness::rpc::watch;
+use crate::harness::rpc::{create, put, watch};
+use crate::harness::{
+    LONG_REQUESTS, Server, TempDir, block_on, eventually, eventually_within, process_state,
+};
 
 /// One gRPC call on its own connection.
 struct Call<'a> {

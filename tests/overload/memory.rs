@@ -3,42 +3,28 @@
 //! `make test-long SUITE=memory` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1
 //! GiB.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::request_op::Request;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::message;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use kv_net::rpc::{Encoding, message};
 use prost::Message;
 
-use crate::harness::LONG_REQUESTS;
-use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::client::metric;
-use crate::harness::eventually;
-use crate::harness::eventually_within;
-use crate::harness::free_port;
-use crate::harness::number;
-use crate::harness::process::peak;
-use crate::harness::process::peak_of;
+use crate::harness::process::{peak, peak_of};
 use crate::harness::proxy::Proxy;
-use crate::harness::rpc::create;
-use crate::harness::rpc::watch;
-use crate::harness::wait_until;
+use crate::harness::rpc::{create, watch};
+use crate::harness::{
+    LONG_REQUESTS, Server, TempDir, eventually, eventually_within, free_port, number, wait_until,
+};
 
 /// After this time, a member closes any connection that is not read. Memory must be freed before that.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,21 +3,13 @@
 //! Clients write as fast as possible, so snapshots and log purges are frequent. A busy loop competes for the CPU, and
 //! the members are paused one after another. `KV_SOAK_SECONDS=3600` makes it a long run.
 
-use std::process::Command;
-use std::process::Stdio;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::cluster::put;
-use crate::harness::cluster::same_everywhere;
-use crate::harness::inject_delay;
-use crate::harness::number;
+use crate::harness::cluster::{put, same_everywhere};
+use crate::harness::{Server, TempDir, binary, inject_delay, number};
 
 const SECONDS: u64 = 5;
 /// Writes per run of the load generator.

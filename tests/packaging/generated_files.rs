@@ -1,14 +1,10 @@
 //! The committed completions and man pages are current, and the examples in the man pages work.
 
 use std::path::Path;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::binary;
-use crate::harness::shell::run;
-use crate::harness::shell::text;
+use crate::harness::shell::{run, text};
+use crate::harness::{Server, TempDir, binary};
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 

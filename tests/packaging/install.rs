@@ -4,8 +4,7 @@
 use std::process::Command;
 
 use crate::harness::TempDir;
-use crate::harness::release::SOURCE;
-use crate::harness::release::create_release;
+use crate::harness::release::{SOURCE, create_release};
 
 /// Runs `script` next to a release, and returns its output. The `PATH` has only the directory `tools`, with basic
 /// programs: no compiler and no etcd.

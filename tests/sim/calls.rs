@@ -1,41 +1,18 @@
 //! Sends the model's requests as gRPC calls, and converts the responses to the model's types.
 
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::CompactionResponse;
-use kv_api::etcdserverpb::Compare as WireCompare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseGrantResponse;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseRevokeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::ResponseOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
-use kv_api::etcdserverpb::request_op;
-use kv_api::etcdserverpb::response_op;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::{
+    CompactionRequest, CompactionResponse, Compare as WireCompare, DeleteRangeRequest,
+    DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest,
+    LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
+};
 use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 
 use super::client::Client;
 use super::linearizability::Outcome;
-use super::model::Body;
-use super::model::Compare;
-use super::model::Keys;
-use super::model::Kv;
-use super::model::Refusal;
-use super::model::Request;
-use super::model::Response;
-use super::model::Txn;
+use super::model::{Body, Compare, Keys, Kv, Refusal, Request, Response, Txn};
 
 /// Makes one call. With `serializable`, a read may return the member's stale local data.
 pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bool) -> Outcome {

@@ -8,24 +8,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::etcdserverpb::LeaseLeasesRequest;
-use kv_api::etcdserverpb::LeaseLeasesResponse;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberAddResponse;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberListResponse;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::MemberRemoveResponse;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{
+    HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseLeasesResponse, MemberAddRequest,
+    MemberAddResponse, MemberListRequest, MemberListResponse, MemberRemoveRequest,
+    MemberRemoveResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -40,12 +31,9 @@ use super::transport::Transport;
 use super::watch_checker::WatchMessage;
 use super::workload;
 use super::workload::ClientContext;
-use crate::harness::Server;
-use crate::harness::TempDir;
 use crate::harness::files::corrupt_files;
-use crate::harness::number;
 use crate::harness::proxy::Proxy;
-use crate::harness::test_seed;
+use crate::harness::{Server, TempDir, number, test_seed};
 
 /// Default number of faults.
 const ROUNDS: u64 = 12;

@@ -1,23 +1,14 @@
 //! Runs all checks on the records of a run: revisions, leases, linearizability and watches.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::history::Records;
-use super::lease_checker;
 use super::lease_checker::Renewal;
-use super::linearizability;
-use super::linearizability::Operation;
-use super::linearizability::Outcome;
-use super::model::Body;
-use super::model::Keys;
-use super::model::Refusal;
-use super::model::Request;
-use super::model::Response;
-use super::model::State;
+use super::linearizability::{Operation, Outcome};
+use super::model::{Body, Keys, Refusal, Request, Response, State};
 use super::revision_log::Event;
-use super::watch_checker;
+use super::{lease_checker, linearizability, watch_checker};
 
 /// How long a lease may outlive its TTL, because each new leader restarts the full TTL.
 const LEASE_GRACE: Duration = Duration::from_secs(20);

@@ -2,25 +2,13 @@
 
 use fastrand::Rng;
 
-use super::history_text;
 use super::history_text::history;
-use super::lease_checker;
-use super::lease_checker::Lifetime;
-use super::lease_checker::Renewal;
-use super::linearizability;
-use super::linearizability::Operation;
-use super::linearizability::Outcome;
-use super::model::Body;
-use super::model::Compare;
-use super::model::Keys;
-use super::model::Request;
-use super::model::State;
-use super::model::Txn;
-use super::revision_log::Event;
-use super::revision_log::RevisionLog;
-use super::watch_checker;
-use super::watch_checker::WatchMessage;
-use super::watch_checker::WatchSpec;
+use super::lease_checker::{Lifetime, Renewal};
+use super::linearizability::{Operation, Outcome};
+use super::model::{Body, Compare, Keys, Request, State, Txn};
+use super::revision_log::{Event, RevisionLog};
+use super::watch_checker::{WatchMessage, WatchSpec};
+use super::{history_text, lease_checker, linearizability, watch_checker};
 
 /// A description, whether the history is linearizable, and the history.
 const HISTORIES: &[(&str, bool, &str)] = &[

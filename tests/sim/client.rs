@@ -2,8 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use http::Uri;
 use http::uri::PathAndQuery;
@@ -11,17 +10,13 @@ use http_body_util::BodyExt;
 use http_body_util::combinators::MapErr;
 use hyper::body::Incoming;
 use hyper::client::conn::http2;
-use hyper_util::rt::TokioExecutor;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_stream::Stream;
-use tonic::Request;
-use tonic::Status;
-use tonic::Streaming;
 use tonic::body::Body;
 use tonic::client::Grpc;
+use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 /// A connection to one member. Clones share it.

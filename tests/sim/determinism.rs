@@ -7,10 +7,7 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
-use std::ffi::c_int;
-use std::ffi::c_long;
-use std::ffi::c_uint;
-use std::ffi::c_void;
+use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::time::Duration;
 
 use rustix::rand::GetRandomFlags;

@@ -2,18 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::lease_checker::Lifetime;
 use super::linearizability::Operation;
 use super::network::Host;
-use super::revision_log::Event;
-use super::revision_log::RevisionLog;
-use super::watch_checker::WatchMessage;
-use super::watch_checker::WatchSpec;
+use super::revision_log::{Event, RevisionLog};
+use super::watch_checker::{WatchMessage, WatchSpec};
 
 /// A shared handle to the records. Clones refer to the same records.
 #[derive(Clone, Default)]

@@ -7,21 +7,10 @@
 //! It is omitted if they are the mod revision, 1 and 0.
 
 use std::fmt;
-use std::fmt::Display;
-use std::fmt::Formatter;
+use std::fmt::{Display, Formatter};
 
-use super::linearizability::Operation;
-use super::linearizability::Outcome;
-use super::model::Answer;
-use super::model::Body;
-use super::model::Compare;
-use super::model::Key;
-use super::model::Keys;
-use super::model::Kv;
-use super::model::Refusal;
-use super::model::Request;
-use super::model::Response;
-use super::model::Txn;
+use super::linearizability::{Operation, Outcome};
+use super::model::{Answer, Body, Compare, Key, Keys, Kv, Refusal, Request, Response, Txn};
 
 const REFUSALS: [(Refusal, &str); 4] = [
     (Refusal::Compacted, "compacted"),

@@ -6,12 +6,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::run::each;
-use super::run::output_text;
-use super::run::run;
+use super::run::{each, output_text, run};
 use crate::harness::number;
 
 const LIST: &str = include_str!("injected_bugs.txt");

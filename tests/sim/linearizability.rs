@@ -11,13 +11,10 @@
 //! because placing one too early would be detected only much later. An open lease grant is placed directly before the
 //! first request that uses the lease: all earlier positions are equivalent.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
 
-use super::model::Answer;
-use super::model::Request;
-use super::model::State;
+use super::model::{Answer, Request, State};
 
 /// What is known about the result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,34 +1,21 @@
 //! A member of the simulated cluster: the real server on a simulated computer.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kv_api::etcdserverpb;
 use kv_base::Fault;
-use kv_raft::Connect;
-use kv_raft::Environment;
-use kv_raft::Fatal;
-use kv_raft::Identity;
-use kv_raft::Initial;
-use kv_raft::InitialState;
-use kv_raft::KnownMember;
-use kv_raft::Lane;
-use kv_raft::Newcomer;
-use kv_raft::Node;
-use kv_raft::Slice;
-use kv_raft::Wire;
-use kv_raft::repair;
-use kv_raft::repair::Joining;
-use kv_raft::repair::Receive;
-use kv_raft::repair::Repair;
+use kv_raft::repair::{Joining, Receive, Repair};
+use kv_raft::{
+    Connect, Environment, Fatal, Identity, Initial, InitialState, KnownMember, Lane, Newcomer,
+    Node, Slice, Wire, repair,
+};
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
 use kv_state::mvcc::EventType;
@@ -43,12 +30,7 @@ use tokio_util::sync::CancellationToken;
 use super::calls::read_kv;
 use super::history::Recorder;
 use super::host::Computer;
-use super::network::ANY_MEMBER;
-use super::network::Arrival;
-use super::network::CLIENT;
-use super::network::End;
-use super::network::Host;
-use super::network::Network;
+use super::network::{ANY_MEMBER, Arrival, CLIENT, End, Host, Network};
 use super::revision_log::Event;
 
 /// Small WAL segments, so that they are created, recycled and purged frequently.

@@ -4,17 +4,11 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberAddResponse;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberListResponse;
-use kv_api::etcdserverpb::MemberPromoteRequest;
-use kv_api::etcdserverpb::MemberPromoteResponse;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::MemberRemoveResponse;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use kv_api::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
+};
+use tokio::time::{sleep, timeout};
 
 use super::client::Client;
 use super::member;

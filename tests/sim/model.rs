@@ -2,11 +2,8 @@
 //!
 //! For a given state, a request has exactly one response and one next state. The model has no time, members or logs.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::hash::DefaultHasher;
-use std::hash::Hash;
-use std::hash::Hasher;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 
 /// A key is one letter.

@@ -1,15 +1,9 @@
 //! The events that members applied at each revision. All members must agree on them.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::linearizability::Operation;
-use super::linearizability::Outcome;
-use super::model::Key;
-use super::model::Kv;
-use super::model::Request;
-use super::model::Value;
+use super::linearizability::{Operation, Outcome};
+use super::model::{Key, Kv, Request, Value};
 
 /// A change of one key: its new state, or `None` for a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

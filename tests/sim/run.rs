@@ -5,10 +5,8 @@
 //! `KV_SIM_SEED=7 cargo test --test integration -- sim::run::one_seed --exact --ignored --nocapture`. `KV_SIM_LOG=info` also
 //! prints the members' logs. `KV_SIM_HISTORY=path` saves the clients' history if it is not linearizable.
 
-use std::process::Command;
-use std::process::Output;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::process::{Command, Output};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 

@@ -8,10 +8,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use super::client::Client;
-use super::network::ANY_MEMBER;
-use super::network::CLIENT;
-use super::network::Host;
-use super::network::Network;
+use super::network::{ANY_MEMBER, CLIENT, Host, Network};
 
 #[derive(Clone)]
 pub enum Transport {

@@ -1,8 +1,7 @@
 //! Checks that a watcher received every event exactly once and in order.
 
 use super::model::Keys;
-use super::revision_log::Event;
-use super::revision_log::RevisionLog;
+use super::revision_log::{Event, RevisionLog};
 
 /// The parameters of a watch.
 #[derive(Clone, Copy, Debug)]

@@ -6,34 +6,25 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
 use kv_api::mvccpb::event::EventType;
-use tokio::time::sleep;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::calls;
 use super::client::Client;
-use super::history::Recorder;
-use super::history::Watch;
+use super::history::{Recorder, Watch};
 use super::lease_checker::Renewal;
-use super::linearizability::Operation;
-use super::linearizability::Outcome;
-use super::model::Compare;
-use super::model::Keys;
-use super::model::Request;
-use super::model::Txn;
+use super::linearizability::{Operation, Outcome};
+use super::model::{Compare, Keys, Request, Txn};
 use super::network::Host;
 use super::revision_log::Event;
 use super::transport::Transport;
-use super::watch_checker::WatchMessage;
-use super::watch_checker::WatchSpec;
+use super::watch_checker::{WatchMessage, WatchSpec};
 
 /// The keys that all clients contend for.
 const SHARED: std::ops::Range<char> = 'a'..'h';

@@ -8,8 +8,7 @@
     reason = "the one place that builds a status"
 )]
 
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
 macro_rules! refusals {
     ($(#[$about:meta])* $list:ident: $($name:ident $code:ident $text:literal,)*) => {

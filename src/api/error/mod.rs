@@ -7,20 +7,12 @@
 
 mod catalogue;
 
-use tonic::Code;
-use tonic::Status;
-
-pub use catalogue::ApiError;
-pub use catalogue::DUPLICATE_WATCH;
-pub use catalogue::Detailed;
-pub use catalogue::EMPTY_RANGE;
-pub use catalogue::Unlisted;
-pub use catalogue::is_size_limit;
-pub use catalogue::plain_reason;
-pub use catalogue::reason;
-pub use catalogue::received_status;
-pub use catalogue::without_prefix;
+pub use catalogue::{
+    ApiError, DUPLICATE_WATCH, Detailed, EMPTY_RANGE, Unlisted, is_size_limit, plain_reason,
+    reason, received_status, without_prefix,
+};
 use kv_base::Fault;
+use tonic::{Code, Status};
 
 /// The error of a request.
 #[derive(Debug, thiserror::Error)]

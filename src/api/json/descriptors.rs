@@ -2,9 +2,7 @@
 
 use std::sync::LazyLock;
 
-use prost_reflect::DescriptorPool;
-use prost_reflect::MessageDescriptor;
-use prost_reflect::MethodDescriptor;
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
 /// The encoded descriptors of etcd's API.
 const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("json");

@@ -14,19 +14,15 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::Message;
 use prost_reflect::Kind;
-use serde_json::Value;
-use serde_json::json;
+pub use prost_reflect::MessageDescriptor;
+use serde_json::{Value, json};
 
 use self::descriptors::find_message;
-use self::wire::Raw;
-
-pub use prost_reflect::MessageDescriptor;
-
 pub use self::descriptors::find_method;
 pub use self::extent::Extent;
 pub use self::read::read;
-pub use self::text::Escape;
-pub use self::text::to_string;
+pub use self::text::{Escape, to_string};
+use self::wire::Raw;
 pub use self::write::write;
 
 /// Converts a `bytes` field, for which JSON has no type.
@@ -74,9 +70,7 @@ fn of_field(kind: Kind, raw: Raw<'_>, show: ShowBytes) -> Option<Value> {
 mod tests {
     use super::write::PIECE_BYTES;
     use super::*;
-    use crate::etcdserverpb::RangeResponse;
-    use crate::etcdserverpb::ResponseHeader;
-    use crate::etcdserverpb::StatusResponse;
+    use crate::etcdserverpb::{RangeResponse, ResponseHeader, StatusResponse};
     use crate::mvccpb::KeyValue;
 
     #[test]

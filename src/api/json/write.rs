@@ -5,15 +5,10 @@ use std::fmt::Write;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Buf;
-use prost::encoding::WireType;
-use prost::encoding::decode_key;
-use prost::encoding::decode_varint;
-use prost_reflect::FieldDescriptor;
-use prost_reflect::Kind;
-use prost_reflect::MessageDescriptor;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
-use super::text::Escape;
-use super::text::to_string;
+use super::text::{Escape, to_string};
 
 /// Long values are converted in pieces of this many bytes. It is a multiple of 3, so that base64 needs no padding.
 pub(crate) const PIECE_BYTES: usize = 6 << 10;

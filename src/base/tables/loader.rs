@@ -1,7 +1,6 @@
 //! Lets the caller of a long scan choose the thread that reads, so that the core modules start no thread.
 
-use super::Result;
-use super::View;
+use super::{Result, View};
 
 /// Passes each item that the first function returns to the second one, in order, up to the first `None` or error.
 type ForEach<T> =

@@ -2,13 +2,9 @@
 
 use std::fmt::Display;
 
-use comfy_table::Cell;
-use comfy_table::CellAlignment;
-use comfy_table::ContentArrangement;
-use comfy_table::ContentLineStyle;
-use comfy_table::LineStyle;
-use comfy_table::Table;
-use comfy_table::TableStyle;
+use comfy_table::{
+    Cell, CellAlignment, ContentArrangement, ContentLineStyle, LineStyle, Table, TableStyle,
+};
 
 /// Rows under a heading, drawn with box lines, or with `+-|` if `KV_TABLE=ascii`.
 #[derive(Clone, Default)]

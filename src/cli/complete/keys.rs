@@ -1,10 +1,10 @@
 //! Lists keys by path segment.
 
-use super::Candidate;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_client::Client;
 use kv_client::history::Keys;
-use kv_client::prefix_end;
+use kv_client::{Client, prefix_end};
+
+use super::Candidate;
 
 /// Completion stops fetching keys or leases from the cluster once it has this many candidates.
 pub const MAX_CANDIDATES: usize = 100;

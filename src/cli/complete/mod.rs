@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 
-use clap::Arg;
-use clap::Command;
+use clap::{Arg, Command};
 
 use crate::format::Format;
 use crate::parse;

@@ -7,38 +7,28 @@ mod calls;
 mod probe;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use parking_lot::RwLock;
-use tokio::sync::watch;
-use tonic::Status;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataValue;
-use tracing::info;
-
-use self::calls::header;
-use crate::Config;
-use crate::endpoint::Connection;
-use crate::endpoint::Endpoint;
-use crate::endpoint::Problem;
-use crate::error::Error;
-use crate::node::Node;
-use crate::ranking::Preference;
-use crate::ranking::ProbeToken;
-use crate::ranking::Ranking;
 use kv_api::error::Unlisted;
 use kv_api::etcdserverpb::AuthenticateRequest;
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tonic::Status;
+use tonic::metadata::{Ascii, MetadataValue};
+use tracing::info;
 
-pub(super) use self::calls::CallOptions;
-pub(super) use self::calls::Method;
-pub(super) use self::calls::RETRY_PAUSE;
+use self::calls::header;
+pub(super) use self::calls::{CallOptions, Method, RETRY_PAUSE};
+use crate::Config;
+use crate::endpoint::{Connection, Endpoint, Problem};
+use crate::error::Error;
+use crate::node::Node;
+use crate::ranking::{Preference, ProbeToken, Ranking};
 
 /// How often a waiting caller checks whether all endpoints refuse connections, so that it can fail before its timeout.
 const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);

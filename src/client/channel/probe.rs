@@ -4,23 +4,16 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
+use kv_net::rpc;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::Channel;
-use super::calls::CallOptions;
-use super::calls::Method;
+use super::calls::{CallOptions, Method};
 use crate::endpoint::Connection;
-use crate::ranking::Health;
-use crate::ranking::PROBE_INTERVAL;
-use crate::ranking::Probe;
-use crate::ranking::Ranking;
-use crate::ranking::Ranks;
-use crate::ranking::compare;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
-use kv_net::rpc;
+use crate::ranking::{Health, PROBE_INTERVAL, Probe, Ranking, Ranks, compare};
 
 /// A server that does not answer a probe within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

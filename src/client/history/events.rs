@@ -6,23 +6,15 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tokio::time::timeout;
-
-use super::Error;
-use super::Keys;
-use super::Result;
-use super::has_origins;
-use crate::Client;
-use crate::Watch;
-use crate::Watcher;
 use kv_api::KeyRange;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::etcdserverpb::{StatusRequest, WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
+use tokio::time::{Instant, timeout};
+
+use super::{Error, Keys, Result, has_origins};
+use crate::{Client, Watch, Watcher};
 
 /// Maximum time between two watch responses. etcd reads gigabytes of history before the first one.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,20 +2,12 @@
 
 use std::collections::VecDeque;
 
-use super::Bounds;
-use super::Events;
-use super::Keys;
-use super::Origin;
-use super::Result;
-use super::Wanted;
-use super::bounds;
-use super::origins;
-use super::read;
-use crate::Client;
 use kv_api::kvpb::origin::Kind;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
+use kv_api::mvccpb::{Event, KeyValue};
+
+use super::{Bounds, Events, Keys, Origin, Result, Wanted, bounds, origins, read};
+use crate::Client;
 
 /// Number of revisions in the first window that [`log`] reads; etcd sends this many in one response. A watch only reads
 /// forwards, so [`log`] goes back through the history in windows of revisions, the newest window first.

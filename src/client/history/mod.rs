@@ -9,36 +9,14 @@ mod origin;
 mod read;
 mod undo;
 
-pub use events::Events;
-pub use events::Wanted;
-pub use log::Action;
-pub use log::Change;
-pub use log::Feed;
-pub use log::Filter;
-pub use log::Revision;
-pub use log::Version;
-pub use log::log;
-pub use log::versions;
-pub use origin::Point;
-pub use origin::author;
-pub use origin::has_origins;
-pub use origin::now;
-pub use origin::origins;
-pub use origin::revision_at;
-pub(crate) use read::Bounds;
-pub use read::Keys;
-pub use read::Pages;
-pub use read::bounds;
-pub use read::read;
-pub use undo::Effect;
-pub use undo::Plan;
-pub use undo::Step;
-pub use undo::Target;
-pub use undo::Undo;
-pub use undo::plan;
-
+pub use events::{Events, Wanted};
 use kv_api::error::ApiError;
 pub use kv_api::kvpb::Origin;
+pub use log::{Action, Change, Feed, Filter, Revision, Version, log, versions};
+pub use origin::{Point, author, has_origins, now, origins, revision_at};
+pub(crate) use read::Bounds;
+pub use read::{Keys, Pages, bounds, read};
+pub use undo::{Effect, Plan, Step, Target, Undo, plan};
 
 pub type Result<T> = std::result::Result<T, Error>;
 

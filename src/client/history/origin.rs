@@ -2,23 +2,17 @@
 
 use std::path::Path;
 
-use jiff::Span;
-use jiff::Timestamp;
-use jiff::ZonedDateTime;
-use jiff::civil;
 use jiff::tz::TimeZone;
-use tonic::Code;
-
-use super::Error;
-use super::Origin;
-use super::Result;
-use crate::Client;
-use kv_api::kvpb::OriginsRequest;
-use kv_api::kvpb::RevisionAtRequest;
+use jiff::{Span, Timestamp, ZonedDateTime, civil};
 use kv_api::kvpb::origin::Kind;
 use kv_api::kvpb::origins_request::Change;
+use kv_api::kvpb::{OriginsRequest, RevisionAtRequest};
 use kv_base::text::go;
 use kv_net::rpc::message::MAX_ORIGINS;
+use tonic::Code;
+
+use super::{Error, Origin, Result};
+use crate::Client;
 
 /// Limit on the total size of the keys in one `Origins` request, to stay below the server's limit of 1.5 MiB.
 const MAX_KEY_BYTES: usize = 256 << 10;

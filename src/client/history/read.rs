@@ -2,18 +2,14 @@
 
 use std::collections::VecDeque;
 
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
+use kv_api::mvccpb::KeyValue;
 use prost::Message;
 use tonic::Code;
 
-use super::Error;
-use super::Result;
-use crate::Client;
-use crate::Kv;
-use crate::prefix_end;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::mvccpb::KeyValue;
+use super::{Error, Result};
+use crate::{Client, Kv, prefix_end};
 
 /// Target size of one page of a range read. For each page, etcd counts all remaining keys, so small pages are slow.
 const PAGE_BYTES: usize = 2 << 20;

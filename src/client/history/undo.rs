@@ -3,32 +3,20 @@
 //! A plan contains the old values, so a compaction does not affect it. It contains no key that already has its old
 //! value, so a new plan continues an interrupted one.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
-use tonic::Code;
-
-use super::Error;
-use super::Events;
-use super::Keys;
-use super::Pages;
-use super::Result;
-use super::Wanted;
-use super::bounds;
-use crate::Client;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp, TxnRequest,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
+use tonic::Code;
+
+use super::{Error, Events, Keys, Pages, Result, Wanted, bounds};
+use crate::Client;
 
 /// Maximum number of writes per transaction. The default of `--max-txn-ops` is 128. Each write needs one comparison,
 /// and one more checks that the key range is unchanged.

@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
-
-use crate::Result;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
+use kv_net::memory::{Account, Charge, Kind};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use crate::Result;
 
 /// A response smaller than this many bytes counts only towards the queue's limit on the number of responses, not
 /// towards its byte limit.
@@ -110,9 +106,9 @@ fn size(response: &WatchResponse) -> usize {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kv_api::mvccpb::KeyValue;
 
     use super::*;
-    use kv_api::mvccpb::KeyValue;
 
     #[test]
     fn unread_responses_are_bounded_by_count_and_bytes() {

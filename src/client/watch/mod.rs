@@ -6,21 +6,15 @@ mod inbox;
 mod session;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 
+use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kv_runtime::task;
 use tokio::sync::mpsc;
 
-pub use self::inbox::Inbox;
-pub use self::inbox::Output;
-use self::session::Control;
-use self::session::Session;
-use crate::Client;
-use crate::Error;
-use crate::Result;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_runtime::task;
+pub use self::inbox::{Inbox, Output};
+use self::session::{Control, Session};
+use crate::{Client, Error, Result};
 
 /// Maximum number and total size of a watcher's unread responses. At either limit, the shared stream waits until the
 /// watcher is read.

@@ -4,35 +4,26 @@
 //! server and recreates every watcher from that revision. The watcher's owner (the code that reads its responses) does
 //! not notice the reconnect.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::TryFutureExt;
+use futures_util::{StreamExt, TryFutureExt};
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use kv_net::rpc;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tokio::time::MissedTickBehavior;
-use tokio::time::interval_at;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;
 
 use super::Output;
-use crate::Client;
-use crate::Error;
-use crate::Result;
 use crate::channel::Method;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::WatchCancelRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchProgressRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_api::etcdserverpb::watch_request::RequestUnion;
-use kv_net::rpc;
+use crate::{Client, Error, Result};
 
 const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch);
 
@@ -489,10 +480,10 @@ fn closed() -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::etcdserverpb::ResponseHeader;
-    use kv_api::mvccpb::Event;
-    use kv_api::mvccpb::KeyValue;
+    use kv_api::mvccpb::{Event, KeyValue};
+
+    use super::*;
 
     fn watching(start_revision: i64) -> WatcherState {
         WatcherState {

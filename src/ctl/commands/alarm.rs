@@ -1,23 +1,16 @@
 //! `alarm`: lists and disarms the alarms of members.
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-
-use crate::arguments::Arguments;
-use crate::arguments::exactly;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmResponse;
-use kv_api::etcdserverpb::AlarmType;
+use clap::{Args, Subcommand};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use prost::Message;
 use serde_json::Value;
+
+use crate::arguments::{Arguments, exactly};
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Alarm related commands
 #[derive(Debug, Args)]

@@ -1,25 +1,19 @@
 //! `auth`: enables or disables authentication, and shows its status.
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-
-use crate::arguments::Arguments;
-use crate::arguments::exactly;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
+use clap::{Args, Subcommand};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AuthDisableRequest;
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthStatusRequest;
-use kv_api::etcdserverpb::AuthStatusResponse;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
+use kv_api::etcdserverpb::{
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthStatusRequest,
+    AuthStatusResponse, AuthUserGrantRoleRequest,
+};
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use prost::Message;
 use serde_json::Value;
+
+use crate::arguments::{Arguments, exactly};
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Enable or disable authentication
 #[derive(Debug, Args)]

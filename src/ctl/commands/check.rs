@@ -2,31 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::Subcommand;
-use indicatif::ProgressBar;
-use indicatif::ProgressStyle;
-
-use crate::context::Context;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DefragmentRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
+use clap::{Args, Subcommand};
+use indicatif::{ProgressBar, ProgressStyle};
+use kv_api::etcdserverpb::{
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
 use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::progress;
 use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Endpoint;
-use kv_client::prefix_end;
+use kv_client::{Client, Endpoint, prefix_end};
 use kv_runtime::task;
+
+use crate::context::Context;
 
 /// How long the performance check writes.
 const PERF_TIME: Duration = Duration::from_secs(60);

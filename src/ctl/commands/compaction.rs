@@ -6,18 +6,17 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
-
-use crate::arguments::exactly;
-use crate::context::Context;
-use crate::long_call;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{CompactionRequest, StatusResponse};
 use kv_api::kvpb::RevisionAtRequest;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::Client;
+
+use crate::arguments::exactly;
+use crate::context::Context;
+use crate::long_call;
 
 /// How often the progress is updated at a terminal. Each update costs one status request.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use kv_cli::failure::Failure;
+use kv_client::Client;
+use kv_net::{Bound, Url};
 use tokio_util::sync::CancellationToken;
 
 use crate::console;
 use crate::context::Context;
-use kv_cli::failure::Failure;
-use kv_client::Client;
-use kv_net::Bound;
-use kv_net::Url;
 
 /// Serve a web page to browse keys, history and members
 ///

@@ -1,16 +1,15 @@
 //! `defrag`: makes members release unused disk space.
 
 use clap::Args;
+use kv_api::etcdserverpb::DefragmentRequest;
+use kv_base::text::format_duration;
+use kv_cli::failure::{Exit, Failure};
+use kv_client::Client;
 
 use crate::commands::endpoint::endpoints;
 use crate::context::Context;
 use crate::long_call;
 use crate::long_call::Series;
-use kv_api::etcdserverpb::DefragmentRequest;
-use kv_base::text::format_duration;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_client::Client;
 
 /// Defragments the storage of the etcd members with given endpoints
 #[derive(Debug, Args)]

@@ -5,26 +5,20 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
+use kv_api::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, RangeRequest};
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::voice::OWN;
+use kv_cli::{parse, progress};
+use kv_client::history::Keys;
 use prost::Message;
+use serde_json::Value;
 
-use crate::commands::get::check_range_flags;
-use crate::commands::get::key_range;
+use crate::commands::get::{check_range_flags, key_range};
 use crate::commands::history::print_undo_hint;
 use crate::context::Context;
 use crate::input;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_base::text::go;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_cli::progress;
-use kv_cli::voice::OWN;
-use kv_client::history::Keys;
-use serde_json::Value;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);

@@ -1,24 +1,16 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
 
 use clap::Args;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::format::Format;
+use kv_cli::terminal::{Colour, Terminal};
+use kv_cli::{progress, terminal};
+use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::doctor;
-use crate::doctor::Cluster;
-use crate::doctor::Finding;
-use crate::doctor::Level;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use kv_cli::progress;
-use kv_cli::terminal;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
-use serde_json::Value;
-use serde_json::json;
+use crate::doctor::{Cluster, Finding, Level};
+use crate::render::{JsonStyle, Page, Render};
 
 /// Finds problems of the cluster, with evidence and a fix for each
 ///

@@ -2,21 +2,17 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
+use kv_api::etcdserverpb::{DowngradeRequest, DowngradeResponse};
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
 use prost::Message;
+use serde_json::Value;
 
 use crate::arguments::Arguments;
 use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::DowngradeRequest;
-use kv_api::etcdserverpb::DowngradeResponse;
-use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use serde_json::Value;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Downgrade related commands
 #[derive(Debug, Args)]

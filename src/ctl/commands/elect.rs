@@ -5,12 +5,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 use clap::Args;
+use kv_cli::failure::Failure;
+use kv_client::{Observer, Session};
 
 use crate::commands::lock::StopSignals;
 use crate::context::Context;
-use kv_cli::failure::Failure;
-use kv_client::Observer;
-use kv_client::Session;
 
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);

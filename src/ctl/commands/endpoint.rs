@@ -1,40 +1,26 @@
 //! `endpoint`: health, status and data hash of individual servers.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::time::Duration;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::Subcommand;
-
-use crate::context::Context;
-use crate::doctor;
-use crate::long_call::Series;
-use crate::long_call::size;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use crate::render::list_or_null;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
-use kv_base::text::format_duration;
-use kv_base::text::go;
+use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::{
+    AlarmRequest, AlarmType, HashKvRequest, HashKvResponse, Member, MemberListRequest,
+    StatusRequest, StatusResponse,
+};
 use kv_base::text::table::Grid;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_base::text::{format_duration, go};
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
 use kv_cli::progress;
 use kv_client::Client;
 use kv_runtime::task;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::doctor;
+use crate::long_call::{Series, size};
+use crate::render::{JsonStyle, Page, Render, list_or_null};
 
 /// Timeout for reading kv's version from the metrics. After it, the table shows the version of etcd's API.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);

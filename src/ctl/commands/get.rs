@@ -3,25 +3,20 @@
 use std::ffi::OsString;
 
 use clap::Args;
-use prost::Message;
-
-use crate::commands::history::point;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::range_request::SortOrder;
-use kv_api::etcdserverpb::range_request::SortTarget;
+use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
 use kv_cli::voice::OWN;
-use kv_client::history::Keys;
-use kv_client::history::revision_at;
+use kv_client::history::{Keys, revision_at};
+use prost::Message;
 use serde_json::Value;
+
+use crate::commands::history::point;
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Gets the key or a range of keys
 #[derive(Debug, Args)]

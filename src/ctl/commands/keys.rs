@@ -3,18 +3,15 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
+use kv_api::etcdserverpb::{RangeRequest, RangeResponse};
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::parse;
 use kv_client::history;
 use serde_json::Value;
+
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 10_000;

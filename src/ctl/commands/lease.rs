@@ -1,38 +1,24 @@
 //! `lease`: grants, revokes, renews and inspects leases.
 
-use std::ffi::OsStr;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-use serde_json::Map;
-
-use crate::arguments::Arguments;
-use crate::arguments::exactly;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use crate::render::list_or_null;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseGrantResponse;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_api::etcdserverpb::LeaseLeasesResponse;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseRevokeResponse;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::ResponseHeader;
+use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, LeaseLeasesResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    RangeRequest, ResponseHeader,
+};
 use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
-use serde_json::Value;
-use serde_json::json;
+use prost::Message;
+use serde_json::{Map, Value, json};
+
+use crate::arguments::{Arguments, exactly};
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render, list_or_null};
 
 const TTL_HINT: &str = "The TTL is a number of seconds:  kv lease grant 60";
 

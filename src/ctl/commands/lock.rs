@@ -1,29 +1,22 @@
 //! `lock`: holds a named lock until a signal arrives, or while a command runs.
 
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
 use clap::Args;
+use kv_api::etcdserverpb::RangeResponse;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_client::{Error, QueueEntry, Session};
 use rustix::process;
 use rustix::process::Pid;
 use tokio::process::Child;
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::child::exit_text;
-use crate::child::not_started;
+use crate::child::{exit_text, not_started};
 use crate::context::Context;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice::Voice;
-use kv_client::Error;
-use kv_client::QueueEntry;
-use kv_client::Session;
 
 /// The time that a command has between SIGTERM and SIGKILL. It is short, because another client may hold the lock.
 const GRACE: Duration = Duration::from_secs(2);

@@ -2,36 +2,29 @@
 
 use std::ffi::OsString;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+};
+use kv_api::mvccpb::Event;
+use kv_api::mvccpb::event::EventType;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::progress;
+use kv_cli::voice::Voice;
+use kv_client::history::Keys;
+use kv_client::{Client, Kv};
+use kv_net::{Dialer, tls};
 
 use crate::arguments::exactly;
 use crate::commands::keys::next_page;
 use crate::context::Context;
 use crate::flags::login;
 use crate::input;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::request_op::Request;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::event::EventType;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Kv;
-use kv_client::history::Keys;
-use kv_net::Dialer;
-use kv_net::tls;
 
 /// Number of keys per range request while the existing keys are copied.
 const PAGE: i64 = 1000;

@@ -1,34 +1,26 @@
 //! `member`: lists and changes the members of the cluster.
 
-use std::ffi::OsStr;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-
-use crate::arguments::Arguments;
-use crate::commands::get::is_serializable;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::Member as MemberRecord;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberAddResponse;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberListResponse;
-use kv_api::etcdserverpb::MemberPromoteRequest;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::MemberUpdateRequest;
-use kv_api::etcdserverpb::ResponseHeader;
+use clap::{Args, Subcommand};
+use kv_api::etcdserverpb::{
+    Member as MemberRecord, MemberAddRequest, MemberAddResponse, MemberListRequest,
+    MemberListResponse, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
+    ResponseHeader,
+};
 use kv_base::text::go;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::voice::Voice;
 use kv_net::Url;
+use prost::Message;
 use serde_json::Value;
+
+use crate::arguments::Arguments;
+use crate::commands::get::is_serializable;
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Membership related commands
 #[derive(Debug, Args)]

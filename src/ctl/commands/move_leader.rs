@@ -3,21 +3,17 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use kv_api::etcdserverpb::{MoveLeaderRequest, MoveLeaderResponse, StatusRequest};
+use kv_cli::failure::Failure;
+use kv_cli::format::Format;
+use kv_cli::voice::Voice;
 use prost::Message;
+use serde_json::Value;
 
 use crate::commands::member::member_id;
 use crate::context::Context;
 use crate::doctor::Cluster;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::MoveLeaderRequest;
-use kv_api::etcdserverpb::MoveLeaderResponse;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_cli::failure::Failure;
-use kv_cli::format::Format;
-use kv_cli::voice::Voice;
-use serde_json::Value;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Transfers leadership to another etcd cluster member.
 #[derive(Debug, Args)]

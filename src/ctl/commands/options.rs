@@ -1,10 +1,10 @@
 //! `options`: lists the global flags.
 
 use clap::Args;
-
-use crate::context::Context;
 use kv_cli::failure::Failure;
 use kv_cli::help;
+
+use crate::context::Context;
 
 /// Show the global command-line flags
 #[derive(Debug, Args)]

@@ -4,26 +4,18 @@ use std::ffi::OsString;
 use std::io::Read;
 
 use clap::Args;
-use prost::Message;
-
-use crate::commands::lease::lease_of_key;
-use crate::commands::lease::parse_id;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_base::text::go;
-use kv_base::text::human_size;
-use kv_base::text::parse_duration;
+use kv_api::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse};
+use kv_base::text::{go, human_size, parse_duration};
 use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_cli::progress;
 use kv_cli::voice::OWN;
+use kv_cli::{parse, progress};
+use prost::Message;
 use serde_json::Value;
+
+use crate::commands::lease::{lease_of_key, parse_id};
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Puts the given key into the store
 ///

@@ -2,32 +2,25 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-
-use crate::arguments::Arguments;
-use crate::arguments::exactly;
-use crate::context::Context;
-use crate::done::Done;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
+use clap::{Args, Subcommand};
 use kv_api::authpb::Permission;
 use kv_api::authpb::permission::Type;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthRoleDeleteRequest;
-use kv_api::etcdserverpb::AuthRoleGetRequest;
-use kv_api::etcdserverpb::AuthRoleGetResponse;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthRoleListRequest;
-use kv_api::etcdserverpb::AuthRoleListResponse;
-use kv_api::etcdserverpb::AuthRoleRevokePermissionRequest;
+use kv_api::etcdserverpb::{
+    AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGetRequest, AuthRoleGetResponse,
+    AuthRoleGrantPermissionRequest, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest,
+};
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_client::prefix_end;
+use prost::Message;
 use serde_json::Value;
+
+use crate::arguments::{Arguments, exactly};
+use crate::context::Context;
+use crate::done::Done;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Role related commands
 #[derive(Debug, Args)]

@@ -1,40 +1,27 @@
 //! `snapshot save`: downloads a server's state to a temporary file, and renames the file when it is complete.
 
 use std::ffi::OsString;
-use std::fs;
-use std::fs::File;
-use std::fs::Metadata;
-use std::fs::OpenOptions;
-use std::fs::TryLockError;
-use std::io;
-use std::io::Seek;
-use std::io::Write;
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{File, Metadata, OpenOptions, TryLockError};
+use std::io::{Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::time::Instant;
+use std::{fs, io};
 
 use aws_lc_rs::digest;
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
+use kv_api::etcdserverpb::SnapshotResponse;
+use kv_api::snapshot::{DIGEST_BYTES, has_digest};
+use kv_base::text::{format_duration, human_size};
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::voice::Voice;
+use kv_cli::{progress, voice};
+use kv_client::Responses;
+use kv_runtime::telemetry::{Level, tool};
 
 use crate::backup_source;
 use crate::context::Context;
-use kv_api::etcdserverpb::SnapshotResponse;
-use kv_api::snapshot::DIGEST_BYTES;
-use kv_api::snapshot::has_digest;
-use kv_base::text::format_duration;
-use kv_base::text::human_size;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice;
-use kv_cli::voice::Voice;
-use kv_client::Responses;
-use kv_runtime::telemetry::Level;
-use kv_runtime::telemetry::tool;
 
 /// Manages etcd node snapshots
 #[derive(Debug, Args)]

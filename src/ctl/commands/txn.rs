@@ -5,11 +5,20 @@ use std::io;
 use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt;
 
-use clap::Args;
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use kv_api::KeyRange;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse};
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_cli::{help, parse, write};
+use kv_client::history::Keys;
 use prost::Message;
+use serde_json::{Value, json};
 
 use crate::commands::del::Del;
 use crate::commands::get::Get;
@@ -17,30 +26,7 @@ use crate::commands::history::print_undo_hint;
 use crate::commands::put::Put;
 use crate::context::Context;
 use crate::input;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
-use kv_api::etcdserverpb::request_op::Request;
-use kv_api::etcdserverpb::response_op::Response;
-use kv_base::text::go;
-use kv_cli::failure::Failure;
-use kv_cli::help;
-use kv_cli::parse;
-use kv_cli::voice::Voice;
-use kv_cli::write;
-use kv_client::history::Keys;
-use serde_json::Value;
-use serde_json::json;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Txn processes all the requests in one transaction
 ///

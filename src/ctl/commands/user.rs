@@ -3,24 +3,20 @@
 use std::ffi::OsString;
 use std::io::BufRead;
 
-use clap::Args;
-use clap::Subcommand;
-use prost::Message;
-
-use crate::arguments::Arguments;
-use crate::arguments::exactly;
-use crate::commands::role::Granted;
-use crate::context::Context;
-use crate::done::Done;
-use crate::input;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
+use clap::{Args, Subcommand};
 use kv_api::authpb::UserAddOptions;
 use kv_api::etcdserverpb::*;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
+use prost::Message;
 use serde_json::Value;
+
+use crate::arguments::{Arguments, exactly};
+use crate::commands::role::Granted;
+use crate::context::Context;
+use crate::done::Done;
+use crate::input;
+use crate::render::{JsonStyle, Page, Render};
 
 /// User related commands
 #[derive(Debug, Args)]

@@ -1,12 +1,11 @@
 //! `version`: prints the versions of the program and of its API.
 
 use clap::Args;
-
-use crate::context::Context;
-use kv_cli::about::API_VERSION;
-use kv_cli::about::VERSION;
+use kv_cli::about::{API_VERSION, VERSION};
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
+
+use crate::context::Context;
 
 /// Prints the version of etcdctl
 #[derive(Debug, Args)]

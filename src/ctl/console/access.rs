@@ -3,29 +3,22 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
+use kv_api::authpb::Permission;
+use kv_api::authpb::permission::Type;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{
+    AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
+    AuthUserListRequest, RangeRequest, StatusRequest,
+};
+use kv_api::kvpb::RevisionAtRequest;
+use kv_client::history::Keys;
+use kv_client::{Auth, history, prefix_end};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::Result;
 use super::call::Call;
-use super::values::escape;
-use super::values::id;
-use kv_api::authpb::Permission;
-use kv_api::authpb::permission::Type;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AuthRoleGetRequest;
-use kv_api::etcdserverpb::AuthRoleListRequest;
-use kv_api::etcdserverpb::AuthStatusRequest;
-use kv_api::etcdserverpb::AuthUserGetRequest;
-use kv_api::etcdserverpb::AuthUserListRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::kvpb::RevisionAtRequest;
-use kv_client::Auth;
-use kv_client::history;
-use kv_client::history::Keys;
-use kv_client::prefix_end;
+use super::values::{escape, id};
 
 /// Timeout for the requests of `session`. It is short, because the web page must open even without a quorum.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);

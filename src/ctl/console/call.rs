@@ -3,22 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_client::history::Keys;
+use kv_client::{Client, Config};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Charts;
-use super::Code;
-use super::Error;
-use super::Result;
-use super::access;
-use super::history;
 use super::history::UndoProgress;
-use super::keys;
-use super::members;
 use super::values::Key;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::history::Keys;
+use super::{Charts, Code, Error, Result, access, history, keys, members};
 
 /// Timeout for a whole call. Each request to the cluster also has the client's own timeout.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,19 +1,15 @@
 //! Request rates and latencies of the last hour, from each member's `/metrics`.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
+use kv_client::{Endpoint, Metrics};
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
-
-use kv_client::Endpoint;
-use kv_client::Metrics;
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);

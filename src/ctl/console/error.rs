@@ -3,14 +3,10 @@
 use std::fmt::Display;
 
 use http::StatusCode;
-use serde::Serialize;
-use serde_json::Value;
-use serde_json::json;
-
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::error::without_prefix;
+use kv_api::error::{ApiError, Unlisted, without_prefix};
 use kv_client::history;
+use serde::Serialize;
+use serde_json::{Value, json};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -1,38 +1,19 @@
 //! The calls that show past and live changes, and undo them. [`kv_client::history`] does the work.
 
 use std::collections::VecDeque;
-use std::hash::DefaultHasher;
-use std::hash::Hash;
-use std::hash::Hasher;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-
-use super::Code;
-use super::Error;
-use super::Result;
-use super::WORK_TIME;
-use super::call::Call;
-use super::call::Point;
-use super::call::required;
-use super::values;
-use super::values::abbreviate;
-use super::values::escape;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_client::history;
-use kv_client::history::Action;
-use kv_client::history::Effect;
-use kv_client::history::Feed;
-use kv_client::history::Filter;
-use kv_client::history::Keys;
-use kv_client::history::Plan;
-use kv_client::history::Revision;
-use kv_client::history::Step;
-use kv_client::history::Target;
-use kv_client::history::Undo;
+use kv_client::history::{Action, Effect, Feed, Filter, Keys, Plan, Revision, Step, Target, Undo};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::call::{Call, Point, required};
+use super::values::{abbreviate, escape};
+use super::{Code, Error, Result, WORK_TIME, values};
 
 /// Number of key versions or revisions in one response.
 const PAGE_ITEMS: usize = 50;

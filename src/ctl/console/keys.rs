@@ -4,37 +4,23 @@ use std::cmp::Reverse;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde_json::Value;
-use serde_json::json;
-use tokio::time::Instant;
-
-use super::Code;
-use super::Error;
-use super::Result;
-use super::WORK_TIME;
-use super::call::Call;
-use super::call::Params;
-use super::call::required;
-use super::values;
-use super::values::escape;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, TxnResponse,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_client::history;
-use kv_client::history::Keys;
-use kv_client::history::Pages;
+use kv_client::history::{Keys, Pages};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::call::{Call, Params, required};
+use super::values::escape;
+use super::{Code, Error, Result, WORK_TIME, values};
 
 /// The default and the maximum number of items in a response.
 const ITEMS: usize = 200;

@@ -2,27 +2,17 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use serde_json::json;
-
-use super::Code;
-use super::Error;
-use super::Result;
-use super::access::check_login;
-use super::call::Call;
-use super::call::required;
-use super::values;
-use crate::doctor;
-use crate::doctor::Cluster;
-use crate::doctor::Node;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MoveLeaderRequest;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{AlarmRequest, CompactionRequest, Member, MoveLeaderRequest};
 use kv_api::kvpb::RevisionAtRequest;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
+use serde_json::{Value, json};
+
+use super::access::check_login;
+use super::call::{Call, required};
+use super::{Code, Error, Result, values};
+use crate::doctor;
+use crate::doctor::{Cluster, Node};
 
 /// Timeout for a leadership transfer. A leader aborts the transfer after an election timeout, which can be several
 /// seconds.

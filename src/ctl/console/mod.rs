@@ -21,32 +21,19 @@ use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderValue;
-use http::Method;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
-use http_body_util::BodyExt;
-use http_body_util::Full;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use http_body_util::{BodyExt, Full};
+use kv_api::etcdserverpb::{MemberListRequest, MemberListResponse};
+use kv_client::{Client, Config};
+use kv_net::{Remote, RequestBody};
+use kv_runtime::task;
 use parking_lot::Mutex;
 use tokio_util::task::LocalPoolHandle;
 
-use self::call::Call;
-use self::call::Params;
-use self::charts::Charts;
-use self::charts::SAMPLE_INTERVAL;
-use self::error::Code;
-use self::error::Error;
+use self::call::{Call, Params};
+use self::charts::{Charts, SAMPLE_INTERVAL};
+use self::error::{Code, Error};
 use self::history::UndoProgress;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::MemberListResponse;
-use kv_client::Client;
-use kv_client::Config;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_runtime::task;
 
 type Result<T> = std::result::Result<T, Error>;
 

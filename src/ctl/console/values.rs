@@ -5,15 +5,14 @@ use std::ops::Deref;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::Value;
-use serde_json::json;
-
-use crate::decode;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origin::Kind;
 use kv_api::mvccpb::KeyValue;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::decode;
 
 /// A gzip value that expands to more than this many bytes is not decoded. The console shows it as binary data.
 const MAX_UNPACKED_BYTES: usize = 4 << 20;

@@ -7,13 +7,9 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
-
-use kv_api::json::to_base64;
-use kv_api::json::wire;
 use kv_api::json::wire::Raw;
+use kv_api::json::{to_base64, wire};
+use serde_json::{Map, Value, json};
 
 /// Prefix of every protobuf value that Kubernetes stores.
 pub(crate) const MAGIC: &[u8] = b"k8s\0";

@@ -4,12 +4,9 @@ mod kubernetes;
 
 use std::io::Read;
 
-use flate2::read::DeflateDecoder;
-use flate2::read::MultiGzDecoder;
-use serde_json::Value;
-use serde_json::json;
-
+use flate2::read::{DeflateDecoder, MultiGzDecoder};
 use kv_api::json::to_base64;
+use serde_json::{Value, json};
 
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
 const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;

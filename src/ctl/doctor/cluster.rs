@@ -1,39 +1,24 @@
 //! The state of a cluster at one moment, as a client sees it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
-
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AuthStatusRequest;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::MemberListRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{
+    AlarmMember, AlarmRequest, AuthStatusRequest, HashKvRequest, HashKvResponse, Member,
+    MemberListRequest, RangeRequest, StatusRequest, StatusResponse,
+};
 use kv_base::disk_space;
 use kv_cli::advice;
 use kv_cli::complete::keys::keys;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::Endpoint;
-use kv_client::Metrics;
 use kv_client::history::Keys;
-use kv_net::Address;
-use kv_net::Dialer;
-use kv_net::Target;
-use kv_net::Url;
-use kv_net::tls;
+use kv_client::{Client, Config, Endpoint, Metrics};
 use kv_net::tls::Summary;
+use kv_net::{Address, Dialer, Target, Url, tls};
 
 /// Timeout for each request that queries the state of a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

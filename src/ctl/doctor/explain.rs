@@ -4,21 +4,17 @@
 
 use std::time::Duration;
 
-use super::cluster::Cluster;
-use super::cluster::has_full_disk;
-use super::cluster::own_certificate;
-use crate::long_call::size;
-use kv_api::error::ApiError;
 use kv_api::error::ApiError::*;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AuthRoleGetRequest;
-use kv_api::etcdserverpb::AuthUserGetRequest;
-use kv_api::etcdserverpb::AuthUserListRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::etcdserverpb::{
+    AuthRoleGetRequest, AuthUserGetRequest, AuthUserListRequest, StatusResponse,
+};
 use kv_cli::diagnostics::Diagnostics;
 use kv_cli::failure::Failure;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
+
+use super::cluster::{Cluster, has_full_disk, own_certificate};
+use crate::long_call::size;
 
 /// Timeout for each diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);

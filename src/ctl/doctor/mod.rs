@@ -7,12 +7,7 @@ mod cluster;
 mod explain;
 mod rules;
 
-pub use cluster::Cluster;
-pub(crate) use cluster::Node;
-pub(crate) use cluster::logged_in;
-pub use cluster::peer_objection;
-pub(crate) use cluster::probe;
+pub use cluster::{Cluster, peer_objection};
+pub(crate) use cluster::{Node, logged_in, probe};
 pub(crate) use explain::explain;
-pub(crate) use rules::Finding;
-pub(crate) use rules::Level;
-pub(crate) use rules::examine;
+pub(crate) use rules::{Finding, Level, examine};

@@ -3,21 +3,19 @@
 use std::time::Duration;
 
 use clap::Command;
-use rustyline::Context;
-use rustyline::Helper;
+use kv_base::text::go;
+use kv_cli::complete::shells::PartialLine;
+use kv_cli::complete::{Candidate, Cursor};
+use kv_cli::voice::Voice;
+use kv_client::Config;
 use rustyline::completion::Pair;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
+use rustyline::{Context, Helper};
 
 use crate::complete;
 use crate::complete::Query;
-use kv_base::text::go;
-use kv_cli::complete::Candidate;
-use kv_cli::complete::Cursor;
-use kv_cli::complete::shells::PartialLine;
-use kv_cli::voice::Voice;
-use kv_client::Config;
 
 /// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
 const TIMEOUT: Duration = Duration::from_millis(500);

@@ -14,18 +14,16 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use clap::Args;
-use rustyline::CompletionType;
-use rustyline::Editor;
+use complete::Completer;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::parse;
+use kv_cli::parse::Line;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
+use rustyline::{CompletionType, Editor};
 
 use crate::context::Context;
 use crate::input;
-use complete::Completer;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_cli::parse::Line;
 
 const PROMPT: &str = "kv> ";
 

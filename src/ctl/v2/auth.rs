@@ -1,21 +1,16 @@
 //! The v2 commands `user`, `role` and `auth`.
 
 use http::Method;
+use kv_cli::failure::Failure;
+use kv_cli::say;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::client::Client;
-use super::client::Error;
-use super::client::HttpRequest;
-use super::client::escape;
-use super::client::name_and_password;
+use super::client::{Client, Error, HttpRequest, escape, name_and_password};
 use super::fail;
 use super::line::Line;
 use crate::input;
-use kv_cli::failure::Failure;
-use kv_cli::say;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

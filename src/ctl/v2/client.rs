@@ -6,29 +6,17 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http::Method;
-use http::Request;
-use http::StatusCode;
-use http::header;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use serde::Deserialize;
-use serde::Serialize;
-
-use super::BAD_CONNECTION;
-use super::SERVER_ERROR;
-use super::fail;
-use super::line::Line;
-use crate::input;
+use http::{Method, Request, StatusCode, header};
+use http_body_util::{BodyExt, Full};
 use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_client::discover;
-use kv_net::Address;
-use kv_net::Dialer;
-use kv_net::Scheme;
-use kv_net::Target;
-use kv_net::tls;
+use kv_net::{Address, Dialer, Scheme, Target, tls};
+use serde::{Deserialize, Serialize};
+
+use super::line::Line;
+use super::{BAD_CONNECTION, SERVER_ERROR, fail};
+use crate::input;
 
 const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const NO_ETCD: &str =
@@ -392,8 +380,7 @@ pub(crate) fn escape(text: &str, keep: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWriteExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     use super::*;

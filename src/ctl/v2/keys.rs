@@ -3,19 +3,12 @@
 use std::io::Read;
 
 use http::Method;
-use serde::Deserialize;
-use serde::Serialize;
-
-use super::SERVER_ERROR;
-use super::bad_args;
-use super::client::Client;
-use super::client::Error;
-use super::client::HttpRequest;
-use super::client::Reply;
-use super::client::escape;
-use super::fail;
-use super::line::Line;
 use kv_cli::failure::Failure;
+use serde::{Deserialize, Serialize};
+
+use super::client::{Client, Error, HttpRequest, Reply, escape};
+use super::line::Line;
+use super::{SERVER_ERROR, bad_args, fail};
 
 /// A node in the JSON form that etcdctl v2 prints.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

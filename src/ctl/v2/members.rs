@@ -3,20 +3,13 @@
 use std::time::Duration;
 
 use http::Method;
-use serde_json::Value;
-use serde_json::json;
-
-use super::SERVER_ERROR;
-use super::UNHEALTHY;
-use super::client::Client;
-use super::client::Error;
-use super::client::HttpRequest;
-use super::client::Member;
-use super::fail;
-use super::line::Line;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::say;
+use serde_json::{Value, json};
+
+use super::client::{Client, Error, HttpRequest, Member};
+use super::line::Line;
+use super::{SERVER_ERROR, UNHEALTHY, fail};
 
 /// Interval between checks with `--forever`. etcdctl's output states this value.
 const INTERVAL: Duration = Duration::from_secs(10);

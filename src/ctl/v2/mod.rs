@@ -19,12 +19,10 @@ mod watch;
 use std::ffi::OsString;
 use std::fmt::Display;
 
-use self::line::Action;
-use self::line::Line;
-use kv_cli::about;
-use kv_cli::driver;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::{about, driver};
+
+use self::line::{Action, Line};
 
 /// Exit codes of etcdctl v2.
 const BAD_CONNECTION: u8 = 2;

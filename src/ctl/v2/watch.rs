@@ -2,17 +2,13 @@
 
 use std::collections::VecDeque;
 
+use kv_cli::failure::Failure;
 use tokio::process::Command;
 
-use super::SERVER_ERROR;
-use super::bad_args;
-use super::client::Client;
-use super::client::HttpRequest;
-use super::fail;
-use super::keys;
+use super::client::{Client, HttpRequest};
 use super::keys::Answer;
 use super::line::Line;
-use kv_cli::failure::Failure;
+use super::{SERVER_ERROR, bad_args, fail, keys};
 
 /// Runs until the watch ends or the user presses Ctrl-C, which counts as success.
 pub(crate) async fn run(line: &Line) -> Result<(), Failure> {

@@ -6,26 +6,18 @@
 use std::fs::File;
 use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use kv_base::Fault;
+use kv_base::tables::{Pair, Result};
 use rustix::fs::Advice;
 
-use super::BRANCH_PAGE;
-use super::BUCKET_ELEMENT;
-use super::BUCKET_HEADER_BYTES;
-use super::ELEMENT_BYTES;
-use super::LEAF_PAGE;
-use super::MAGIC;
-use super::META_BYTES;
-use super::PAGE_HEADER_BYTES;
-use super::VERSION;
-use kv_base::Fault;
-use kv_base::tables::Pair;
-use kv_base::tables::Result;
+use super::{
+    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_BYTES,
+    PAGE_HEADER_BYTES, VERSION,
+};
 
 /// Maximum depth of a B+ tree. A deeper tree must contain a cycle, because each branch page has at least two children.
 const MAX_DEPTH: usize = 64;

@@ -6,18 +6,12 @@
 use std::mem;
 
 use bytes::BufMut;
-
-use super::BRANCH_PAGE;
-use super::BUCKET_ELEMENT;
-use super::ELEMENT_BYTES;
-use super::LEAF_PAGE;
-use super::MAGIC;
-use super::META_PAGE;
-use super::NO_FREELIST;
-use super::PAGE_HEADER_BYTES;
-use super::VERSION;
-use super::checksum;
 use kv_base::Fault;
+
+use super::{
+    BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_PAGE, NO_FREELIST,
+    PAGE_HEADER_BYTES, VERSION, checksum,
+};
 
 /// The page size of the bbolt files that kv writes. bbolt reads it from the file, so it also works on machines with
 /// larger pages.

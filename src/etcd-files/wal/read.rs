@@ -5,25 +5,16 @@
 //! last file. It was never acknowledged, and is ignored. Any other invalid record is damage.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use prost::Message;
-use prost::encoding::DecodeContext;
-use prost::encoding::decode_key;
-use prost::encoding::skip_field;
-
-use super::record;
-use crate::messages::Entry;
-use crate::messages::HardState;
-use crate::messages::Metadata;
-use crate::messages::Record;
-use crate::messages::WalSnapshot;
 use kv_base::Fault;
 use kv_base::tables::Result;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
-use kv_storage::disk::is_missing;
+use kv_storage::disk::{Disk, RealDisk, is_missing};
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+
+use super::record;
+use crate::messages::{Entry, HardState, Metadata, Record, WalSnapshot};
 
 /// A disk writes this many bytes atomically. A sector that a crash has left out contains zeros.
 const SECTOR_BYTES: usize = 512;

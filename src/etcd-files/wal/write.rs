@@ -4,11 +4,7 @@ use bytes::BufMut;
 use prost::Message;
 
 use super::record;
-use crate::messages::HardState;
-use crate::messages::Metadata;
-use crate::messages::Record;
-use crate::messages::SnapshotMetadata;
-use crate::messages::WalSnapshot;
+use crate::messages::{HardState, Metadata, Record, SnapshotMetadata, WalSnapshot};
 
 /// Returns the first log file of `owner`, in which everything up to `snapshot` is committed.
 pub(crate) fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8> {

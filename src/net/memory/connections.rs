@@ -13,21 +13,18 @@
 //! While authentication is on, connections without a login are closed before those of users.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::Kind;
-use crate::ClientKey;
-use crate::Remote;
+use crate::{ClientKey, Remote};
 
 /// The memory in bytes that one connection can use outside the memory budget: its buffers, and the small amount that
 /// every connection is always granted.
@@ -603,8 +600,7 @@ mod tests {
 
     use super::*;
     use crate::memory::Charge;
-    use crate::testing::account_without_login;
-    use crate::testing::accounts;
+    use crate::testing::{account_without_login, accounts};
 
     const LIMIT: usize = 50 * BUSY_BYTES;
     const FLOOD: &str = "10.0.0.1:1";

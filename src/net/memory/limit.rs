@@ -7,19 +7,14 @@ use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory::{LIMIT, installed, resident, socket_bytes};
 use mimalloc as _;
 use tokio::time::Instant;
 use tracing::warn;
 
-use super::BUDGET;
-use super::CONNECTIONS;
-use super::TABLE;
-use kv_base::metrics;
-use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory::LIMIT;
-use kv_runtime::process_memory::installed;
-use kv_runtime::process_memory::resident;
-use kv_runtime::process_memory::socket_bytes;
+use super::{BUDGET, CONNECTIONS, TABLE};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two measurements by [`guard`] while the process has more than half of its limit.

@@ -35,22 +35,16 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::error::ApiError;
+use kv_runtime::process_memory::{DEFAULT_LIMIT, LIMIT, Limit};
+use kv_runtime::sync::{AtomicUsize, Mutex, Notify};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use self::connections::CONNECTIONS;
 pub(crate) use self::connections::Slot;
-pub use self::limit::enforce;
-pub use self::limit::guard;
-pub use self::limit::set_limit;
+pub use self::limit::{enforce, guard, set_limit};
 use super::ClientKey;
-use kv_api::error::ApiError;
-use kv_runtime::process_memory::DEFAULT_LIMIT;
-use kv_runtime::process_memory::LIMIT;
-use kv_runtime::process_memory::Limit;
-use kv_runtime::sync::AtomicUsize;
-use kv_runtime::sync::Mutex;
-use kv_runtime::sync::Notify;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

@@ -3,13 +3,12 @@
 use std::pin::pin;
 
 use futures_util::FutureExt;
+use kv_runtime::testing::schedules::explore;
 use tokio::time::timeout;
 
 use super::Kind::*;
 use super::*;
-use crate::testing::accounts;
-use crate::testing::fill;
-use kv_runtime::testing::schedules::explore;
+use crate::testing::{accounts, fill};
 
 const MIB: usize = 1 << 20;
 

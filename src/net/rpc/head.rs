@@ -3,19 +3,12 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use kv_api::error::{Detailed, Unlisted};
 use tonic::Status;
 
 use super::message::Encoding;
 use super::method::is_service;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
 
 /// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
 const MAX_HEADER_FIELDS: usize = 128;

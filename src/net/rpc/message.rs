@@ -4,17 +4,12 @@
 //! is allocated for the bytes received, never for the length that a client announces.
 
 use std::io;
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::LazyLock;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
 
-use bytes::Buf;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
@@ -22,32 +17,18 @@ use futures_util::FutureExt;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use prost::DecodeError;
-use prost::Message;
-use tokio::time::Sleep;
-use tonic::Code;
-use tonic::Status;
-
-use super::head::ENCODING;
-use super::head::excerpt;
-use crate::Permits;
-use crate::RECEIVE_TIMEOUT;
-use crate::Remote;
-use crate::memory::Account;
-use crate::memory::Charge;
-use crate::memory::Kind;
-use crate::memory::call_bytes;
-use kv_api::encoded::Encoded;
-use kv_api::encoded::LONGEST_BYTES;
-use kv_api::encoded::too_long;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
+use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
+use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::txn;
 use kv_api::txn::has_more_fields_than;
-use kv_runtime::task::Boxed;
-use kv_runtime::task::boxed;
-use kv_runtime::task::spawn;
+use kv_runtime::task::{Boxed, boxed, spawn};
+use prost::{DecodeError, Message};
+use tokio::time::Sleep;
+use tonic::{Code, Status};
+
+use super::head::{ENCODING, excerpt};
+use crate::memory::{Account, Charge, Kind, call_bytes};
+use crate::{Permits, RECEIVE_TIMEOUT, Remote};
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
@@ -575,16 +556,16 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use futures_util::StreamExt;
-    use futures_util::stream;
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
+
+    use futures_util::{StreamExt, stream};
     use http_body::Frame;
     use http_body_util::StreamBody;
     use kv_api::etcdserverpb::PutRequest;
-    use kv_runtime::blocking::SimScheduler;
-    use kv_runtime::blocking::blocking;
-    use std::sync::atomic::AtomicUsize;
-    use std::sync::atomic::Ordering::SeqCst;
+    use kv_runtime::blocking::{SimScheduler, blocking};
+
+    use super::*;
 
     const LIMIT: usize = 1000;
 

@@ -9,13 +9,6 @@ pub mod paths;
 pub mod renewals;
 mod watch_ids;
 
-pub use message::Encoding;
-pub use message::Inbound;
-pub use method::Access;
-pub use method::Method;
-pub use method::RetryPolicy;
-pub use method::Shape;
-pub use watch_ids::WatchIds;
-pub use watch_ids::charge_watch;
-pub use watch_ids::reduce_filters;
-pub use watch_ids::request_bytes;
+pub use message::{Encoding, Inbound};
+pub use method::{Access, Method, RetryPolicy, Shape};
+pub use watch_ids::{WatchIds, charge_watch, reduce_filters, request_bytes};

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
+use kv_api::json::{MessageDescriptor, find_method};
+
 use super::Method;
-use kv_api::json::MessageDescriptor;
-use kv_api::json::find_method;
 
 /// A method with its request and response types.
 pub struct Route {

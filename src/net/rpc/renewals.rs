@@ -7,17 +7,13 @@ use std::collections::VecDeque;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::Stream;
-use futures_util::StreamExt;
-use futures_util::stream;
 use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, Stream, StreamExt, stream};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::memory::Charge;
-use crate::memory::Kind;
+use crate::memory::{Charge, Kind};
 
 /// The memory charge grows in steps of this many bytes. The first step is part of the charge for the call.
 const STEP_BYTES: usize = 4 << 10;

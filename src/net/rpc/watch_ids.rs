@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::memory::Account;
-use crate::memory::Charge;
-use crate::memory::Kind;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
+
+use crate::memory::{Account, Charge, Kind};
 
 /// The estimated bytes of memory for a watcher, without its key range.
 const WATCH_BYTES: usize = 1024;

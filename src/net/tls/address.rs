@@ -5,13 +5,12 @@ use std::net::IpAddr;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_base::os_text;
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use super::files;
-use crate::dns;
-use crate::hosts;
-use kv_base::os_text;
+use crate::{dns, hosts};
 
 /// The hosts that a certificate is for.
 #[derive(Debug, Default, PartialEq, Eq)]

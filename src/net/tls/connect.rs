@@ -1,29 +1,18 @@
 //! The client side of TLS handshakes.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::TlsStream;
+use tokio_rustls::{TlsConnector, TlsStream};
 
-use super::HTTP_1;
-use super::HTTP_2;
-use super::Options;
-use super::Settings;
-use super::TIMEOUT;
-use super::errors;
-use super::files;
 use super::files::Pair;
 use super::reloading::Reloading;
-use super::threads;
-use super::verify;
-use super::verify::ServerVerifier;
-use super::verify::Trusted;
+use super::verify::{ServerVerifier, Trusted};
+use super::{HTTP_1, HTTP_2, Options, Settings, TIMEOUT, errors, files, threads, verify};
 use crate::stream::Stream;
 
 /// Opens TLS connections. Reads its files on first use, because most programs never need them.

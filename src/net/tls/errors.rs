@@ -1,14 +1,10 @@
 //! TLS errors with the texts of Go's library, because operators search logs for those.
 
-use std::fmt;
-use std::io;
+use std::{fmt, io};
 
 use jiff::Timestamp;
-use rustls::AlertDescription;
-use rustls::CertificateError;
-use rustls::Error;
-use rustls::OtherError;
 use rustls::pki_types::UnixTime;
+use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 const UNKNOWN: &str = "certificate signed by unknown authority";
 const UNVERIFIED: &str = "tls: failed to verify certificate: x509: ";

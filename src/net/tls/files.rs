@@ -4,23 +4,17 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use kv_base::os_text;
 use rustls::InconsistentKeys;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::CertificateRevocationListDer;
-use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::sign::CertifiedKey;
-use rustls::sign::SingleCertAndKey;
-use x509_parser::prelude::CertificateRevocationList;
-use x509_parser::prelude::FromDer;
-use x509_parser::prelude::X509Certificate;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::errors;
-use kv_base::os_text;
 
 /// The size limit for a file with certificates, a key or a revocation list. It is enough even for a large revocation
 /// list.

@@ -19,17 +19,13 @@ mod verify;
 use std::fmt;
 use std::time::Duration;
 
-pub use self::accept::Acceptor;
-pub use self::accept::Endpoint;
+pub use self::accept::{Acceptor, Endpoint};
 pub(crate) use self::connect::Connector;
-pub use self::errors::REISSUE;
-pub use self::errors::rejection;
 pub(crate) use self::errors::reworded;
+pub use self::errors::{REISSUE, rejection};
 pub use self::self_signed::make as make_certificate;
-pub use self::settings::Policy;
-pub use self::settings::Settings;
+pub use self::settings::{Policy, Settings};
 pub use self::summary::Summary;
-
 use self::verify::Rules;
 
 /// How long a handshake may take.

@@ -3,18 +3,15 @@
 //! There is no file watcher: each access compares the files' timestamps and sizes. While a file is unreadable or does
 //! not match the others, as in the middle of a certificate rotation, the last valid value is used.
 
-use std::fmt;
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use std::{fmt, fs};
 
 use arc_swap::ArcSwap;
+use kv_runtime::telemetry::raw;
 use parking_lot::Mutex;
 use tracing::warn;
-
-use kv_runtime::telemetry::raw;
 
 /// File timestamps are coarse, so a second write within this time may leave them unchanged. A file that is younger than
 /// this is therefore reloaded on every access.
@@ -127,10 +124,11 @@ fn stamp(path: &str) -> Option<Stamp> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use kv_runtime::testing::wait::block_until;
-    use std::sync::atomic::AtomicUsize;
-    use std::sync::atomic::Ordering;
+
+    use super::*;
 
     #[test]
     fn changed_file_is_reloaded_and_an_invalid_one_is_ignored() {

@@ -2,39 +2,25 @@
 //!
 //! They are generated once and stored in the data directory, at the same paths as in etcd. Delete them to get new ones.
 
-use std::fs;
-use std::fs::DirBuilder;
-use std::fs::OpenOptions;
-use std::io;
+use std::fs::{DirBuilder, OpenOptions};
 use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
-use aws_lc_rs::encoding::AsDer;
-use aws_lc_rs::encoding::EcPrivateKeyRfc5915Der;
+use aws_lc_rs::encoding::{AsDer, EcPrivateKeyRfc5915Der};
 use aws_lc_rs::error::Unspecified;
-use aws_lc_rs::signature::ECDSA_P521_SHA512_ASN1_SIGNING;
-use aws_lc_rs::signature::EcdsaKeyPair;
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1_SIGNING, EcdsaKeyPair};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use rcgen::BasicConstraints;
-use rcgen::CertificateParams;
-use rcgen::DistinguishedName;
-use rcgen::DnType;
-use rcgen::ExtendedKeyUsagePurpose;
-use rcgen::IsCa;
-use rcgen::KeyPair;
-use rcgen::KeyUsagePurpose;
-use rcgen::SanType;
-use rcgen::SerialNumber;
-use tracing::info;
-use tracing::warn;
-
 use kv_base::os_text;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+};
+use tracing::{info, warn};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 

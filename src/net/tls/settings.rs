@@ -2,12 +2,8 @@
 
 use std::sync::Arc;
 
-use rustls::ALL_VERSIONS;
-use rustls::CipherSuite;
-use rustls::ProtocolVersion;
-use rustls::SupportedProtocolVersion;
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::{ALL_VERSIONS, CipherSuite, ProtocolVersion, SupportedProtocolVersion};
 use tracing::warn;
 
 const VERSIONS: [(&str, ProtocolVersion); 2] = [

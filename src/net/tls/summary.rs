@@ -5,12 +5,9 @@ use std::fmt;
 use jiff::Timestamp;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::prelude::X509Certificate;
-use x509_parser::prelude::X509Name;
+use x509_parser::prelude::{X509Certificate, X509Name};
 
-use super::errors;
-use super::files;
-use super::verify;
+use super::{errors, files, verify};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {

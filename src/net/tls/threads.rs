@@ -3,26 +3,20 @@
 //! A signature takes a millisecond, and a thousand clients may connect at once, for example after they restart. So
 //! handshakes run on dedicated threads with a lower priority.
 
-use std::future::Future;
-use std::future::poll_fn;
-use std::io;
+use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::LazyLock;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::task::Poll;
-use std::thread;
+use std::{io, thread};
 
-use tokio::runtime::Builder;
-use tokio::runtime::Runtime;
+use kv_runtime::task;
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 
 use super::accept::Endpoint;
 use crate::Permits;
 use crate::memory::Account;
-use kv_runtime::task;
 
 /// The niceness of the handshake threads, so that threads with established connections have priority.
 const NICENESS: i32 = 5;

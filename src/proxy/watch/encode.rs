@@ -1,21 +1,15 @@
 //! Encodes watch responses. Events that go to many watchers are encoded only once.
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use prost::Message;
-
-use super::recent_events::Batch;
-use super::recent_events::revision;
-use crate::body::Piece;
-use crate::body::piece;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
 use kv_net::rpc::message::PREFIX;
+use prost::Message;
+
+use super::recent_events::{Batch, revision};
+use crate::body::{Piece, piece};
 
 /// Larger responses are split if the watcher asked for fragments. The size is etcd's: its 1.5 MiB request limit plus
 /// 512 KiB of gRPC overhead.
@@ -117,10 +111,11 @@ fn is_wanted(watcher: &WatchCreateRequest, event: &Event) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::recent_events::RecentEvents;
-    use super::*;
     use kv_api::etcdserverpb::ResponseHeader;
     use kv_api::mvccpb::KeyValue;
+
+    use super::super::recent_events::RecentEvents;
+    use super::*;
 
     fn event(kind: EventType, mod_revision: i64, size: usize) -> Event {
         Event {

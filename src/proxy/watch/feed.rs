@@ -4,26 +4,19 @@
 //! and each reader reads them at its own speed. A feed does not report why it ended. Its readers then create their own
 //! watches, and get the reason from the cluster.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::Weak;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, OnceLock, Weak};
 
-use parking_lot::Mutex;
-
-use super::notifier::Notifier;
-use super::recent_events::Batch;
-use super::recent_events::RecentEvents;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kv_base::metrics;
 use kv_client::Client;
 use kv_net::memory::Account;
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use parking_lot::Mutex;
+
+use super::notifier::Notifier;
+use super::recent_events::{Batch, RecentEvents};
 
 /// Maximum number of watch responses from the cluster that wait to be passed to their shared watches (feeds). Passing
 /// them on never blocks, so a short queue is enough.

@@ -2,26 +2,22 @@
 //! group starts a shared watch, called a feed.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderValue;
-use parking_lot::Mutex;
-use tonic::Status;
-
-use super::feed::Feed;
-use super::feed::Reader;
-use super::feed::Upstream;
-use super::lanes::Lanes;
-use super::notifier::Notifier;
-use crate::caller::Caller;
+use http::{HeaderMap, HeaderValue};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_client::Client;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::PREFIX;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::feed::{Feed, Reader, Upstream};
+use super::lanes::Lanes;
+use super::notifier::Notifier;
+use crate::caller::Caller;
 
 /// Watchers can share a feed only if they have the same caller, range and `prev_kv` option.
 #[derive(Clone, PartialEq, Eq, Hash)]

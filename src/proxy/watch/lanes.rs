@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use kv_client::Client;
+use parking_lot::Mutex;
 
 /// Maximum number of streams on one lane (set of connections). A member stops sending history on a connection with 512
 /// MiB unread. Even if all streams of a lane stall, they leave only half of that unread, so they cannot block other
@@ -70,8 +69,9 @@ impl Lanes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_client::Config;
+
+    use super::*;
 
     #[tokio::test]
     async fn lanes_open_when_full_and_close_when_unused() {

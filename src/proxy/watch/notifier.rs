@@ -4,10 +4,9 @@
 
 use std::collections::VecDeque;
 
+use kv_api::etcdserverpb::ResponseHeader;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use kv_api::etcdserverpb::ResponseHeader;
 
 #[derive(Default)]
 pub(crate) struct Notifier {

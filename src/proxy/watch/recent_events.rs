@@ -7,14 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message;
-
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_api::mvccpb::Event;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
+use kv_net::memory::{Account, Charge, Kind};
+use prost::Message;
 
 /// Bytes of events to keep for slow readers. The newest batch may be larger, if the budget has memory for it.
 const KEPT_BYTES: usize = 1 << 20;
@@ -148,8 +144,9 @@ impl RecentEvents {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::mvccpb::KeyValue;
+
+    use super::*;
 
     fn response(header: i64, revisions: &[i64], size: usize) -> WatchResponse {
         let event = |&mod_revision: &i64| Event {

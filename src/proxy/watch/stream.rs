@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Response;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::WatchRequest;
+use kv_net::memory::Charge;
+use kv_runtime::task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -13,14 +17,8 @@ use super::hub::Hub;
 use super::notifier::Notifier;
 use super::watchers::Watchers;
 use crate::body;
-use crate::body::Body;
-use crate::body::Piece;
-use crate::caller::Caller;
-use crate::caller::Requests;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_net::memory::Charge;
-use kv_runtime::task;
+use crate::body::{Body, Piece};
+use crate::caller::{Caller, Requests};
 
 /// Maximum number of responses queued for the connection: enough to batch writes, and little memory for a client that
 /// does not read. A response of `LARGE_BYTES` or more waits for an empty queue.

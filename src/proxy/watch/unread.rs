@@ -4,12 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Buf;
+use kv_net::memory::{Account, Charge, Kind};
+use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 use crate::body::Piece;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.

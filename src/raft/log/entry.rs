@@ -3,36 +3,26 @@
 //! An entry can hold a batch of proposals, a membership, and an incarnation. In memory, a batch is reference-counted.
 //! Each proposal may have a waiter, through which a local request gets its response. Waiters are never stored or sent.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::fmt;
-use std::io;
-use std::mem;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io, mem};
 
 use bytes::Bytes;
+use kv_api::error::Error;
+use kv_api::kvpb;
+use kv_state::machine::{Unfilled, command};
+use kv_storage::wal;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftPayload;
-use openraft::type_config::alias::CommittedLeaderIdOf;
-use openraft::type_config::alias::EntryOf;
-use openraft::type_config::alias::LogIdOf;
-use openraft::type_config::alias::SnapshotMetaOf;
-use openraft::type_config::alias::SnapshotOf;
-use openraft::type_config::alias::StoredMembershipOf;
-use openraft::type_config::alias::VoteOf;
-use openraft::vote::RaftLeaderId;
-use openraft::vote::RaftVote;
+use openraft::type_config::alias::{
+    CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
+use openraft::vote::{RaftLeaderId, RaftVote};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::oneshot;
 
 use crate::runtime::Runtime;
-use kv_api::error::Error;
-use kv_api::kvpb;
-use kv_state::machine::Unfilled;
-use kv_state::machine::command;
-use kv_storage::wal;
 
 /// openraft's type configuration: one leader per term, etcd's member IDs, and [`Payload`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -431,19 +421,15 @@ fn damaged(reason: String) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kv_api::etcdserverpb::PutRequest;
-    use kv_api::etcdserverpb::RequestOp;
-    use kv_api::etcdserverpb::TxnRequest;
     use kv_api::etcdserverpb::request_op::Request;
+    use kv_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
     use kv_api::kvpb::internal_raft_request::Command;
     use kv_api::txn::MAX_DEPTH;
-    use kv_state::machine::Context;
-    use kv_state::machine::Machine;
-    use kv_state::machine::Options;
-    use kv_state::machine::Reply;
+    use kv_state::machine::{Context, Machine, Options, Reply};
     use kv_state::mvcc::txn;
     use kv_storage::engine::memory::Memory;
+
+    use super::*;
 
     fn put(id: u64, key: &str) -> kvpb::Proposal {
         let request = kvpb::InternalRaftRequest {

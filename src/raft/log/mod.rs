@@ -13,41 +13,25 @@ pub(crate) mod store;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use openraft::entry::RaftEntry;
-use openraft::entry::RaftPayload;
-use openraft::vote::RaftLeaderId;
-use openraft::vote::RaftVote;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
-
-use self::entry::Batch;
-use self::entry::Entry;
-use self::entry::LogId;
-use self::entry::Membership;
-use self::entry::Payload;
-use self::entry::Peer;
-use self::entry::StoredMembership;
-use self::entry::Vote;
-use crate::sole_voter;
-use crate::sole_voter::SoleVoter;
 use kv_api::kvpb;
 use kv_base::Fault;
 use kv_net::memory::BUDGET;
-use kv_state::machine::Command;
-use kv_state::machine::command;
-use kv_storage::wal::Done;
-use kv_storage::wal::Position;
-use kv_storage::wal::Recovered;
-use kv_storage::wal::Wal;
+use kv_state::machine::{Command, command};
+use kv_storage::wal::{Done, Position, Recovered, Wal};
+use openraft::entry::{RaftEntry, RaftPayload};
+use openraft::vote::{RaftLeaderId, RaftVote};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use self::entry::{Batch, Entry, LogId, Membership, Payload, Peer, StoredMembership, Vote};
+use crate::sole_voter;
+use crate::sole_voter::SoleVoter;
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;

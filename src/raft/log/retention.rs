@@ -7,17 +7,15 @@
 //!
 //! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kv_base::Uptime;
 use openraft::metrics::RaftDataMetrics;
 use parking_lot::Mutex;
 
 use super::entry::Types;
-use kv_base::Uptime;
 
 /// How long purging waits for a follower that makes no progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,33 +2,19 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::Bound;
-use std::ops::Range;
-use std::ops::RangeBounds;
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use futures_util::Stream;
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
-use futures_util::stream;
-use openraft::OptionalSend;
-use openraft::RaftLogReader;
-use openraft::storage::IOFlushed;
-use openraft::storage::LogState;
-use openraft::storage::RaftLogStorage;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use kv_base::{Fault, metrics};
+use kv_runtime::blocking::blocking_if;
+use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use super::Log;
-use super::entry;
-use super::entry::Entry;
-use super::entry::LogId;
-use super::entry::Types;
-use super::entry::Vote;
-use super::until_durable;
+use super::entry::{Entry, LogId, Types, Vote};
+use super::{Log, entry, until_durable};
 use crate::sole_voter;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_runtime::blocking::blocking_if;
 
 /// The maximum number of bytes of entries in one message to a peer, and in one read of old entries for the apply loop.
 const MESSAGE_BYTES: usize = 512 * 1024;

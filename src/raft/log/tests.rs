@@ -2,38 +2,24 @@
 
 use std::path::Path;
 
-use futures_util::Stream;
-use futures_util::StreamExt;
-use openraft::OptionalSend;
-use openraft::RaftLogReader;
-use openraft::RaftSnapshotBuilder;
-use openraft::StorageError;
-use openraft::entry::RaftEntry;
-use openraft::entry::RaftPayload;
-use openraft::storage::EntryResponder;
-use openraft::storage::RaftLogStorage;
-use openraft::storage::RaftLogStorageExt;
-use openraft::storage::RaftStateMachine;
-use openraft::testing::log::StoreBuilder;
-use openraft::testing::log::Suite;
-
-use super::entry::Types;
-use super::store::LogStore;
-use super::*;
-use crate::log::entry::Payload;
-use crate::log::entry::Snapshot;
-use crate::log::entry::SnapshotMeta;
-use crate::log::entry::StoredMembership;
-use crate::log::entry::log_id;
+use futures_util::{Stream, StreamExt};
 use kv_api::etcdserverpb::RequestOp;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::kvpb;
 use kv_api::txn::TxnRequest;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
+use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::testing::sim_disk::SimDisk;
 use kv_storage::wal;
+use openraft::entry::{RaftEntry, RaftPayload};
+use openraft::storage::{EntryResponder, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
+
+use super::entry::Types;
+use super::store::LogStore;
+use super::*;
+use crate::log::entry::{Payload, Snapshot, SnapshotMeta, StoredMembership, log_id};
 
 fn open_in(scratch: &TempDir, tail_bytes: usize) -> LogStore {
     let options = wal::Options {

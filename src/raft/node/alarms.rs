@@ -1,16 +1,15 @@
 //! Raises alarms about this member or about other members.
 
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
+use kv_state::auth::Caller;
+use kv_state::machine::Command;
 use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::Node;
 use crate::state::apply::Answer;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_state::auth::Caller;
-use kv_state::machine::Command;
 
 impl Node {
     /// Raises an alarm for a member. Member ID 0 stands for the whole cluster.

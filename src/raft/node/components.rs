@@ -6,12 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::TryStreamExt;
-use openraft::Config;
-use openraft::LogIdOptionExt;
-use openraft::Raft;
-use openraft::RaftLogReader;
-use openraft::storage::RaftLogStorage;
-use openraft::storage::RaftStateMachine;
+use kv_base::Fault;
+use openraft::storage::{RaftLogStorage, RaftStateMachine};
+use openraft::{Config, LogIdOptionExt, Raft, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -19,22 +16,18 @@ use crate::log::entry;
 use crate::log::entry::Types;
 use crate::log::retention::Retention;
 use crate::log::store::LogStore;
-use crate::options::Environment;
-use crate::options::Options;
+use crate::options::{Environment, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;
 use crate::placement::Placement;
 use crate::start::open::Opened;
 use crate::state::adapter::Adapter;
-use crate::state::apply::Answer;
-use crate::state::apply::Applier;
+use crate::state::apply::{Answer, Applier};
 use crate::state::install::Installer;
 use crate::state::schedule::SnapshotSchedule;
 use crate::state::snapshot;
 use crate::state::snapshot::Incoming;
-use crate::state::space::Space;
-use crate::state::space::Writes;
-use kv_base::Fault;
+use crate::state::space::{Space, Writes};
 
 pub(crate) struct Components {
     pub(crate) applier: Arc<Applier>,

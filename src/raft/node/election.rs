@@ -17,26 +17,19 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::kvpb::{LogId, Ping};
+use kv_base::{Uptime, text};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::vote::RaftLeaderId;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
-use super::Node;
-use super::leaders;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
+use super::{Node, leaders};
+use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::Ping;
-use kv_base::Uptime;
-use kv_base::text;
 
 /// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one,
 /// which takes less than 100 ms.

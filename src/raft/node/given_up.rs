@@ -6,15 +6,12 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-
-use tracing::warn;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_base::tables;
 use kv_storage::disk;
-use kv_storage::disk::Disk;
-use kv_storage::disk::remove_if_there;
+use kv_storage::disk::{Disk, remove_if_there};
+use tracing::warn;
 
 /// This file exists in the member directory if the cluster was given up.
 const NAME: &str = "given-up";
@@ -60,8 +57,9 @@ impl GivenUp {
 mod tests {
     use std::path::Path;
 
-    use super::*;
     use kv_storage::testing::sim_disk::SimDisk;
+
+    use super::*;
 
     #[test]
     fn removed_file_does_not_come_back_after_a_power_cut() {

@@ -1,37 +1,26 @@
 //! Tracks the leader that openraft reports, decides whether it is alive, and sends heartbeats.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::Instant;
-use openraft::Raft;
-use openraft::ServerState;
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_base::{Fault, Uptime, metrics, text};
+use kv_runtime::clock::Clock;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
+use openraft::{Instant, Raft, ServerState};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::fatal::Fatal;
 use crate::log::Log;
 use crate::log::entry::Types;
-use crate::role::Report;
-use crate::role::Role;
-use crate::role::Transition;
+use crate::role::{Report, Role, Transition};
 use crate::state::State;
 use crate::state::adapter::Adapter;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_base::text;
-use kv_runtime::clock::Clock;
 
 /// openraft's reports of the vote, the leader and the membership.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;

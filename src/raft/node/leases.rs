@@ -4,31 +4,23 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{
+    LeaseCheckpoint, LeaseKeepAliveResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+};
+use kv_api::kvpb;
+use kv_api::kvpb::LeaseCheckpointRequest;
+use kv_base::{Uptime, metrics};
+use kv_net::memory::{Account, CONNECTIONS, Charge};
+use kv_state::auth::{Caller, Who};
+use kv_state::lease::{LeaseId, Renewal};
+use kv_state::machine::Command;
 use parking_lot::Mutex;
 
 use super::Node;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
+use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::LeaseCheckpoint;
-use kv_api::etcdserverpb::LeaseKeepAliveResponse;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_api::kvpb;
-use kv_api::kvpb::LeaseCheckpointRequest;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_net::memory::Account;
-use kv_net::memory::CONNECTIONS;
-use kv_net::memory::Charge;
-use kv_state::auth::Caller;
-use kv_state::auth::Who;
-use kv_state::lease::LeaseId;
-use kv_state::lease::Renewal;
-use kv_state::machine::Command;
 
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -4,14 +4,13 @@
 
 use std::time::Instant;
 
-use super::Node;
 use kv_api::kvpb::LeaseCheckpointRequest;
-use kv_base::Uptime;
-use kv_base::metrics;
+use kv_base::{Uptime, metrics};
 use kv_state::lease::LeaseId;
-use kv_state::mvcc::HashKv;
-use kv_state::mvcc::Progress;
+use kv_state::mvcc::{HashKv, Progress};
 use kv_storage::buffer::deletions_per_flush;
+
+use super::Node;
 
 /// This many deletions lock the store for less than a millisecond.
 const RELEASED_AT_ONCE: usize = 512;

@@ -3,39 +3,27 @@
 //! A new voter starts as a Raft learner, and is promoted once it has caught up. So the quorum never depends on a member
 //! that was not started. The API shows it as a voter from the beginning.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use openraft::ChangeMembers;
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::ChangeMembershipError;
-use openraft::errors::ClientWriteError;
-use openraft::errors::RaftError;
-use openraft::raft::Precondition;
-use tracing::info;
-use tracing::warn;
-
-use super::Node;
-use super::pings;
-use crate::log::entry;
-use crate::log::entry::Membership;
-use crate::log::entry::Payload;
-use crate::log::entry::Peer;
-use crate::log::entry::Types;
-use crate::log::retention;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::wire::Lane;
-use crate::role::Route;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::MemberChange;
+use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{LogId, MemberChange};
 use kv_base::Uptime;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Command;
+use openraft::ChangeMembers;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
+use openraft::raft::Precondition;
+use tracing::{info, warn};
+
+use super::{Node, pings};
+use crate::log::entry::{Membership, Payload, Peer, Types};
+use crate::log::{entry, retention};
+use crate::peers::link::{Answer, Ask};
+use crate::peers::wire::Lane;
+use crate::role::Route;
 
 /// The pause before a membership change is retried, because another change was in progress or there was no leader. Both
 /// conditions end within a few round trips.

@@ -1,9 +1,7 @@
 //! Reads the origin of a change: when it was made, by which client, and by which kind of request. Origins are stored
 //! only in the records, so each request reads from disk.
 
-use super::Node;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origins_request::Change;
 use kv_base::tables::View;
@@ -12,6 +10,8 @@ use kv_runtime::blocking::blocking;
 use kv_state::auth::Who;
 use kv_state::machine::Machine;
 use kv_state::mvcc::origin::Moment;
+
+use super::Node;
 
 impl Node {
     /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.

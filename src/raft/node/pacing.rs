@@ -8,17 +8,15 @@ use std::mem;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::sync::OwnedSemaphorePermit;
-
-use super::Node;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::wire::Lane;
 use kv_api::kvpb::Ping;
 use kv_net::Permits;
 use kv_net::memory::Account;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
+
+use super::Node;
+use crate::peers::link::{Answer, Ask};
+use crate::peers::wire::Lane;
 
 /// A write may depend on this many stored values. Each value can need a page of 256 KiB.
 pub(crate) const MAX_STORED_VALUES: usize = 1000;
@@ -130,9 +128,9 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kv_net::Remote;
 
     use super::*;
-    use kv_net::Remote;
 
     #[test]
     fn running_writes_block_only_their_own_address() {

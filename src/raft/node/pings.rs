@@ -8,26 +8,18 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::kvpb::{Ping, Pong, StateMark};
+use kv_base::{Fault, metrics, text};
+use kv_runtime::telemetry::raw;
 use tokio::time::Instant;
-use tracing::error;
-use tracing::info;
-use tracing::warn;
+use tracing::{error, info, warn};
 
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::link::LinkError;
+use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
 use crate::state::hashes;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::kvpb::Ping;
-use kv_api::kvpb::Pong;
-use kv_api::kvpb::StateMark;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::text;
-use kv_runtime::telemetry::raw;
 
 /// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);

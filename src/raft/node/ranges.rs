@@ -6,51 +6,29 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::{
+    LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+};
+use kv_net::memory::{Account, BUDGET, Charge, Kind, SMALL_BYTES};
+use kv_net::{Permits, Turns, convert};
+use kv_runtime::blocking::Permit;
+use kv_state::auth::Who;
+use kv_state::lease::LeaseId;
+use kv_state::machine::{Command, Machine, command};
+use kv_state::mvcc::txn::Fill;
+use kv_state::mvcc::{Chunks, Found, RangeScan, Values, txn, values};
+use kv_storage::buffer::SLOW_READ_RECORDS;
 use prost::Message;
 use tokio::sync::Semaphore;
 
 use super::Node;
 use super::pacing::Pacing;
 use crate::propose::admission::Admission;
-use kv_api::encoded::Encoded;
-use kv_api::encoded::LONGEST_BYTES;
-use kv_api::encoded::too_long;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_net::Permits;
-use kv_net::Turns;
-use kv_net::convert;
-use kv_net::memory::Account;
-use kv_net::memory::BUDGET;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_runtime::blocking::Permit;
-use kv_state::auth::Who;
-use kv_state::lease::LeaseId;
-use kv_state::machine::Command;
-use kv_state::machine::Machine;
-use kv_state::machine::command;
-use kv_state::mvcc::Chunks;
-use kv_state::mvcc::Found;
-use kv_state::mvcc::RangeScan;
-use kv_state::mvcc::Values;
-use kv_state::mvcc::txn;
-use kv_state::mvcc::txn::Fill;
-use kv_state::mvcc::values;
-use kv_storage::buffer::SLOW_READ_RECORDS;
 
 /// If the response to a write may contain this many keys or more, its memory is reserved before the keys are read. Such
 /// a read cannot restart if memory runs out.

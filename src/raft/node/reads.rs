@@ -15,23 +15,19 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kv_api::kvpb::{ReadIndex, SavedTerm};
+use kv_base::metrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::warn;
 
 use super::Node;
 use super::leaders::leading_term;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
+use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
 use crate::state::Applied;
-use kv_api::kvpb::ReadIndex;
-use kv_api::kvpb::SavedTerm;
-use kv_base::metrics;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.

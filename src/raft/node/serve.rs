@@ -2,66 +2,39 @@
 //! main thread.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::BytesMut;
-use futures_util::FutureExt;
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use openraft::raft::AppendEntriesResponse;
-use openraft::vote::RaftLeaderId;
-use prost::Message;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
-use tracing::warn;
-
-use super::Node;
-use super::Stall;
-use crate::log::entry;
-use crate::log::entry::Snapshot;
-use crate::peers::introduction::Receiver;
-use crate::peers::introduction::Rejection;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::message;
-use crate::peers::metered::Metered;
-use crate::peers::wire::Frames;
-use crate::peers::wire::Lane;
-use crate::peers::wire::Wire;
-use crate::peers::wire::send;
-use crate::peers::wire::write_frame;
-use crate::propose::queue;
-use crate::state::snapshot::Content;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::kvpb::Append;
-use kv_api::kvpb::Forward;
-use kv_api::kvpb::Forwarded;
-use kv_api::kvpb::Greeting;
-use kv_api::kvpb::Introduction;
-use kv_api::kvpb::LogEntry;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::PeerRequest;
-use kv_api::kvpb::PeerResponse;
-use kv_api::kvpb::Ping;
-use kv_api::kvpb::Pong;
-use kv_api::kvpb::Proposal;
-use kv_api::kvpb::Refusal;
-use kv_api::kvpb::RequestVote;
-use kv_api::kvpb::SnapshotPart;
-use kv_api::kvpb::TransferReply;
-use kv_base::Fault;
-use kv_base::metrics;
+use futures_util::{FutureExt, StreamExt};
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::kvpb::{
+    Append, Forward, Forwarded, Greeting, Introduction, LogEntry, LogId, PeerRequest, PeerResponse,
+    Ping, Pong, Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
+};
+use kv_base::{Fault, metrics};
 use kv_net::memory::CONNECTIONS;
-use kv_runtime::blocking::blocking;
-use kv_runtime::blocking::discard;
+use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
 use kv_state::machine::command;
+use openraft::raft::AppendEntriesResponse;
+use openraft::vote::RaftLeaderId;
+use prost::Message;
+use tokio::sync::{Semaphore, oneshot};
+use tracing::warn;
+
+use super::{Node, Stall};
+use crate::log::entry;
+use crate::log::entry::Snapshot;
+use crate::peers::introduction::{Receiver, Rejection};
+use crate::peers::link::{Answer, Ask};
+use crate::peers::message;
+use crate::peers::metered::Metered;
+use crate::peers::wire::{Frames, Lane, Wire, send, write_frame};
+use crate::propose::queue;
+use crate::state::snapshot::Content;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
 /// exceeds the 128 appends that a leader pipelines, so that appends never wait.

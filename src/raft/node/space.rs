@@ -7,18 +7,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tracing::error;
-use tracing::info;
-use tracing::warn;
-
-use super::Node;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::{AlarmMember, AlarmType};
 use kv_api::kvpb::LogId;
 use kv_runtime::blocking::blocking;
 use kv_runtime::telemetry::raw;
-use kv_storage::free_space::FreeSpace;
-use kv_storage::free_space::RESERVE_ROOM;
+use kv_storage::free_space::{FreeSpace, RESERVE_ROOM};
+use tracing::{error, info, warn};
+
+use super::Node;
 
 /// A deletion of at most these bytes, or 2048 keys, is accepted even on a nearly full disk.
 const SMALL_DELETION_BYTES: usize = 1 << 20;

@@ -8,18 +8,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::error;
-use tracing::info;
-use tracing::warn;
-
-use super::Node;
-use super::election::MAX_LAG_ENTRIES;
 use kv_api::error::Unlisted;
-use kv_base::Uptime;
-use kv_base::metrics;
+use kv_base::{Uptime, metrics};
 use kv_runtime::supervisor::Group;
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use tracing::{error, info, warn};
+
+use super::Node;
+use super::election::MAX_LAG_ENTRIES;
 
 /// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
 /// count as a stall.

@@ -2,37 +2,9 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::Raft;
-use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::RwLockReadGuard;
-use parking_lot::RwLockWriteGuard;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::watch;
-
-use super::Node;
-use super::election::MAX_LAG_ENTRIES;
-use super::leaders;
-use crate::config::Timing;
-use crate::identity::Identity;
-use crate::log::Log;
-use crate::log::entry;
-use crate::log::entry::Types;
-use crate::log::entry::Vote;
-use crate::options::Rules;
-use crate::peers::Peers;
-use crate::peers::link::Links;
-use crate::role::Leadership;
-use crate::role::Route;
-use crate::state::Applied;
-use crate::state::State;
-use crate::state::adapter::Adapter;
-use crate::state::install::Installer;
-use crate::tail::Tail;
 use kv_api::kvpb::LogId;
 use kv_base::Fault;
 use kv_runtime::blocking::blocking;
@@ -42,6 +14,25 @@ use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
 use kv_storage::buffer::Tables;
+use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use super::election::MAX_LAG_ENTRIES;
+use super::{Node, leaders};
+use crate::config::Timing;
+use crate::identity::Identity;
+use crate::log::entry::{Types, Vote};
+use crate::log::{Log, entry};
+use crate::options::Rules;
+use crate::peers::Peers;
+use crate::peers::link::Links;
+use crate::role::{Leadership, Route};
+use crate::state::adapter::Adapter;
+use crate::state::install::Installer;
+use crate::state::{Applied, State};
+use crate::tail::Tail;
 
 /// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

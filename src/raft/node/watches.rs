@@ -18,19 +18,16 @@ use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
+use kv_api::error::{ApiError, Error};
+use kv_api::kvpb;
+use kv_base::Uptime;
+use kv_net::memory::Account;
+use kv_net::{Permits, Turns};
 use parking_lot::Mutex;
 
 use super::Node;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
+use crate::peers::link::{Answer, Ask};
 use crate::state::Applied;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::kvpb;
-use kv_base::Uptime;
-use kv_net::Permits;
-use kv_net::Turns;
-use kv_net::memory::Account;
 
 /// This many responses of the leader are kept, which covers about a minute. Watch requests that have waited in their
 /// streams are handled out of order, and each would otherwise need its own round trip.

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kv_api::kvpb;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::log::entry;
 use crate::log::entry::LogId;
-use kv_api::kvpb;
 
 /// What each follower has acknowledged.
 #[derive(Debug, Default)]

@@ -4,9 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use kv_base::Uptime;
+use parking_lot::Mutex;
 
 /// How long logging waits after the first member of another cluster is seen, so that one log line names all such
 /// members.

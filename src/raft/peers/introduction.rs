@@ -13,9 +13,9 @@
 //! has synced. They send these with the first request of each connection.
 //! A member that founded its cluster alone may even have lost all knowledge of the other members.
 
+use kv_api::kvpb::{Introduction, LogId};
+
 use crate::start::starts;
-use kv_api::kvpb::Introduction;
-use kv_api::kvpb::LogId;
 
 /// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]

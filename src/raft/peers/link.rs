@@ -3,8 +3,7 @@
 //! Requests are sent in order. The first request opens the connection. If it breaks, all pending requests fail, and the
 //! next request opens a new one.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -12,31 +11,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
+pub(crate) use kv_api::kvpb::peer_request::Ask;
+pub(crate) use kv_api::kvpb::peer_response::Answer;
+use kv_api::kvpb::{Hello, PeerRequest, PeerResponse};
+use kv_base::metrics;
+use kv_runtime::supervisor::Tasks;
 use openraft::base::BoxFuture;
 use parking_lot::Mutex;
-use tokio::io::ReadHalf;
-use tokio::io::WriteHalf;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::io::{ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::followed::Followed;
 use super::metered::Metered;
 use super::traffic::Appends;
-use super::wire::Connect;
-use super::wire::Frames;
-use super::wire::Lane;
-use super::wire::Wire;
-use super::wire::send;
-use super::wire::write_frame;
+use super::wire::{Connect, Frames, Lane, Wire, send, write_frame};
 use crate::identity::Identity;
-use kv_api::kvpb::Hello;
-use kv_api::kvpb::PeerRequest;
-use kv_api::kvpb::PeerResponse;
-pub(crate) use kv_api::kvpb::peer_request::Ask;
-pub(crate) use kv_api::kvpb::peer_response::Answer;
-use kv_base::metrics;
-use kv_runtime::supervisor::Tasks;
 
 /// Queued requests are combined into one socket write until the write has this many bytes. Combining them saves system
 /// calls.
@@ -419,17 +409,12 @@ async fn read_responses(
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
-    use tokio::io::AsyncWrite;
-    use tokio::io::DuplexStream;
+    use kv_api::kvpb::{Append, Appended, EntryRecord};
+    use kv_runtime::supervisor::{Group, Supervisor};
+    use kv_runtime::threads::Threads;
+    use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
 
     use super::*;
-    use kv_api::kvpb::Append;
-    use kv_api::kvpb::Appended;
-    use kv_api::kvpb::EntryRecord;
-    use kv_runtime::supervisor::Group;
-    use kv_runtime::supervisor::Supervisor;
-    use kv_runtime::threads::Threads;
 
     /// A `Connect` that returns one in-memory connection, whose other end the test holds.
     struct Once(Mutex<Option<DuplexStream>>);

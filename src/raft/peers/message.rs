@@ -2,18 +2,15 @@
 
 use std::io;
 
-use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
-use openraft::raft::TransferLeaderRequest;
-use openraft::raft::VoteRequest;
-use openraft::raft::VoteResponse;
-
-use crate::log::entry;
-use crate::log::entry::LogId;
-use crate::log::entry::Types;
 use kv_api::kvpb;
 use kv_api::kvpb::appended;
 use kv_storage::wal;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
+
+use crate::log::entry;
+use crate::log::entry::{LogId, Types};
 
 fn record(id: &Option<LogId>) -> Option<kvpb::LogId> {
     id.as_ref().map(entry::log_id_record)
@@ -156,9 +153,7 @@ pub(crate) fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLea
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::entry::Entry;
-    use crate::log::entry::Payload;
-    use crate::log::entry::Vote;
+    use crate::log::entry::{Entry, Payload, Vote};
 
     #[test]
     fn messages_survive_encoding_and_decoding() {

@@ -14,19 +14,16 @@ pub(crate) mod sender;
 pub(crate) mod traffic;
 pub(crate) mod wire;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use kv_api::kvpb::{LogId, Pong, StateMark};
+use kv_base::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::foreign::Foreign;
 use self::traffic::RoundTrips;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::Pong;
-use kv_api::kvpb::StateMark;
-use kv_base::Uptime;
 
 /// A link counts as healthy after this long without a failure, as in etcd.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);

@@ -7,57 +7,35 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
 
-use futures_util::Stream;
-use futures_util::StreamExt;
-use openraft::RaftNetworkFactory;
-use openraft::RaftNetworkV2;
+use futures_util::{Stream, StreamExt};
+use kv_api::kvpb::Append;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::base::BoxFuture;
-use openraft::base::BoxStream;
-use openraft::errors::RPCError;
-use openraft::errors::ReplicationClosed;
-use openraft::errors::StreamingError;
-use openraft::errors::Unreachable;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::metrics::RaftServerMetrics;
 use openraft::network::RPCOption;
-use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
-use openraft::raft::SnapshotResponse;
-use openraft::raft::StreamAppendResult;
-use openraft::raft::TransferLeaderError;
-use openraft::raft::TransferLeaderRequest;
-use openraft::raft::TransferLeaderResponse;
-use openraft::raft::VoteRequest;
-use openraft::raft::VoteResponse;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::time::Instant;
 
-use super::link::Answer;
-use super::link::Ask;
-use super::link::Link;
-use super::link::LinkError;
-use super::link::Links;
+use super::link::{Answer, Ask, Link, LinkError, Links};
 use super::message;
 use super::sender::Sender;
 use super::wire::Lane;
-use crate::log::Log;
-use crate::log::decoded_bytes;
-use crate::log::entry::LogId;
-use crate::log::entry::Peer;
-use crate::log::entry::Snapshot;
-use crate::log::entry::Types;
-use crate::log::entry::Vote;
+use crate::log::entry::{LogId, Peer, Snapshot, Types, Vote};
 use crate::log::retention::Retention;
+use crate::log::{Log, decoded_bytes};
 use crate::placement::Placement;
 use crate::state::State;
 use crate::state::snapshot::Content;
-use kv_api::kvpb::Append;
 
 /// Limits on the number and the bytes of unanswered appends to one follower. They are high enough to keep the
 /// connection busy during a round trip, and low enough that all appends are sent within an election timeout.

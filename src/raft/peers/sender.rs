@@ -4,29 +4,21 @@
 //! pauses for as long as the chunk took.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tracing::info;
-use tracing::warn;
+use kv_api::kvpb::{Ping, SnapshotPart};
+use kv_base::{metrics, text};
+use kv_runtime::blocking::blocking;
+use kv_state::machine::snapshot::Export;
+use tracing::{info, warn};
 
-use super::link::Answer;
-use super::link::Ask;
-use super::link::Link;
-use super::link::LinkError;
+use super::link::{Answer, Ask, Link, LinkError};
 use crate::log::entry;
-use crate::log::entry::SnapshotMeta;
-use crate::log::entry::Vote;
+use crate::log::entry::{SnapshotMeta, Vote};
 use crate::log::retention::Retention;
 use crate::state::State;
 use crate::state::snapshot::ActiveTransfer;
-use kv_api::kvpb::Ping;
-use kv_api::kvpb::SnapshotPart;
-use kv_base::metrics;
-use kv_base::text;
-use kv_runtime::blocking::blocking;
-use kv_state::machine::snapshot::Export;
 
 /// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
 const MAX_PAUSE: Duration = Duration::from_millis(100);

@@ -7,16 +7,10 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::base::BoxFuture;
 use prost::Message;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
 use crate::identity::Identity;
@@ -166,9 +160,9 @@ fn damaged(reason: &str) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use kv_api::kvpb::{EntryRecord, LogId};
+
     use super::*;
-    use kv_api::kvpb::EntryRecord;
-    use kv_api::kvpb::LogId;
 
     fn id(index: u64) -> LogId {
         LogId { term: 7, index }

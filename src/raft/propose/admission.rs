@@ -6,16 +6,12 @@
 
 use std::sync::Arc;
 
+use kv_net::Permits;
+use kv_net::memory::{Account, BUDGET, Charge, Kind};
+use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::queue::ENTRY_BYTES;
-use super::queue::ENTRY_PROPOSALS;
-use kv_net::Permits;
-use kv_net::memory::Account;
-use kv_net::memory::BUDGET;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_state::mvcc::txn::ENTRY_WEIGHT;
+use super::queue::{ENTRY_BYTES, ENTRY_PROPOSALS};
 
 /// The permits that one address can hold.
 const SHARE: usize = 1 << 20;
@@ -77,10 +73,10 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
+    use kv_net::Remote;
     use tokio::task::coop::unconstrained;
 
     use super::*;
-    use kv_net::Remote;
 
     fn clients<const N: usize>(addresses: [&str; N]) -> [Arc<Account>; N] {
         addresses.map(|from| Remote::new(from.into()).memory.clone())

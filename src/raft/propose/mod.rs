@@ -16,36 +16,26 @@ pub(crate) mod request;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use openraft::Raft;
-use openraft::errors::ClientWriteError;
-use openraft::impls::OneshotResponder;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-
-use self::queue::Forwarded;
-use self::queue::Pending;
-use self::queue::Queue;
-use self::queue::Taken;
-use super::log::Log;
-use super::log::entry;
-use super::log::entry::Batch;
-use super::log::entry::Types;
-use super::peers::link::Answer;
-use super::peers::link::Ask;
-use super::peers::link::Links;
-use super::peers::wire::Lane;
-use super::role::Role;
-use super::role::Route;
-use super::state::adapter::Adapter;
-use super::state::waiters::Waiters;
+use futures_util::{FutureExt, StreamExt};
 use kv_api::error::ApiError;
 use kv_api::kvpb;
 use kv_runtime::clock::Clock;
+use openraft::Raft;
+use openraft::errors::ClientWriteError;
+use openraft::impls::OneshotResponder;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+use self::queue::{Forwarded, Pending, Queue, Taken};
+use super::log::entry::{Batch, Types};
+use super::log::{Log, entry};
+use super::peers::link::{Answer, Ask, Links};
+use super::peers::wire::Lane;
+use super::role::{Role, Route};
+use super::state::adapter::Adapter;
+use super::state::waiters::Waiters;
 
 /// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
 /// to the memory budget.
@@ -299,10 +289,10 @@ fn fail(batch: Batch, error: ApiError) {
 
 #[cfg(test)]
 mod tests {
+    use kv_api::error::Error;
     use tokio::sync::oneshot;
 
     use super::*;
-    use kv_api::error::Error;
 
     #[test]
     fn a_lost_entry_fails_with_leader_changed() {

@@ -6,16 +6,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kv_api::kvpb;
+use kv_state::machine::command;
+use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use prost::Message;
 use tokio::sync::oneshot;
 
 use super::admission::Admitted;
-use crate::log::entry::Batch;
-use crate::log::entry::Waiter;
+use crate::log::entry::{Batch, Waiter};
 use crate::role::Route;
-use kv_api::kvpb;
-use kv_state::machine::command;
-use kv_state::mvcc::txn::ENTRY_WEIGHT;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
@@ -180,15 +179,13 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::error::Error;
-    use kv_api::etcdserverpb::PutRequest;
-    use kv_api::etcdserverpb::RangeRequest;
-    use kv_api::etcdserverpb::RequestOp;
-    use kv_api::etcdserverpb::TxnRequest;
     use kv_api::etcdserverpb::request_op::Request;
+    use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
     use kv_api::kvpb::internal_raft_request::Command;
     use kv_state::machine::Unfilled;
+
+    use super::*;
 
     const NOW: i64 = 1_800_000_000_000;
 

@@ -1,16 +1,14 @@
 //! Turns a command into a proposal, by adding an ID and the identity of the caller.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::config::Timing;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::Proposal;
+use kv_api::kvpb::{Origin, Proposal};
 use kv_runtime::clock::Clock;
 use kv_state::auth::Caller;
-use kv_state::machine::Command;
-use kv_state::machine::command;
+use kv_state::machine::{Command, command};
+
+use crate::config::Timing;
 
 pub(crate) struct Requests {
     /// The ID of the next proposal. The first ID is random, because IDs must be unique across all members and restarts:
@@ -54,10 +52,11 @@ impl Requests {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::log::entry::proposal_id;
     use kv_api::etcdserverpb::PutRequest;
     use kv_runtime::testing::manual_clock::ManualClock;
+
+    use super::*;
+    use crate::log::entry::proposal_id;
 
     #[test]
     fn members_that_start_together_use_different_proposal_ids() {

@@ -4,21 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tracing::info;
-use tracing::warn;
-
-use super::Decision;
-use super::Receive;
-use super::find_with_retries;
-use crate::peers::wire::Connect;
-use crate::start::initial::Initial;
-use crate::start::initial::InitialState;
-use crate::start::newcomer;
-use crate::start::newcomer::Find;
-use crate::start::newcomer::KnownMember;
-use crate::start::newcomer::Newcomer;
-use crate::start::newcomer::OTHER_TOKEN;
 use kv_base::Fault;
+use tracing::{info, warn};
+
+use super::{Decision, Receive, find_with_retries};
+use crate::peers::wire::Connect;
+use crate::start::initial::{Initial, InitialState};
+use crate::start::newcomer;
+use crate::start::newcomer::{Find, KnownMember, Newcomer, OTHER_TOKEN};
 
 /// How a starting member communicates with the other members. `'a` is the lifetime of a [`Decision`].
 pub struct Joining<'a, 'b> {

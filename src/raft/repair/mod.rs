@@ -25,39 +25,28 @@
 mod joining;
 
 use std::ffi::OsStr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kv_base::{Fault, tables};
+use kv_runtime::blocking::blocking;
+use kv_storage::disk::Disk;
+use kv_storage::wal::Wal;
+use kv_storage::{checkpoint, disk, successor, wal};
 use tokio::time::Instant;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 pub use self::joining::Joining;
 use super::identity::Identity;
 use super::node::Node;
-use super::options::Environment;
-use super::options::Options;
+use super::options::{Environment, Options};
 use super::peers::wire::Connect;
-use super::start::data_dir;
 use super::start::data_dir::LOST_AND_FOUND;
-use super::start::initial::Initial;
-use super::start::initial::InitialState;
-use super::start::newcomer;
-use super::start::newcomer::Find;
-use super::start::newcomer::KnownMember;
-use super::start::newcomer::Newcomer;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_runtime::blocking::blocking;
-use kv_storage::checkpoint;
-use kv_storage::disk;
-use kv_storage::disk::Disk;
-use kv_storage::successor;
-use kv_storage::wal;
-use kv_storage::wal::Wal;
+use super::start::initial::{Initial, InitialState};
+use super::start::newcomer::{Find, KnownMember, Newcomer};
+use super::start::{data_dir, newcomer};
 
 /// File in the data directory with the [`Note`] for the next start.
 const NOTE: &str = "damaged";

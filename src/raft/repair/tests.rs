@@ -2,30 +2,20 @@
 
 use bytes::BytesMut;
 use futures_util::FutureExt;
-use parking_lot::Mutex;
-use tokio::io::AsyncWriteExt;
-use tokio::io::DuplexStream;
-
-use super::*;
-use crate::Fatal;
-use crate::InitialCluster;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::wire::Frames;
-use crate::peers::wire::Lane;
-use crate::peers::wire::Wire;
-use crate::peers::wire::write_frame;
-use crate::testing::Alone;
 use kv_api::error::ApiError;
-use kv_api::kvpb::Greeting;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::PeerRequest;
-use kv_api::kvpb::PeerResponse;
-use kv_api::kvpb::Refusal;
 use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{Greeting, LogId, PeerRequest, PeerResponse, Refusal};
 use kv_runtime::clock::RealClock;
 use kv_runtime::testing::wait::until;
 use kv_storage::testing::sim_disk::SimDisk;
+use parking_lot::Mutex;
+use tokio::io::{AsyncWriteExt, DuplexStream};
+
+use super::*;
+use crate::peers::link::{Answer, Ask};
+use crate::peers::wire::{Frames, Lane, Wire, write_frame};
+use crate::testing::Alone;
+use crate::{Fatal, InitialCluster};
 
 const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;

@@ -3,24 +3,17 @@
 //! A directory that another program wrote is rejected before anything in it is changed. The error names the foreign
 //! file. An engine and a log that cannot belong together are reported as damage.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tracing::info;
-use tracing::warn;
+use kv_base::{Fault, tables};
+use kv_storage::disk::{DirLock, Disk, is_missing};
+use kv_storage::{disk, engine, successor};
+use tracing::{info, warn};
 
 use crate::identity::Identity;
 use crate::log::entry;
 use crate::log::entry::LogId;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_storage::disk;
-use kv_storage::disk::DirLock;
-use kv_storage::disk::Disk;
-use kv_storage::disk::is_missing;
-use kv_storage::engine;
-use kv_storage::successor;
 
 /// A checked data directory, locked while this value lives.
 pub(crate) struct DataDir {
@@ -267,9 +260,10 @@ pub(crate) fn check_order(
 
 #[cfg(test)]
 mod tests {
+    use kv_storage::testing::sim_disk::SimDisk;
+
     use super::*;
     use crate::log::entry::log_id;
-    use kv_storage::testing::sim_disk::SimDisk;
 
     #[test]
     fn only_unfinished_files_of_members_are_removed() {

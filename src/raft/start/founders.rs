@@ -4,12 +4,12 @@
 //! entry, must restart with the same list, and the discovery service may be gone by then. So the list is saved before
 //! the log is created. It is used only while the log is empty.
 
-use super::data_dir::DataDir;
-use super::initial::Initial;
-use super::initial::InitialCluster;
 use kv_base::tables;
 use kv_storage::disk;
 use kv_storage::disk::Disk;
+
+use super::data_dir::DataDir;
+use super::initial::{Initial, InitialCluster};
 
 /// The name of the file with the initial members, in the member's directory.
 const NAME: &str = "founders";

@@ -6,8 +6,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::vote::RaftLeaderId;
-use openraft::vote::RaftVote;
+use kv_api::kvpb::LogEntry;
+use kv_base::Fault;
+use kv_base::tables::Batch;
+use kv_storage::buffer::Tables;
+use kv_storage::disk::RealDisk;
+use kv_storage::wal::{Position, Wal};
+use kv_storage::{engine, wal};
+use openraft::vote::{RaftLeaderId, RaftVote};
 use prost::Message;
 
 use super::data_dir::DataDir;
@@ -15,15 +21,6 @@ use super::pair;
 use crate::identity::Identity;
 use crate::log::entry;
 use crate::log::entry::Vote;
-use kv_api::kvpb::LogEntry;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_storage::buffer::Tables;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine;
-use kv_storage::wal;
-use kv_storage::wal::Position;
-use kv_storage::wal::Wal;
 
 /// kv's terms start this far after etcd's last one. If etcd is started again by mistake, its new entries then differ
 /// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.

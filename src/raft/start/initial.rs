@@ -1,14 +1,14 @@
 //! Computes the identity and the initial members from the `--initial-*` flags, exactly as etcd does.
 //! This applies only to a member without a log. Otherwise, the identity comes from the log.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::identity::Identity;
-use crate::log::entry::Peer;
 use kv_base::Fault;
 use kv_net::Url;
 use kv_state::cluster;
+
+use crate::identity::Identity;
+use crate::log::entry::Peer;
 
 /// The value of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -37,50 +37,32 @@
 //! The log is created after the member has been admitted, and contains its identity. A member whose log is still empty
 //! does not need to be admitted again.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use kv_api::error::ApiError;
+use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{
+    Greeting, Hello, MemberChange, PeerRequest, PeerResponse, Ping, ReadIndex, Refusal,
+};
+use kv_base::Fault;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
-use tokio::time::sleep;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
-use super::initial::Initial;
-use super::initial::InitialState;
+use super::initial::{Initial, InitialState};
 use crate::identity::Identity;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::link::ask_once;
-use crate::peers::wire::Connect;
-use crate::peers::wire::Frames;
-use crate::peers::wire::Lane;
-use crate::peers::wire::Wire;
-use crate::peers::wire::send;
-use crate::peers::wire::write_frame;
-use kv_api::error::ApiError;
-use kv_api::kvpb::Greeting;
-use kv_api::kvpb::Hello;
-use kv_api::kvpb::MemberChange;
-use kv_api::kvpb::PeerRequest;
-use kv_api::kvpb::PeerResponse;
-use kv_api::kvpb::Ping;
-use kv_api::kvpb::ReadIndex;
-use kv_api::kvpb::Refusal;
-use kv_api::kvpb::member_change::Change;
-use kv_base::Fault;
+use crate::peers::link::{Answer, Ask, ask_once};
+use crate::peers::wire::{Connect, Frames, Lane, Wire, send, write_frame};
 
 /// The timeout for one response from another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,36 +5,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::info;
-use tracing::warn;
-
-use super::data_dir;
-use super::data_dir::DataDir;
-use super::founders;
-use super::initial::InitialState;
-use super::initial::Plan;
-use super::newcomer::Newcomer;
-use super::pair;
-use super::starts;
-use crate::identity::Identity;
-use crate::log::Log;
-use crate::log::entry;
-use crate::options::Environment;
-use crate::options::Options;
-use crate::peers::wire::Connect;
-use crate::state::State;
-use crate::state::checkpoint::CheckpointConfig;
 use kv_base::Fault;
 use kv_state::machine::Machine;
 use kv_storage::buffer::Tables;
 use kv_storage::disk::Disk;
-use kv_storage::engine;
 use kv_storage::free_space::FreeSpace;
-use kv_storage::prefetch;
-use kv_storage::successor;
-use kv_storage::wal;
-use kv_storage::wal::Recovered;
-use kv_storage::wal::Wal;
+use kv_storage::wal::{Recovered, Wal};
+use kv_storage::{engine, prefetch, successor, wal};
+use tracing::{info, warn};
+
+use super::data_dir::DataDir;
+use super::initial::{InitialState, Plan};
+use super::newcomer::Newcomer;
+use super::{data_dir, founders, pair, starts};
+use crate::identity::Identity;
+use crate::log::{Log, entry};
+use crate::options::{Environment, Options};
+use crate::peers::wire::Connect;
+use crate::state::State;
+use crate::state::checkpoint::CheckpointConfig;
 
 /// The storage of a member, opened and checked.
 pub(crate) struct Opened {

@@ -6,14 +6,12 @@
 
 use std::path::Path;
 
+use kv_base::{Fault, tables};
+use kv_storage::disk::{Disk, is_missing};
+use kv_storage::wal::PAIR;
 use tracing::warn;
 
 use crate::start::data_dir::DataDir;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_storage::disk::Disk;
-use kv_storage::disk::is_missing;
-use kv_storage::wal::PAIR;
 
 /// The length of the file in bytes: the number (16 hex digits), a separator, its checksum (8 hex digits), a line break.
 const BYTES: usize = 16 + 1 + 8 + 1;
@@ -73,8 +71,9 @@ fn write(disk: &dyn Disk, dir: &Path, number: u64) -> tables::Result<()> {
 mod tests {
     use std::sync::Arc;
 
-    use super::*;
     use kv_storage::testing::sim_disk::SimDisk;
+
+    use super::*;
 
     #[test]
     fn mismatched_log_and_engine_are_rejected_and_a_corrupt_file_is_rewritten() {

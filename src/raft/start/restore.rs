@@ -10,34 +10,25 @@
 
 use std::fs;
 use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use tracing::info;
-
-use super::data_dir::DataDir;
-use super::data_dir::LOST_AND_FOUND;
-use super::data_dir::member_dirs;
-use super::imported;
-use super::initial::Initial;
-use super::initial::Plan;
-use super::pair;
-use crate::identity::Identity;
-use crate::log::entry;
-use crate::log::entry::Membership;
 use kv_base::Fault;
 use kv_base::tables::Batch;
 use kv_state::cluster;
-use kv_state::machine::Context;
-use kv_state::machine::founding;
-use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::ReadError;
-use kv_state::machine::snapshot::Status;
+use kv_state::machine::snapshot::{ReadError, Status};
+use kv_state::machine::{Context, founding, snapshot};
 use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
-use kv_storage::engine;
-use kv_storage::prefetch;
 use kv_storage::wal::Position;
+use kv_storage::{engine, prefetch};
+use tracing::info;
+
+use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
+use super::initial::{Initial, Plan};
+use super::{imported, pair};
+use crate::identity::Identity;
+use crate::log::entry;
+use crate::log::entry::Membership;
 
 /// The Raft term of the first membership entries of a restored cluster.
 const TERM: u64 = 1;

@@ -37,8 +37,9 @@ pub(crate) fn is_outdated(own: u64, published: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_storage::testing::sim_disk::SimDisk;
+
+    use super::*;
 
     #[test]
     fn starts_are_counted_on_a_full_disk() {

@@ -7,32 +7,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::data_dir;
-use super::data_dir::DataDir;
-use super::open::check_complete_flush;
-use super::pair;
-use crate::identity::Identity;
-use crate::log::entry;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View};
+use kv_base::{Fault, tables};
+use kv_state::machine::{Context, Machine};
 use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
-use kv_storage::engine;
 use kv_storage::engine::memory::Memory;
-use kv_storage::prefetch;
-use kv_storage::successor;
-use kv_storage::wal;
-use kv_storage::wal::Position;
-use kv_storage::wal::Wal;
+use kv_storage::wal::{Position, Wal};
+use kv_storage::{engine, prefetch, successor, wal};
+
+use super::data_dir::DataDir;
+use super::open::check_complete_flush;
+use super::{data_dir, pair};
+use crate::identity::Identity;
+use crate::log::entry;
 
 /// Log entries are read in batches of about this many bytes, so that a long log is never in memory at once.
 const READ_BYTES: usize = 4 << 20;

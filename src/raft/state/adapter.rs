@@ -3,39 +3,26 @@
 //! Entries that were applied on the fast path (`sole_voter.rs`) are skipped when openraft delivers them.
 
 use std::collections::VecDeque;
-use std::io;
-use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{io, mem};
 
-use futures_util::FutureExt;
-use futures_util::Stream;
-use futures_util::StreamExt;
-use openraft::OptionalSend;
-use openraft::RaftSnapshotBuilder;
+use futures_util::{FutureExt, Stream, StreamExt};
+use kv_base::Fault;
+use kv_runtime::blocking::{blocking, discard};
+use kv_state::mvcc::Values;
+use kv_storage::buffer::Tables;
 use openraft::storage::RaftStateMachine;
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tracing::warn;
 
-use super::apply::Applier;
-use super::apply::Item;
-use super::apply::Pause;
+use super::apply::{Applier, Item, Pause};
 use super::install::Installer;
 use super::snapshot;
 use super::snapshot::Content;
-use crate::log::decoded_bytes;
-use crate::log::entry;
-use crate::log::entry::LogId;
-use crate::log::entry::Snapshot;
-use crate::log::entry::SnapshotMeta;
-use crate::log::entry::StoredMembership;
-use crate::log::entry::Types;
-use kv_base::Fault;
-use kv_runtime::blocking::blocking;
-use kv_runtime::blocking::discard;
-use kv_state::mvcc::Values;
-use kv_storage::buffer::Tables;
+use crate::log::entry::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use crate::log::{decoded_bytes, entry};
 
 /// How many proposals are applied before the store's lock is released, so that readers can run. The value equals two
 /// full log entries.

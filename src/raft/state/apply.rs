@@ -20,40 +20,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::storage::ApplyResponder;
-use openraft::storage::EntryResponder;
+use kv_api::error::Error;
+use kv_base::tables::{Batch as Writes, View};
+use kv_base::{Fault, metrics, text};
+use kv_runtime::clock::Clock;
+use kv_runtime::telemetry::raw;
+use kv_state::cluster::Cluster;
+use kv_state::machine::{Command, Context, Machine, Unfilled};
+use kv_state::mvcc::Values;
+use openraft::storage::{ApplyResponder, EntryResponder};
 use tokio::sync::mpsc;
-use tracing::error;
-use tracing::info;
-use tracing::warn;
+use tracing::{error, info, warn};
 
 use super::State;
-use super::recent_changes::Change;
-use super::recent_changes::RecentChanges;
+use super::recent_changes::{Change, RecentChanges};
 use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
 use crate::fatal::Fatal;
 use crate::identity::Identity;
-use crate::log::Log;
-use crate::log::entry;
-use crate::log::entry::Batch;
-use crate::log::entry::Entry;
-use crate::log::entry::Types;
-use crate::log::entry::Waiter;
-use kv_api::error::Error;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::tables::Batch as Writes;
-use kv_base::tables::View;
-use kv_base::text;
-use kv_runtime::clock::Clock;
-use kv_runtime::telemetry::raw;
-use kv_state::cluster::Cluster;
-use kv_state::machine::Command;
-use kv_state::machine::Context;
-use kv_state::machine::Machine;
-use kv_state::machine::Unfilled;
-use kv_state::mvcc::Values;
+use crate::log::entry::{Batch, Entry, Types, Waiter};
+use crate::log::{Log, entry};
 
 /// Applies entries to the state, and sends the results to their waiters.
 pub(crate) struct Applier {

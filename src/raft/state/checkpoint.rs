@@ -7,37 +7,24 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
-
-use super::State;
-use super::StoreLock;
-use super::install::Installer;
-use crate::fatal::Fatal;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::text;
+use kv_base::tables::{Table, View};
+use kv_base::{Fault, tables, text};
 use kv_runtime::blocking::blocking;
-use kv_state::machine::Machine;
-use kv_state::machine::Options;
-use kv_state::mvcc::Audit;
-use kv_state::mvcc::Checkpoint;
-use kv_state::mvcc::Loaded;
-use kv_state::mvcc::Store;
+use kv_state::machine::{Machine, Options};
 use kv_state::mvcc::audit::Next;
+use kv_state::mvcc::{Audit, Checkpoint, Loaded, Store};
 use kv_storage::buffer::Tables;
-use kv_storage::checkpoint;
-use kv_storage::checkpoint::Owner;
-use kv_storage::checkpoint::Reader;
-use kv_storage::checkpoint::Writer;
+use kv_storage::checkpoint::{Owner, Reader, Writer};
 use kv_storage::disk::Disk;
-use kv_storage::prefetch;
+use kv_storage::{checkpoint, prefetch};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::install::Installer;
+use super::{State, StoreLock};
+use crate::fatal::Fatal;
 
 // A checkpoint speeds up the next start, but costs a scan of the whole index. It is due when a third of all records are
 // new, or after a time proportional to the number of records. That time is 100 s for a million records, so that timed

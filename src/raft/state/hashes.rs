@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use parking_lot::Mutex;
-
 use kv_api::kvpb::StateMark;
 use kv_state::machine::Machine;
+use parking_lot::Mutex;
 
 /// Only the hash after every 64th entry is kept, so that busy members have indexes in common.
 const ENTRIES_PER_HASH: u64 = 64;

@@ -1,28 +1,23 @@
 //! Installs a snapshot from the leader, which replaces the whole state of this member.
 
 use std::mem;
-use std::sync::Arc;
-use std::sync::Weak;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
+use kv_base::{Fault, metrics, text};
+use kv_state::machine;
+use kv_storage::disk::DirLock;
+use kv_storage::successor;
 use parking_lot::Mutex;
 use tracing::info;
 
 use super::Applied;
 use super::apply::Applier;
 use super::recent_changes::RecentChanges;
-use super::snapshot::Incoming;
-use super::snapshot::Received;
-use super::snapshot::Receiver;
+use super::snapshot::{Incoming, Received, Receiver};
 use super::space::Space;
 use crate::log::entry;
 use crate::log::entry::SnapshotMeta;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::text;
-use kv_state::machine;
-use kv_storage::disk::DirLock;
-use kv_storage::successor;
 
 pub(crate) struct Installer {
     pub(crate) applier: Arc<Applier>,

@@ -14,31 +14,23 @@ pub(crate) mod waiters;
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use arc_swap::Guard;
-use parking_lot::RwLock;
-use parking_lot::RwLockReadGuard;
-use parking_lot::RwLockWriteGuard;
-use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
-
-use self::hashes::StateHashes;
-use self::recent_changes::Change;
-use self::recent_changes::RecentChanges;
-use super::fatal::Fatal;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::metrics;
+use arc_swap::{ArcSwap, Guard};
+use kv_base::{Fault, Uptime, metrics};
 use kv_runtime::blocking::blocking;
 use kv_runtime::threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
 use kv_storage::buffer::Tables;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use self::hashes::StateHashes;
+use self::recent_changes::{Change, RecentChanges};
+use super::fatal::Fatal;
 
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_runtime::clock::Clock;
+use kv_storage::free_space::{FreeSpace, RESERVE_ROOM};
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal as Ended;
@@ -11,14 +13,10 @@ use tracing::info;
 use super::State;
 use super::adapter::Adapter;
 use super::schedule::SnapshotSchedule;
-use crate::log::Log;
 use crate::log::entry::Types;
-use crate::log::retention;
 use crate::log::retention::Retention;
+use crate::log::{Log, retention};
 use crate::peers::Peers;
-use kv_runtime::clock::Clock;
-use kv_storage::free_space::FreeSpace;
-use kv_storage::free_space::RESERVE_ROOM;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,13 +7,10 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::Weak;
+use std::sync::{Arc, OnceLock, Weak};
 
 use kv_base::Uptime;
-use kv_runtime::sync::Mutex;
-use kv_runtime::sync::Notify;
+use kv_runtime::sync::{Mutex, Notify};
 use kv_state::mvcc::Event;
 
 /// The memory that an event takes in addition to its key and value.
@@ -259,9 +256,10 @@ impl RecentChanges {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
     use kv_api::mvccpb;
     use kv_runtime::testing::schedules::explore;
+
+    use super::*;
 
     fn change(revision: i64, value: usize) -> Change {
         let kv = mvccpb::KeyValue {

@@ -1,7 +1,6 @@
 //! Decides when a snapshot is due. The applier reports its progress, and the purger waits for the notification.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Notify;
 

@@ -9,25 +9,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use prometheus::Histogram;
-use prometheus::IntGauge;
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-
-use super::space::Space;
-use crate::log::entry;
-use crate::log::entry::SnapshotMeta;
-use crate::log::entry::Vote;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::MembershipRecord;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::tables::Budget;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::text;
+use kv_api::kvpb::{LogId, MembershipRecord};
+use kv_base::tables::{Budget, Pair, Table, View};
+use kv_base::{Fault, metrics, text};
 use kv_runtime::blocking::discard;
 use kv_runtime::process_memory;
 use kv_runtime::process_memory::SecondIndex;
@@ -37,8 +21,15 @@ use kv_state::machine::snapshot::Import;
 use kv_storage::buffer::Tables;
 use kv_storage::disk::DirLock;
 use kv_storage::prefetch;
-use kv_storage::successor::Ready;
-use kv_storage::successor::Successor;
+use kv_storage::successor::{Ready, Successor};
+use parking_lot::Mutex;
+use prometheus::{Histogram, IntGauge};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use super::space::Space;
+use crate::log::entry;
+use crate::log::entry::{SnapshotMeta, Vote};
 
 /// The receiver of a snapshot syncs after this many bytes, because one large sync would delay the writes of every log
 /// on the same disk.

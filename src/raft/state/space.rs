@@ -6,22 +6,18 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tracing::warn;
-
-use crate::fatal::Fatal;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::disk_space;
-use kv_base::text;
+use kv_base::{Fault, Uptime, disk_space, text};
 use kv_runtime::clock::Clock;
 use kv_storage::disk::Disk;
 use kv_storage::engine::Kind;
 use kv_storage::successor::Successor;
+use parking_lot::Mutex;
+use tracing::warn;
+
+use crate::fatal::Fatal;
 
 /// The delay before the next snapshot is accepted, after a transfer was aborted. It doubles with each aborted transfer.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -154,9 +150,10 @@ impl Space {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_runtime::testing::manual_clock::ManualClock;
     use kv_storage::testing::sim_disk::SimDisk;
+
+    use super::*;
 
     fn space(disk: &SimDisk, clock: &Arc<ManualClock>, fatal: Fatal) -> Space {
         Space {

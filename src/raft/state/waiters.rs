@@ -1,16 +1,14 @@
 //! Local requests that wait for the result of proposals which were sent to a leader.
 
-use std::collections::HashMap;
-use std::collections::hash_map;
+use std::collections::{HashMap, hash_map};
 use std::sync::atomic::Ordering;
 
-use crate::log::entry;
-use crate::log::entry::Batch;
-use crate::log::entry::Waiter;
 use kv_api::error::ApiError;
 use kv_api::kvpb;
-use kv_runtime::sync::AtomicUsize;
-use kv_runtime::sync::Mutex;
+use kv_runtime::sync::{AtomicUsize, Mutex};
+
+use crate::log::entry;
+use crate::log::entry::{Batch, Waiter};
 
 /// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
 /// arrives only by applying the log.
@@ -106,10 +104,11 @@ impl Waiters {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::error::Error;
     use kv_runtime::testing::schedules::explore;
     use tokio::sync::oneshot;
+
+    use super::*;
 
     fn proposal(id: u64) -> kvpb::Proposal {
         let request = kvpb::InternalRaftRequest {

@@ -1,10 +1,11 @@
 //! Proposals and reads on one member: their order, their limits, and a slow storage engine.
 
+use kv_runtime::testing::manual_clock::ManualClock;
+use kv_state::machine::command::Quota;
+
 use super::*;
 use crate::peers::link::Ask;
 use crate::peers::wire;
-use kv_runtime::testing::manual_clock::ManualClock;
-use kv_state::machine::command::Quota;
 
 #[tokio::test]
 async fn slow_engine_blocks_writes_but_not_other_tasks() {

@@ -1,21 +1,19 @@
 //! Tests with several members: replication, leader failure, membership changes and snapshots for lagging members.
 
 use futures_util::StreamExt;
-use openraft::RaftNetworkFactory;
-use openraft::RaftNetworkV2;
+use kv_base::tables::View;
+use kv_storage::wal;
+use kv_storage::wal::Wal;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use super::*;
 use crate::log::entry::Peer;
 use crate::log::retention::Retention;
 use crate::peers::link::Links;
-use crate::peers::network::Client;
-use crate::peers::network::Network;
+use crate::peers::network::{Client, Network};
 use crate::placement::Placement;
-use kv_base::tables::View;
-use kv_storage::wal;
-use kv_storage::wal::Wal;
 
 #[tokio::test]
 async fn three_members_agree_and_one_may_fail() {

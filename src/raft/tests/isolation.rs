@@ -1,19 +1,17 @@
 //! Consensus does not depend on the main thread or on the store's lock.
 
-use openraft::RaftNetworkFactory;
-use openraft::RaftNetworkV2;
-use openraft::network::RPCOption;
-use openraft::raft::AppendEntriesRequest;
-
-use super::*;
-use crate::log::entry::Peer;
-use crate::peers::link::Ask;
-use crate::peers::link::Links;
-use crate::peers::network::Network;
-use crate::placement::Placement;
 use kv_api::etcdserverpb::LeaseGrantRequest;
 use kv_api::kvpb;
 use kv_state::lease::LeaseId;
+use openraft::network::RPCOption;
+use openraft::raft::AppendEntriesRequest;
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
+
+use super::*;
+use crate::log::entry::Peer;
+use crate::peers::link::{Ask, Links};
+use crate::peers::network::Network;
+use crate::placement::Placement;
 
 /// Blocks the main thread and the stores of all members, as a large deletion does. Returns when the leader has sent
 /// heartbeats for two election timeouts.

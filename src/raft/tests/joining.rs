@@ -1,14 +1,13 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
-use super::*;
-use crate::peers::link::Links;
-use crate::repair::Joining;
-use crate::repair::Receive;
-use crate::repair::Repair;
-use crate::start::newcomer::Find;
 use kv_api::etcdserverpb::MemberUpdateRequest;
 use kv_storage::wal;
 use kv_storage::wal::Wal;
+
+use super::*;
+use crate::peers::link::Links;
+use crate::repair::{Joining, Receive, Repair};
+use crate::start::newcomer::Find;
 
 impl Net {
     /// Creates a founder that has not started yet, and makes it reachable.

@@ -1,20 +1,15 @@
 //! Leadership transfer, slow and full disks, removed members, `--force-new-cluster`, and leases without a quorum.
 
-use tonic::Code;
-use tonic::Status;
-
-use super::*;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::link::ask_once;
 use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::kvpb::LeaseExpireRequest;
-use kv_api::kvpb::Membership;
-use kv_api::kvpb::membership::Config;
-use kv_api::kvpb::membership::Node as Place;
+use kv_api::kvpb::membership::{Config, Node as Place};
+use kv_api::kvpb::{LeaseExpireRequest, Membership};
 use kv_base::tables::Batch;
 use kv_runtime::blocking::SimScheduler;
 use kv_state::machine::command::Quota;
+use tonic::{Code, Status};
+
+use super::*;
+use crate::peers::link::{Answer, Ask, ask_once};
 
 fn id(node: &Node) -> u64 {
     node.identity().member_id

@@ -1,11 +1,11 @@
 //! When a member considers itself damaged, and when the others agree to replace it.
 
+use kv_state::mvcc::Audit;
+use kv_state::mvcc::audit::Next;
 use tonic::Status;
 
 use super::restore::export;
 use super::*;
-use kv_state::mvcc::Audit;
-use kv_state::mvcc::audit::Next;
 
 #[tokio::test]
 async fn audit_does_not_report_data_replaced_by_a_snapshot_as_damage() {

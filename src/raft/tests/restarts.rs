@@ -1,10 +1,10 @@
 //! Restarts after a crash or a shutdown: acknowledged writes survive, and damage is detected.
 
+use kv_base::tables::View;
+use kv_storage::checkpoint::{Owner, Writer};
+
 use super::*;
 use crate::start::open::Opened;
-use kv_base::tables::View;
-use kv_storage::checkpoint::Owner;
-use kv_storage::checkpoint::Writer;
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_restart() {

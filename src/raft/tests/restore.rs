@@ -2,16 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::*;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::propose::request::Requests;
-use kv_api::kvpb::Attributes;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
+use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::Uptime;
 use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::Export;
-use kv_state::machine::snapshot::Status;
+use kv_state::machine::snapshot::{Export, Status};
+
+use super::*;
+use crate::peers::link::{Answer, Ask};
+use crate::propose::request::Requests;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
     let tables = &**node.tables();

@@ -1,31 +1,25 @@
 //! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
+use kv_runtime::testing::manual_clock::ManualClock;
+use kv_state::machine::command::Quota;
+use kv_state::machine::snapshot;
+use kv_state::machine::snapshot::Export;
+use kv_state::mvcc::{HashScan, Progress};
+use kv_storage::testing::sim_disk::SimDisk;
 use openraft::storage::RaftStateMachine;
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::restore::export;
 use super::*;
 use crate::log::retention::Retention;
-use crate::peers::link::Answer;
-use crate::peers::link::Ask;
-use crate::peers::link::Link;
-use crate::peers::link::Links;
-use crate::peers::sender::CHUNK_TIMEOUT;
-use crate::peers::sender::Sender;
+use crate::peers::link::{Answer, Ask, Link, Links};
+use crate::peers::sender::{CHUNK_TIMEOUT, Sender};
 use crate::peers::wire;
 use crate::peers::wire::Frames;
 use crate::state;
 use crate::state::adapter::Adapter;
 use crate::state::snapshot::Content;
-use kv_runtime::testing::manual_clock::ManualClock;
-use kv_state::machine::command::Quota;
-use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::Export;
-use kv_state::mvcc::HashScan;
-use kv_state::mvcc::Progress;
-use kv_storage::testing::sim_disk::SimDisk;
 
 /// Enough keys for a snapshot and a range to take several steps.
 const KEYS: usize = 1100;

@@ -1,8 +1,9 @@
 //! Members whose disks become full.
 
-use super::*;
 use kv_runtime::blocking::blocking;
 use kv_storage::testing::sim_disk::SimDisk;
+
+use super::*;
 
 const DISK: u64 = 1 << 30;
 

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use tracing::field::Field;
-use tracing::field::Visit;
+use tracing::field::{Field, Visit};
 
 use super::Level;
 

@@ -12,34 +12,20 @@ pub mod tool;
 
 use std::ffi::c_int;
 use std::io;
-use std::sync::LazyLock;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU8;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
-use nix::sys::signal::SigSet;
-use nix::sys::signal::Signal;
+use nix::sys::signal::{SigSet, Signal};
 use parking_lot::Mutex;
-use tracing::Event;
-use tracing::Metadata;
-use tracing::level_filters::LevelFilter;
-use tracing::span;
-
-use self::line::Fields;
-use self::line::Line;
-use self::queue::Queue;
-use self::sink::Output;
-use self::sink::Rendered;
-use self::sink::Repeats;
-use self::sink::Sink;
-use self::sink::open;
 use rotation::Rotation;
+use tracing::level_filters::LevelFilter;
+use tracing::{Event, Metadata, span};
 
-pub use self::line::Format;
-pub use self::line::fields;
-pub use self::line::pairs;
-pub use self::line::raw;
+use self::line::{Fields, Line};
+pub use self::line::{Format, fields, pairs, raw};
+use self::queue::Queue;
+use self::sink::{Output, Rendered, Repeats, Sink, open};
 
 /// The `tracing` target of log events after which the process exits.
 pub const FATAL: &str = "kv::fatal";

@@ -4,12 +4,9 @@
 //! the time for that.
 
 use std::collections::VecDeque;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use parking_lot::Condvar;
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// All callers together wait for at most `PATIENCE` in each `PERIOD`.
 const PATIENCE: Duration = Duration::from_millis(100);

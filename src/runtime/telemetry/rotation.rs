@@ -1,14 +1,10 @@
 //! Log rotation. A full log file is renamed with a timestamp. These backups are compressed and deleted as configured.
 //! File names and rules are the same as in etcd.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
+use std::fs::{File, OpenOptions};
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
-use std::thread;
+use std::path::{Path, PathBuf};
+use std::{fs, io, thread};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;

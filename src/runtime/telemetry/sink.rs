@@ -1,18 +1,14 @@
 //! Log outputs, and sampling of repeated messages.
 
-use std::fs::File;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
 use super::Level;
-use super::line::Format;
-use super::line::Line;
-use super::line::stamp;
-use super::rotation::Rotating;
-use super::rotation::Rotation;
+use super::line::{Format, Line, stamp};
+use super::rotation::{Rotating, Rotation};
 
 const JOURNAL: &str = "/run/systemd/journal/socket";
 

@@ -6,15 +6,10 @@ use std::io;
 use std::io::Write;
 
 use jiff::Timestamp;
-use tracing::Event;
-use tracing::Metadata;
-use tracing::span;
+use tracing::{Event, Metadata, span};
 
-use super::Format;
-use super::Level;
-use super::caller;
-use super::line::Fields;
-use super::line::Line;
+use super::line::{Fields, Line};
+use super::{Format, Level, caller};
 
 /// The `tracing` target of the client library, and the usual `logger` field of its lines.
 pub const CLIENT: &str = "etcd-client";

@@ -1,11 +1,11 @@
 //! A clock for tests.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::clock::Clock;
 use kv_base::Uptime;
+
+use crate::clock::Clock;
 
 /// A clock that moves only when `advance` is called.
 #[derive(Default)]

@@ -3,8 +3,7 @@
 use std::cell::Cell;
 use std::ops::Deref;
 use std::panic;
-use std::sync::Arc;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::MutexGuard;

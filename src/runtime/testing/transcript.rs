@@ -3,11 +3,10 @@
 //! A file starts with a description of what it tests. Each block has command lines that start with `> `, a line `---`,
 //! and the output of these commands up to the next blank line. All blocks of a file share one state.
 
-use std::env;
 use std::fmt::Write;
-use std::fs;
 use std::path::Path;
 use std::process::Output;
+use std::{env, fs};
 
 /// Replays every file in `dir`. `begin` is called once per file, and returns a function that runs one command.
 pub fn replay<F>(dir: &str, begin: impl Fn() -> F)

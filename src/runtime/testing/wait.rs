@@ -1,7 +1,6 @@
 //! Waits for unit tests. A test waits for a condition, never for a fixed time, so that it passes on a busy machine.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The pause between two checks of a condition.
 const INTERVAL: Duration = Duration::from_millis(1);

@@ -4,25 +4,19 @@ pub(crate) mod shared_bytes;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use bytes::Buf;
-use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderValue;
-use http_body::Frame;
-use http_body::SizeHint;
+use bytes::{Buf, Bytes};
+use http::{HeaderMap, HeaderValue};
+use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
+use kv_net::memory::{Account, Kind, SMALL_BYTES};
+use kv_net::rpc::head;
 use tonic::Status;
 
 use crate::body::shared_bytes::Data;
 use crate::grpc::call_metrics::CountedResponse;
-use kv_net::memory::Account;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_net::rpc::head;
 
 pub(crate) enum Body {
     Text(Option<Data>),
@@ -127,8 +121,7 @@ impl http_body::Body for Body {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::StreamExt;
-    use futures_util::stream;
+    use futures_util::{StreamExt, stream};
     use http_body_util::StreamBody;
 
     use super::*;

@@ -2,11 +2,7 @@
 
 use std::vec;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_net::memory::Charge;
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Config;
 use kv_net::Url;
+
+use super::Config;
 
 impl Config {
     /// Returns the initial members by name. For a new cluster, checks this member's entry against its peer URLs.

@@ -1,10 +1,11 @@
 //! Validates combinations of flags, and collects warnings for the operator.
 
+use kv_cli::voice::Voice;
+use kv_net::Url;
+
 use super::FlagValues;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
-use kv_cli::voice::Voice;
-use kv_net::Url;
 
 /// A larger `--quota-backend-bytes` causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;

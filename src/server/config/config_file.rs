@@ -9,18 +9,13 @@
 use std::fs;
 use std::path::Path;
 
+use kv_base::os_text;
+use kv_cli::parse::closest;
 use serde_json::Value as Json;
 use tracing::warn;
 
 use crate::flags;
-use crate::flags::FLAGS;
-use crate::flags::FlagValues;
-use crate::flags::FoundFlag;
-use crate::flags::Kind;
-use crate::flags::Support;
-use crate::flags::Value;
-use kv_base::os_text;
-use kv_cli::parse::closest;
+use crate::flags::{FLAGS, FlagValues, FoundFlag, Kind, Support, Value};
 
 /// A section of the file: its name, etcd's Go type for it, and each key with its flag. The flag is empty for keys that
 /// have no effect here.

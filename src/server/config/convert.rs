@@ -4,21 +4,6 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::AuthToken;
-use super::Config;
-use super::FlagValues;
-use super::Retention;
-use super::gates;
-use super::logged::Logged;
-use super::proxy;
-use super::proxy::Mode;
-use super::source::Directory;
-use super::source::Domain;
-use super::source::Service;
-use super::source::Source;
-use crate::flags;
-use crate::flags::Value;
-use crate::traces;
 use kv_base::text::go;
 use kv_client::Keepalive;
 use kv_net::tls;
@@ -26,6 +11,13 @@ use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
 use kv_storage::buffer;
+
+use super::logged::Logged;
+use super::proxy::Mode;
+use super::source::{Directory, Domain, Service, Source};
+use super::{AuthToken, Config, FlagValues, Retention, gates, proxy};
+use crate::flags::Value;
+use crate::{flags, traces};
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub(crate) const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;

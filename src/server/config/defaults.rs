@@ -1,8 +1,9 @@
 //! Defaults that depend on other flags.
 
+use kv_net::Url;
+
 use super::FlagValues;
 use crate::flags::Value;
-use kv_net::Url;
 
 pub(crate) const DEFAULT_NAME: &str = "default";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";

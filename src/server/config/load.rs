@@ -4,25 +4,17 @@
 use std::net::UdpSocket;
 use std::path::Path;
 
-use tracing::info;
-use tracing::warn;
-
-use crate::config;
-use crate::config::Config;
-use crate::config::LogRefusal;
-use crate::config::config_file;
-use crate::flags;
-use crate::flags::Conflict;
-use crate::flags::FlagValues;
-use crate::flags::Note;
-use crate::startup::import;
-use crate::v2_proxy;
-use kv_base::Fault;
-use kv_base::os_text;
+use kv_base::{Fault, os_text};
 use kv_cli::voice::Voice;
 use kv_net::memory;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
+use tracing::{info, warn};
+
+use crate::config::{Config, LogRefusal, config_file};
+use crate::flags::{Conflict, FlagValues, Note};
+use crate::startup::import;
+use crate::{config, flags, v2_proxy};
 
 /// A configuration error that prevents the server from starting.
 pub(crate) enum ConfigError {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use kv_base::text;
 use serde_json::Value;
 
 use super::FlagValues;
-use kv_base::text;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Logged {

@@ -1,8 +1,9 @@
 //! The logging flags. They are validated first, because all other errors are logged.
 
-use super::FlagValues;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::rotation::Rotation;
+
+use super::FlagValues;
 
 /// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]

@@ -39,29 +39,24 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(crate) use self::auth_token::AuthToken;
-pub(crate) use self::auth_token::JwtOptions;
-pub(crate) use self::bootstrap::resolved;
-pub(crate) use self::check::default_warnings;
-pub(crate) use self::check::warnings;
-pub(crate) use self::defaults::derive_defaults;
-pub(crate) use self::defaults::use_default_host;
-pub(crate) use self::logging::LogRefusal;
-pub(crate) use self::logging::logging;
-pub(crate) use self::retention::Retention;
-
-use self::gates::Gates;
-use self::logged::Logged;
-use self::source::Source;
-use super::flags::FlagValues;
-use super::traces;
 use kv_etcd_files::dirs::Dirs;
-use kv_net::Url;
-use kv_net::tls;
+use kv_net::{Url, tls};
 use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
 use kv_storage::engine;
+
+pub(crate) use self::auth_token::{AuthToken, JwtOptions};
+pub(crate) use self::bootstrap::resolved;
+pub(crate) use self::check::{default_warnings, warnings};
+pub(crate) use self::defaults::{derive_defaults, use_default_host};
+use self::gates::Gates;
+use self::logged::Logged;
+pub(crate) use self::logging::{LogRefusal, logging};
+pub(crate) use self::retention::Retention;
+use self::source::Source;
+use super::flags::FlagValues;
+use super::traces;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::FlagValues;
 use kv_base::text;
 use kv_base::text::go;
+
+use super::FlagValues;
 
 /// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

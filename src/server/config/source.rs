@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use kv_client::Keepalive;
-use kv_net::Address;
-use kv_net::Target;
-use kv_net::tls;
+use kv_net::{Address, Target, tls};
 
 /// A discovery method and its settings.
 #[derive(Clone, Debug)]

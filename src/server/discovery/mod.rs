@@ -14,15 +14,14 @@ mod v3;
 
 use std::time::Duration;
 
-use tracing::info;
-use tracing::warn;
-
-use super::config::Config;
-use super::config::source::Source;
 use kv_base::Fault;
 use kv_net::Url;
 use kv_raft::InitialCluster;
 use kv_state::cluster;
+use tracing::{info, warn};
+
+use super::config::Config;
+use super::config::source::Source;
 
 /// The longest pause between two attempts to reach the discovery service. The pause grows exponentially up to this
 /// limit.

@@ -7,12 +7,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Args;
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
-use clap::ValueHint;
-
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
 use kv_cli::help;
 
 /// Discovery service, through which the members of a new cluster find each other

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use kv_net::dns::resolve;
+use kv_runtime::blocking::blocking;
 use tracing::info;
 
 use crate::config::Config;
 use crate::config::source::Domain;
-use kv_net::dns::resolve;
-use kv_runtime::blocking::blocking;
 
 /// Builds `--initial-cluster` from the SRV records of `domain`. If `is_member` is true, fails unless the records
 /// include this member.

@@ -3,23 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderValue;
-use http::Method;
-use http::Request;
-use http::StatusCode;
-use http::header;
+use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;
+use kv_net::{Dialer, Page};
 use serde_json::Value;
 
+use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
 use crate::config::source::Directory;
-use kv_net::Dialer;
-use kv_net::Page;
-
-use super::Failure;
-use super::OwnEntry;
-use super::cluster_of;
-use super::read_size;
-use super::unregistered;
 
 /// Timeout for one request. It is short because failed requests are retried. A watch has a timeout of one minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,20 +1,12 @@
 //! v3 discovery: registers under `/_etcd/registry/TOKEN` in another cluster.
 
-use crate::config::source::Service;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::range_request::SortOrder;
-use kv_api::etcdserverpb::range_request::SortTarget;
-use kv_client::Client;
-use kv_client::prefix_end;
+use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
+use kv_client::{Client, prefix_end};
 use kv_net::Dialer;
 
-use super::Failure;
-use super::OwnEntry;
-use super::cluster_of;
-use super::read_size;
-use super::unregistered;
+use super::{Failure, OwnEntry, cluster_of, read_size, unregistered};
+use crate::config::source::Service;
 
 pub(crate) struct Registry {
     client: Client,

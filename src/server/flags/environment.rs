@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::FLAGS;
-use super::FlagValues;
-use super::FoundFlag;
-use super::former::FORMER;
 use kv_base::text::go;
+
+use super::former::FORMER;
+use super::{FLAGS, FlagValues, FoundFlag};
 
 /// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {

@@ -119,9 +119,7 @@ pub(crate) const FORMER: &[Former] = &[
 
 #[cfg(test)]
 mod tests {
-    use super::super::GATES;
-    use super::super::find;
-    use super::super::parse_value;
+    use super::super::{GATES, find, parse_value};
     use super::*;
 
     #[test]

@@ -2,9 +2,10 @@
 
 use std::fmt::Write;
 
+use kv_cli::examples;
+
 use super::FLAGS;
 use super::table::GROUPS;
-use kv_cli::examples;
 
 /// Printed on standard error for `--help` and after a syntax error.
 pub(crate) const USAGE: &str = "\

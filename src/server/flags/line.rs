@@ -1,12 +1,10 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
-use super::FLAGS;
-use super::FlagValues;
-use super::FoundFlag;
-use super::Kind;
 use kv_base::text::go;
 use kv_cli::go_flag::GoFlag;
 use kv_cli::parse::closest;
+
+use super::{FLAGS, FlagValues, FoundFlag, Kind};
 
 /// The action that a command line requests.
 #[derive(Debug)]

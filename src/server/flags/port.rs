@@ -3,10 +3,7 @@
 //! It is not in the flag table, because `etcd` does not have it, and because it must have no variable: Kubernetes sets
 //! `ETCD_PORT` for a service named etcd.
 
-use super::Refusal;
-use super::Request;
-use super::Value;
-use super::parse;
+use super::{Refusal, Request, Value, parse};
 
 /// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
 pub(crate) fn parse_with_port(

@@ -1,8 +1,6 @@
 //! The tables of all server flags and feature gates, with types, defaults and help texts.
 
-use super::Kind;
-use super::Value;
-use super::parse_value;
+use super::{Kind, Value, parse_value};
 
 /// The level of support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::GATES;
-use super::table::LATER_GATES;
 use kv_base::text;
 use kv_base::text::go;
 use kv_base::text::go::NumError;
 use kv_net::Url;
+
+use super::GATES;
+use super::table::LATER_GATES;
 
 /// The type of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

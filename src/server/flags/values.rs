@@ -1,19 +1,11 @@
 //! The values of all flags from all sources, stored under their current names.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::FLAGS;
-use super::Flag;
-use super::Kind;
-use super::Support;
-use super::Value;
-use super::find;
-use super::former::FORMER;
-use super::former::Former;
-use super::former::Now;
-use super::parse_value;
 use kv_net::Url;
+
+use super::former::{FORMER, Former, Now};
+use super::{FLAGS, Flag, Kind, Support, Value, find, parse_value};
 
 /// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]

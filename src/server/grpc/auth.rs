@@ -2,24 +2,17 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use kv_api::error::{ApiError, Detailed, Error, Unlisted};
+use kv_api::etcdserverpb::*;
+use kv_api::kvpb;
+use kv_state::auth::{Caller, Who};
+use kv_state::machine::Command;
 use prost::Message;
 use tracing::warn;
 
-use super::Result;
-use super::expect_reply;
+use super::{Result, expect_reply};
 use crate::call::Call;
-use crate::logins::Tokens;
-use crate::logins::passwords;
-use crate::logins::random_letters;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::*;
-use kv_api::kvpb;
-use kv_state::auth::Caller;
-use kv_state::auth::Who;
-use kv_state::machine::Command;
+use crate::logins::{Tokens, passwords, random_letters};
 
 /// Maximum length in bytes of a user name or a role name.
 const MAX_NAME_BYTES: usize = 4096;

@@ -5,40 +5,29 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::LazyLock;
-use std::sync::OnceLock;
-use std::task::Context;
-use std::task::Poll;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{LazyLock, OnceLock};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::HeaderMap;
-use http_body::Body as _;
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_base::{metrics, text};
+use kv_net::memory::Charge;
+use kv_net::rpc::{Method, Shape, head};
 use parking_lot::RwLock;
-use prometheus::Histogram;
-use prometheus::IntCounter;
-use tonic::Code;
-use tonic::Status;
-use tracing::debug;
-use tracing::warn;
+use prometheus::{Histogram, IntCounter};
+use tonic::{Code, Status};
+use tracing::{debug, warn};
 
 use super::super::traces::OpenSpan;
 use crate::body::shared_bytes::Data;
 use crate::call::Call;
 use crate::member::Member;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_base::metrics;
-use kv_base::text;
-use kv_net::memory::Charge;
-use kv_net::rpc::Method;
-use kv_net::rpc::Shape;
-use kv_net::rpc::head;
 
 /// The names of the gRPC status codes in Prometheus metrics, indexed by code.
 const CODES: [&str; 17] = [

@@ -1,7 +1,5 @@
 //! The Cluster service: lists and changes the members.
 
-use super::Result;
-use crate::call::Call;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::MemberChange;
@@ -10,6 +8,9 @@ use kv_base::metrics;
 use kv_net::Url;
 use kv_net::rpc::message;
 use kv_state::cluster;
+
+use super::Result;
+use crate::call::Call;
 
 /// Maximum size of a request that adds a member.
 pub(crate) const MAX_CHANGE_BYTES: usize = 64 << 10;

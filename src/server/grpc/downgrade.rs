@@ -1,15 +1,14 @@
 //! The method Downgrade of the Maintenance service.
 
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
+use kv_api::etcdserverpb::{DowngradeRequest, DowngradeResponse};
+use kv_api::kvpb::DowngradeInfoSetRequest;
+use kv_state::machine::Command;
+
 use super::Result;
 use crate::call::Call;
 use crate::tasks::version;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::DowngradeRequest;
-use kv_api::etcdserverpb::DowngradeResponse;
-use kv_api::etcdserverpb::downgrade_request::DowngradeAction;
-use kv_api::kvpb::DowngradeInfoSetRequest;
-use kv_state::machine::Command;
 
 pub(crate) async fn downgrade(
     call: &mut Call,

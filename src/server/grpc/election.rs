@@ -1,23 +1,17 @@
 //! The Election service: like a lock, with a value that other clients can read.
 
-use futures_util::Stream;
-use futures_util::stream;
-
-use super::Result;
-use super::lock_queue::LocalClient;
-use super::lock_queue::acquire;
-use crate::call::Call;
+use futures_util::{Stream, stream};
 use kv_api::encoded::Encoded;
 use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeResponse;
 use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::{PutRequest, RangeResponse};
 use kv_api::v3electionpb::*;
-use kv_client::Observer;
-use kv_client::concurrency;
-use kv_client::concurrency::Calls;
-use kv_client::concurrency::delete_if;
-use kv_client::concurrency::put_if;
+use kv_client::concurrency::{Calls, delete_if, put_if};
+use kv_client::{Observer, concurrency};
+
+use super::Result;
+use super::lock_queue::{LocalClient, acquire};
+use crate::call::Call;
 
 /// Waits until the client is the leader.
 pub(crate) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse> {
@@ -97,11 +91,11 @@ fn leader_response(found: RangeResponse) -> LeaderResponse {
 #[cfg(test)]
 mod tests {
     use futures_util::StreamExt;
+    use kv_net::memory::Kind;
+    use kv_runtime::testing::wait::until;
 
     use super::*;
     use crate::testing::single_member;
-    use kv_net::memory::Kind;
-    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn unread_events_of_an_observer_are_charged_to_its_connection() {

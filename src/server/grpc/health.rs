@@ -3,17 +3,16 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::Stream;
-use futures_util::stream;
-
-use super::Result;
-use crate::call::Call;
+use futures_util::{Stream, stream};
 use kv_api::encoded::Encoded;
 use kv_api::error::Unlisted;
 use kv_api::healthpb::health_check_response::ServingStatus;
 use kv_api::healthpb::*;
 use kv_base::metrics;
 use kv_net::rpc::message;
+
+use super::Result;
+use crate::call::Call;
 
 /// How often a health watch checks the serving status, if that status can change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

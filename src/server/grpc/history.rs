@@ -1,11 +1,9 @@
 //! The History service, which etcd does not have: the origins of changes, and the revision at a time.
 
+use kv_api::kvpb::{OriginsRequest, OriginsResponse, RevisionAtRequest, RevisionAtResponse};
+
 use super::Result;
 use crate::call::Call;
-use kv_api::kvpb::OriginsRequest;
-use kv_api::kvpb::OriginsResponse;
-use kv_api::kvpb::RevisionAtRequest;
-use kv_api::kvpb::RevisionAtResponse;
 
 pub(crate) async fn origins(call: &Call, request: OriginsRequest) -> Result<OriginsResponse> {
     let (member, client) = (&call.member, &call.remote.memory);
@@ -36,10 +34,10 @@ pub(crate) async fn revision_at(
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-
-    use crate::testing::single_member;
     use kv_net::Remote;
     use kv_state::auth::Who;
+
+    use crate::testing::single_member;
 
     #[tokio::test]
     async fn history_request_does_not_wait_for_all_requests_of_another_address() {

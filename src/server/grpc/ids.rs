@@ -1,7 +1,6 @@
 //! Generates IDs that are unique across members and restarts, with the layout of etcd's `idutil`.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Generates IDs from two bytes of the member ID, five bytes of the start time, and a one-byte counter. The counter
 /// overflows into the time.

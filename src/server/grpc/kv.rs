@@ -2,35 +2,26 @@
 
 use std::time::Instant;
 
-use futures_util::Stream;
-use futures_util::StreamExt;
-use futures_util::stream;
-use prost::Message;
-
-use super::Result;
-use super::expect_reply;
-use super::maintenance::wait_for_compaction;
-use crate::call::Call;
-use crate::grpc::call_metrics::Sizes;
-use crate::grpc::call_metrics::describe;
-use crate::grpc::call_metrics::log_stats;
-use crate::grpc::call_metrics::note_range;
-use crate::tasks::keep_history;
+use futures_util::{Stream, StreamExt, stream};
 use kv_api::encoded::Encoded;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
 use kv_api::txn::decoded_bytes;
-use kv_net::convert;
-use kv_net::keyless_methods;
 use kv_net::memory::Charge;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
-use kv_net::stream_methods;
+use kv_net::{convert, keyless_methods, stream_methods};
 use kv_state::machine::Command;
 use kv_state::mvcc;
 use kv_state::mvcc::Found;
+use prost::Message;
+
+use super::maintenance::wait_for_compaction;
+use super::{Result, expect_reply};
+use crate::call::Call;
+use crate::grpc::call_metrics::{Sizes, describe, log_stats, note_range};
+use crate::tasks::keep_history;
 
 /// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
 /// more. The limit exists because decoding blocks the thread.
@@ -227,20 +218,18 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt;
-
-    use super::*;
-    use crate::testing::single_member;
-    use crate::testing::single_member::with_member_on;
-    use kv_base::tables::Table;
-    use kv_base::tables::View;
+    use kv_base::tables::{Table, View};
     use kv_net::Remote;
     use kv_net::memory::Kind;
     use kv_net::testing::accounts;
     use kv_raft::testing::Held;
     use kv_runtime::testing::wait::until;
-    use kv_state::auth::Caller;
-    use kv_state::auth::Who;
+    use kv_state::auth::{Caller, Who};
     use kv_storage::disk::RealDisk;
+
+    use super::*;
+    use crate::testing::single_member;
+    use crate::testing::single_member::with_member_on;
 
     /// The test unblocks the storage engine from its own thread, so loading a value on that thread would deadlock.
     #[tokio::test]

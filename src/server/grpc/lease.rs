@@ -1,38 +1,28 @@
 //! The Lease service: grant, revoke, keep alive, time to live and list.
 
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
-use futures_util::FutureExt;
-use futures_util::stream;
+use futures_util::{FutureExt, stream};
 use http_body_util::BodyExt;
-use tokio::sync::Semaphore;
-use tonic::Status;
-use tonic::codec::EncodeBody;
-use tonic::codec::SingleMessageCompressionOverride;
-use tonic_prost::ProstEncoder;
-
-use super::Result;
-use super::expect_reply;
-use crate::body::shared_bytes::Data;
-use crate::call::Call;
-use crate::grpc::call_metrics::Messages;
-use crate::grpc::call_metrics::Received;
-use crate::logins::passwords;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
 use kv_net::memory::Kind;
-use kv_net::rpc::Inbound;
-use kv_net::rpc::renewals;
+use kv_net::rpc::{Inbound, renewals};
 use kv_runtime::blocking::blocking_if;
-use kv_runtime::task::boxed;
-use kv_runtime::task::spawn;
-use kv_state::auth::Access;
-use kv_state::auth::Who;
+use kv_runtime::task::{boxed, spawn};
+use kv_state::auth::{Access, Who};
 use kv_state::lease::LeaseId;
-use kv_state::machine::Command;
-use kv_state::machine::command;
+use kv_state::machine::{Command, command};
+use tokio::sync::Semaphore;
+use tonic::Status;
+use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
+use tonic_prost::ProstEncoder;
+
+use super::{Result, expect_reply};
+use crate::body::shared_bytes::Data;
+use crate::call::Call;
+use crate::grpc::call_metrics::{Messages, Received};
+use crate::logins::passwords;
 
 /// Maximum number of concurrent renewals on one stream. Concurrency hides a follower's latency to the leader.
 const MAX_RENEWALS: usize = 64;
@@ -222,14 +212,12 @@ impl Renewals {
 #[cfg(test)]
 mod tests {
     use http_body_util::Full;
+    use kv_net::rpc::{Encoding, Method, message};
+    use kv_net::testing::accounts;
+    use kv_runtime::testing::wait::until;
 
     use super::*;
     use crate::testing::single_member;
-    use kv_net::rpc::Encoding;
-    use kv_net::rpc::Method;
-    use kv_net::rpc::message;
-    use kv_net::testing::accounts;
-    use kv_runtime::testing::wait::until;
 
     #[tokio::test]
     async fn waiting_renewals_finish_while_their_stream_is_not_polled() {

@@ -1,12 +1,11 @@
 //! The Lock service: a named lock that is held by a lease.
 
-use super::Result;
-use super::kv;
-use super::lock_queue::acquire;
-use super::lock_queue::without_code;
-use crate::call::Call;
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::v3lockpb::*;
+
+use super::lock_queue::{acquire, without_code};
+use super::{Result, kv};
+use crate::call::Call;
 
 pub(crate) async fn lock(call: &Call, request: LockRequest) -> Result<LockResponse> {
     let acquired = acquire(call, request.name, request.lease, Vec::new()).await?;

@@ -11,64 +11,41 @@
 //! - The first call also rewrites a changed key before it reports success, because the retry may be cancelled.
 //! - A lock is granted again without a write only by the member that has granted it before.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
 use std::collections::hash_map::RandomState;
+use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::MutexGuard;
-use prost::Message;
-use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
-use tonic::Code;
-use tonic::Status;
-
-use super::super::call::Call;
-use super::super::hub::Requests;
-use super::super::hub::Responses;
-use super::super::hub::frame;
-use super::kv;
-use super::lease;
-use crate::body::shared_bytes::Joined;
 use kv_api::encoded::Encoded;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Succeeded;
-use kv_api::error::Unlisted;
-use kv_api::error::plain_reason;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::error::{ApiError, Detailed, Succeeded, Unlisted, plain_reason};
 use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::{
+    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader,
+    TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_client::concurrency;
-use kv_client::concurrency::Calls;
-use kv_client::concurrency::Events;
-use kv_client::concurrency::QueueEntry;
-use kv_client::concurrency::compare;
-use kv_client::concurrency::delete_if;
-use kv_client::concurrency::put_if;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
+use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
+use kv_net::memory::{Account, Charge, Kind};
 use kv_net::rpc::message;
 use kv_raft::response_memory;
 use kv_runtime::task;
 use kv_state::auth::Access;
 use kv_state::lease::LeaseId;
-use kv_state::machine::Command;
-use kv_state::machine::Machine;
+use kv_state::machine::{Command, Machine};
 use kv_state::mvcc::Event;
+use parking_lot::MutexGuard;
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::super::call::Call;
+use super::super::hub::{Requests, Responses, frame};
+use super::{kv, lease};
+use crate::body::shared_bytes::Joined;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -574,10 +551,10 @@ impl LocalWatch {
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::join_all;
+    use kv_runtime::testing::wait::until;
 
     use super::*;
     use crate::testing::single_member;
-    use kv_runtime::testing::wait::until;
 
     fn acquired(revision: i64) -> Acquired {
         Acquired {

@@ -6,30 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use tracing::info;
-
-use super::Result;
-use super::expect_reply;
-use crate::call::Call;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Detailed, Error};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
-use kv_api::kvpb::FollowRequest;
-use kv_api::kvpb::FollowResponse;
-use kv_base::disk_space;
-use kv_base::metrics;
+use kv_api::kvpb::{FollowRequest, FollowResponse};
 use kv_base::release::VERSION;
-use kv_base::tables;
-use kv_base::tables::Budget;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::text;
-use kv_runtime::blocking::Permit;
-use kv_runtime::blocking::blocking;
+use kv_base::tables::{Budget, Table, View};
+use kv_base::{disk_space, metrics, tables, text};
+use kv_runtime::blocking::{Permit, blocking};
 use kv_state::machine::Command;
 use kv_storage::buffer::Tables;
+use tracing::info;
+
+use super::{Result, expect_reply};
+use crate::call::Call;
 
 /// The maximum number of records, and of bytes, that the Hash method reads and hashes in one step.
 const HASH_PAGE: Budget = Budget {
@@ -255,12 +245,11 @@ pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<Fo
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kv_base::tables::{Batch, Engine};
+    use kv_storage::engine::memory::Memory;
 
     use super::*;
     use crate::testing::single_member;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Engine;
-    use kv_storage::engine::memory::Memory;
 
     #[test]
     fn a_table_is_hashed_page_by_page() {

@@ -20,52 +20,31 @@ mod snapshot;
 mod streams;
 mod watch;
 
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::Request;
-use http::Response;
+use http::{HeaderMap, Request, Response};
+use kv_api::Answer;
+use kv_api::encoded::Encoded;
+use kv_api::error::{ApiError, Detailed, Unlisted};
+use kv_api::follow::decoded_bytes;
+use kv_net::memory::{Charge, Kind, SMALL_BYTES, call_bytes};
+use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
+use kv_net::{Permits, Remote, RequestBody, convert, keyless_methods, stream_methods};
+use kv_raft::Node;
+use kv_state::machine::follow;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use super::body::Body;
-use super::body::Unary;
+use super::body::{Body, Unary};
 use super::call::Call;
-use super::member::MAX_CONCURRENT_HASHES;
-use super::member::Member;
+use super::member::{MAX_CONCURRENT_HASHES, Member};
 use crate::body::shared_bytes::Data;
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
-use kv_api::Answer;
-use kv_api::encoded::Encoded;
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Unlisted;
-use kv_api::follow::decoded_bytes;
-use kv_net::Permits;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::convert;
-use kv_net::keyless_methods;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_net::memory::call_bytes;
-use kv_net::rpc::Encoding;
-use kv_net::rpc::Method;
-use kv_net::rpc::RetryPolicy;
-use kv_net::rpc::Shape;
-use kv_net::rpc::head;
-use kv_net::rpc::message;
-use kv_net::stream_methods;
-use kv_raft::Node;
-use kv_state::machine::follow;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -420,10 +399,10 @@ fn refuse(status: &Status) -> Response<Body> {
 mod tests {
     use http::HeaderValue;
     use http_body_util::Full;
+    use kv_api::etcdserverpb::PutRequest;
 
     use super::*;
     use crate::testing::single_member;
-    use kv_api::etcdserverpb::PutRequest;
 
     #[test]
     fn only_the_first_hasleader_header_counts() {

@@ -1,39 +1,29 @@
 //! The method Snapshot of the Maintenance service.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
-use bytes::Bytes;
-use bytes::BytesMut;
-use futures_util::Stream;
-use futures_util::stream;
+use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, stream};
 use http::HeaderMap;
+use kv_api::encoded::Encoded;
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use kv_base::release::CLUSTER_VERSION;
+use kv_base::tables::View;
+use kv_base::{metrics, text};
+use kv_etcd_files::export::{Database, has_v2_data};
+use kv_net::rpc::{head, message};
+use kv_runtime::blocking::blocking;
+use kv_runtime::task::{Task, spawn};
+use kv_state::machine::snapshot::Export;
+use kv_state::mvcc::record::Record;
 use parking_lot::Mutex;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::Result;
 use crate::call::Call;
-use kv_api::encoded::Encoded;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::SnapshotRequest;
-use kv_api::etcdserverpb::SnapshotResponse;
-use kv_base::metrics;
-use kv_base::release::CLUSTER_VERSION;
-use kv_base::tables::View;
-use kv_base::text;
-use kv_etcd_files::export::Database;
-use kv_etcd_files::export::has_v2_data;
-use kv_net::rpc::head;
-use kv_net::rpc::message;
-use kv_runtime::blocking::blocking;
-use kv_runtime::task::Task;
-use kv_runtime::task::spawn;
-use kv_state::machine::snapshot::Export;
-use kv_state::mvcc::record::Record;
 
 /// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -237,11 +227,11 @@ impl Sender {
 
 #[cfg(test)]
 mod tests {
+    use kv_state::machine::Machine;
+    use kv_storage::engine::memory::Memory;
     use tonic::Status;
 
     use super::*;
-    use kv_state::machine::Machine;
-    use kv_storage::engine::memory::Memory;
 
     #[tokio::test(start_paused = true)]
     async fn an_unread_snapshot_times_out() {

@@ -4,45 +4,32 @@
 //! create and cancel. The end of the requests is not the end of the stream.
 
 use std::collections::VecDeque;
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::time::Duration;
-use std::time::Instant;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::BufMut;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
-use tokio::time::Interval;
-use tokio::time::MissedTickBehavior;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use kv_base::metrics;
+use kv_net::memory::{Account, Charge, Kind};
+use kv_net::rpc::{Inbound, reduce_filters, request_bytes};
+use kv_raft::{Arrival, Node};
+use kv_runtime::task;
+use kv_state::auth::Who;
+use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
 
 use super::super::call::Call;
 use super::super::hub;
-use super::super::hub::Requests;
-use super::super::hub::Responses;
 use super::super::hub::frame::Frame;
-use crate::body::shared_bytes::Data;
-use crate::body::shared_bytes::Joined;
-use crate::grpc::call_metrics::Messages;
-use crate::grpc::call_metrics::Received;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::watch_request::RequestUnion;
-use kv_base::metrics;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::Inbound;
-use kv_net::rpc::reduce_filters;
-use kv_net::rpc::request_bytes;
-use kv_raft::Arrival;
-use kv_raft::Node;
-use kv_runtime::task;
-use kv_state::auth::Who;
+use super::super::hub::{Requests, Responses};
+use crate::body::shared_bytes::{Data, Joined};
+use crate::grpc::call_metrics::{Messages, Received};
 
 /// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
@@ -326,11 +313,17 @@ async fn tick(ticker: &mut Option<Interval>) {
 mod tests {
     use std::convert::Infallible;
 
-    use bytes::Buf;
-    use bytes::Bytes;
+    use bytes::{Buf, Bytes};
     use futures_util::StreamExt;
-    use http_body_util::Full;
-    use http_body_util::StreamBody;
+    use http_body_util::{Full, StreamBody};
+    use kv_api::etcdserverpb::{PutRequest, ResponseHeader, WatchResponse};
+    use kv_api::mvccpb::KeyValue;
+    use kv_net::Remote;
+    use kv_net::rpc::{Encoding, Method, message};
+    use kv_net::testing::accounts;
+    use kv_state::auth::Caller;
+    use kv_state::machine::Command;
+    use kv_state::mvcc::Event;
     use prost::Message;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -338,21 +331,7 @@ mod tests {
     use super::super::super::hub::frame;
     use super::super::super::hub::frame::Events;
     use super::*;
-    use crate::testing::single_member::call;
-    use crate::testing::single_member::server;
-    use crate::testing::single_member::with_member;
-    use kv_api::etcdserverpb::PutRequest;
-    use kv_api::etcdserverpb::ResponseHeader;
-    use kv_api::etcdserverpb::WatchResponse;
-    use kv_api::mvccpb::KeyValue;
-    use kv_net::Remote;
-    use kv_net::rpc::Encoding;
-    use kv_net::rpc::Method;
-    use kv_net::rpc::message;
-    use kv_net::testing::accounts;
-    use kv_state::auth::Caller;
-    use kv_state::machine::Command;
-    use kv_state::mvcc::Event;
+    use crate::testing::single_member::{call, server, with_member};
 
     fn decode(message: impl Buf) -> WatchResponse {
         WatchResponse::decode(message).expect("a message")

@@ -3,23 +3,16 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use http::HeaderValue;
-use http::Response;
-use http::StatusCode;
-use tracing::debug;
-use tracing::warn;
-
-use super::NOSNIFF;
-use super::TEXT;
-use super::answer;
-use super::not_found;
-use super::parameters;
-use crate::body::Body;
-use crate::member::Member;
+use http::{HeaderValue, Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::metrics;
 use kv_raft::Stall;
+use tracing::{debug, warn};
+
+use super::{NOSNIFF, TEXT, answer, not_found, parameters};
+use crate::body::Body;
+use crate::member::Member;
 
 const LIVE: &[&str] = &["serializable_read"];
 const READY: &[&str] = &[

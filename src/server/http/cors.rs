@@ -1,9 +1,7 @@
 //! Checks of the `Host` and `Origin` headers. Without them, any web page could send requests through a visitor's
 //! browser.
 
-use http::HeaderMap;
-use http::HeaderValue;
-use http::header;
+use http::{HeaderMap, HeaderValue, header};
 
 pub(crate) fn without_port(host: &str) -> &str {
     match host.strip_prefix('[') {

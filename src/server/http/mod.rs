@@ -12,36 +12,21 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Buf;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Method;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::Version;
-use http::header;
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::ext::ReasonPhrase;
+use kv_api::error::ApiError;
+use kv_base::release::VERSION;
+use kv_net::memory::{Account, Charge, Kind, SMALL_BYTES};
+use kv_net::{Remote, RequestBody, Service};
 
 use self::checks::Root;
 use self::gateway::Gateway;
-pub(crate) use self::v2::MAX_FORM_BYTES;
-pub(crate) use self::v2::is_v2_root;
 use self::v2::registry;
+pub(crate) use self::v2::{MAX_FORM_BYTES, is_v2_root};
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
-use crate::http::cors::allow_origin;
-use crate::http::cors::host_allowed;
-use crate::http::cors::without_port;
-use kv_api::error::ApiError;
-use kv_base::release::VERSION;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Service;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
+use crate::http::cors::{allow_origin, host_allowed, without_port};
 
 /// About the size of the metrics in bytes.
 const METRICS_BYTES: usize = 256 << 10;

@@ -1,30 +1,23 @@
 //! Serves `/metrics` for Prometheus, and Go's expvar variables.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::HeaderMap;
-use http::HeaderValue;
-use http::Response;
-use http::StatusCode;
-use http::header;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use kv_api::etcdserverpb::AlarmType;
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::threads::run_on;
+use kv_state::machine::Machine;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::super::body::Body;
 use super::super::member::Member;
-use super::EXPOSITION;
-use super::Http;
-use super::answer;
+use super::{EXPOSITION, Http, answer};
 use crate::tasks::resource_usage;
-use kv_api::etcdserverpb::AlarmType;
-use kv_base::metrics;
-use kv_runtime::blocking::blocking;
-use kv_runtime::threads::run_on;
-use kv_state::machine::Machine;
 
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);

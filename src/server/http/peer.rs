@@ -4,57 +4,29 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::header;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use kv_api::error::{ApiError, Error, without_prefix};
+use kv_api::etcdserverpb::{LeaseKeepAliveRequest, MemberPromoteRequest};
+use kv_api::kvpb::member_change::Change;
+use kv_api::kvpb::{MemberChange, Renewal};
+use kv_base::Fault;
+use kv_etcd_files::messages;
+use kv_net::rpc::Method;
+use kv_net::{Remote, RequestBody, Url};
+use kv_raft::{Identity, KnownMember, Node, Wire};
+use kv_runtime::task::Tracker;
+use kv_runtime::threads::Entrance;
 use prost::Message;
-use serde_json::Value;
-use serde_json::json;
-use tracing::debug;
-use tracing::warn;
+use serde_json::{Value, json};
+use tracing::{debug, warn};
 
-use super::JSON;
-use super::TEXT;
-use super::answer;
-use super::error;
-use super::method_not_allowed;
-use super::not_found;
+use super::{JSON, TEXT, answer, error, method_not_allowed, not_found};
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::Member;
-use crate::startup::peer_dialer;
-use crate::startup::peer_dialer::ANY_MEMBER;
-use crate::startup::peer_dialer::CLUSTER_ID;
-use crate::startup::peer_dialer::FROM;
-use crate::startup::peer_dialer::OTHER_CLUSTER;
-use crate::startup::peer_dialer::PROTOCOL;
-use crate::startup::peer_dialer::TO;
-use crate::startup::repair;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::without_prefix;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::MemberPromoteRequest;
-use kv_api::kvpb::MemberChange;
-use kv_api::kvpb::Renewal;
-use kv_api::kvpb::member_change::Change;
-use kv_base::Fault;
-use kv_etcd_files::messages;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Url;
-use kv_net::rpc::Method;
-use kv_raft::Identity;
-use kv_raft::KnownMember;
-use kv_raft::Node;
-use kv_raft::Wire;
-use kv_runtime::task::Tracker;
-use kv_runtime::threads::Entrance;
+use crate::startup::peer_dialer::{ANY_MEMBER, CLUSTER_ID, FROM, OTHER_CLUSTER, PROTOCOL, TO};
+use crate::startup::{peer_dialer, repair};
 
 /// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
 /// smaller.
@@ -396,15 +368,13 @@ mod tests {
 
     use hyper::server::conn::http1;
     use hyper::service::service_fn;
+    use kv_api::etcdserverpb::{MemberAddRequest, MemberRemoveRequest};
+    use kv_raft::{Connect, Lane};
     use tokio::net::TcpListener;
 
     use super::*;
     use crate::startup::peer_dialer::PeerDialer;
     use crate::testing::single_member::with_member;
-    use kv_api::etcdserverpb::MemberAddRequest;
-    use kv_api::etcdserverpb::MemberRemoveRequest;
-    use kv_raft::Connect;
-    use kv_raft::Lane;
 
     /// Opens a port that answers each request with `respond`, one at a time.
     async fn listen(

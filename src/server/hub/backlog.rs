@@ -9,8 +9,7 @@
 //!
 //! A stream is in `ready` and in `waiting` exactly once if it has watchers and is not parked, and otherwise not at all.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 /// The group of a stream's address, and a number that identifies its connection.
 pub(crate) type Client = (usize, usize);

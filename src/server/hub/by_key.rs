@@ -31,8 +31,9 @@ impl<'a> ByKey<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::mvccpb::KeyValue;
+
+    use super::*;
 
     #[test]
     fn a_search_finds_the_same_events_as_a_scan() {

@@ -1,14 +1,11 @@
 //! One response of a watch stream. It shares its encoded header and events with the responses to other watchers.
 
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
+use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
 use prost::Message;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
+use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::body::shared_bytes::Joined;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchResponse;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
@@ -157,10 +154,11 @@ impl Frame {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use bytes::Buf;
     use kv_api::mvccpb::KeyValue;
     use kv_state::mvcc::Event;
+
+    use super::*;
 
     fn event(key: &str, value: usize) -> Bytes {
         let kv = KeyValue {

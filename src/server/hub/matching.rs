@@ -2,14 +2,12 @@
 //!
 //! `core/mod.rs` decides whether a watcher is synced.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use kv_api::KeyRange;
+use kv_state::mvcc::{Event, EventType};
 
 use super::watcher::Watcher;
-use kv_api::KeyRange;
-use kv_state::mvcc::Event;
-use kv_state::mvcc::EventType;
 
 /// The synced watchers. An event visits only the watchers whose filters accept it, and that have started.
 ///

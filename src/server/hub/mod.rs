@@ -15,49 +15,33 @@ mod previous;
 mod watcher;
 
 use std::ops::Range;
-use std::pin::Pin;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use futures_util::future::OptionFuture;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
+use futures_util::future::{BoxFuture, OptionFuture};
+use kv_api::KeyRange;
+use kv_api::error::{ApiError, reason};
+use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
+use kv_base::Fault;
+use kv_net::memory::{Account, BUDGET, Charge, Kind};
+use kv_net::rpc::request_bytes;
+use kv_raft::{Change, Node, Slice, Tail};
+use kv_runtime::blocking::blocking_if;
+use kv_state::auth::Who;
+use kv_state::mvcc::Event;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::core::Core;
-use self::core::MAX_SYNCED_PREVIOUS;
-use self::core::before;
+use self::core::{Core, MAX_SYNCED_PREVIOUS, before};
 use self::frame::Frame;
-use self::outbox::Drained;
-use self::outbox::Outbox;
+use self::outbox::{Drained, Outbox};
 use self::previous::Previous;
 pub(crate) use self::watcher::range;
-use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::reason;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_base::Fault;
-use kv_net::memory::Account;
-use kv_net::memory::BUDGET;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::rpc::request_bytes;
-use kv_raft::Change;
-use kv_raft::Node;
-use kv_raft::Slice;
-use kv_raft::Tail;
-use kv_runtime::blocking::blocking_if;
-use kv_state::auth::Who;
-use kv_state::mvcc::Event;
 
 /// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
 /// reconnect. When the queue is full, streams wait.

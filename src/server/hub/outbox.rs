@@ -5,27 +5,19 @@
 //! connection has no memory budget left, its streams accept only a few requests. They then get history only in small
 //! responses, and only after the client has read the earlier ones.
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use kv_base::metrics;
+use kv_net::memory::{Account, Charge, Kind, SMALL_BYTES};
+use kv_runtime::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::backlog::Client;
-use super::frame::Events;
-use super::frame::Frame;
-use kv_base::metrics;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_runtime::sync::Mutex;
-use kv_runtime::sync::Notify;
+use super::frame::{Events, Frame};
 
 /// The response queue of a watch stream is full at this many responses, or at `MAX_BYTES` bytes. A single response is
 /// accepted whatever its size.
@@ -367,10 +359,10 @@ impl Drop for Outbox {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-
-    use super::*;
     use kv_net::testing::accounts;
     use kv_runtime::testing::schedules::explore;
+
+    use super::*;
 
     /// Opens streams of a client, and queues one mebibyte on each.
     fn unread(drained: &Arc<Drained>, client: &Arc<Account>, streams: u64) -> Vec<Outbox> {

@@ -8,17 +8,15 @@ use bytes::Bytes;
 use foldhash::fast::FixedState;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-
-use super::SLICE_BYTES;
-use super::outbox::SMALL_RESPONSE_BYTES;
 use kv_base::Fault;
 use kv_base::tables::View;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
-use kv_state::mvcc::Event;
-use kv_state::mvcc::Lookup;
-use kv_state::mvcc::Pin;
+use kv_state::mvcc::{Event, Lookup, Pin};
+
+use super::SLICE_BYTES;
+use super::outbox::SMALL_RESPONSE_BYTES;
 
 /// The bytes that the hub needs to send an event, in addition to its previous value.
 const EVENT_BYTES: usize = 256;

@@ -4,22 +4,11 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use prost::Message;
-
-use super::outbox::SMALL_RESPONSE_BYTES;
-use super::*;
-use crate::body::shared_bytes::Joined;
-use crate::testing::single_member;
-use crate::testing::single_member::with_member;
-use crate::testing::single_member::with_member_on;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, WatchResponse,
+};
 use kv_api::kvpb::LeaseExpireRequest;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
+use kv_base::tables::{Batch, Table};
 use kv_net::testing::accounts;
 use kv_raft::testing::Held;
 use kv_runtime::blocking::blocking;
@@ -29,6 +18,13 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
 use kv_state::mvcc::record;
 use kv_storage::buffer::SLOW_READ_RECORDS;
+use prost::Message;
+
+use super::outbox::SMALL_RESPONSE_BYTES;
+use super::*;
+use crate::body::shared_bytes::Joined;
+use crate::testing::single_member;
+use crate::testing::single_member::{with_member, with_member_on};
 
 /// While another watcher exists, the test writes more changes than the hub dispatches in one step.
 #[tokio::test]

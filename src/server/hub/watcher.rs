@@ -5,18 +5,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use super::frame::Events;
-use super::frame::Frame;
-use super::outbox::Outbox;
 use kv_api::KeyRange;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_base::metrics;
 use kv_net::memory::Charge;
 use kv_state::auth::Who;
-use kv_state::mvcc::Event;
-use kv_state::mvcc::EventType;
+use kv_state::mvcc::{Event, EventType};
+
+use super::frame::{Events, Frame};
+use super::outbox::Outbox;
 
 /// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,23 +10,19 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use kv_api::error::{Error, Unlisted};
+use kv_net::Permits;
+use kv_net::memory::Account;
+use kv_runtime::blocking::blocking;
+use kv_state::auth::{Identity, Who};
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::de::DeserializeOwned;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use zeroize::ZeroizeOnDrop;
 
 use super::signing::Keys;
 use crate::config::JwtOptions;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_net::Permits;
-use kv_net::memory::Account;
-use kv_runtime::blocking::blocking;
-use kv_state::auth::Identity;
-use kv_state::auth::Who;
 
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
@@ -202,11 +198,12 @@ impl Jwt {
 
 #[cfg(test)]
 mod tests {
-    use super::super::signing;
-    use super::*;
     use futures_util::FutureExt;
     use kv_runtime::testing::seed::test_seed;
     use serde_json::Value;
+
+    use super::super::signing;
+    use super::*;
 
     const TTL: Duration = Duration::from_secs(300);
 

@@ -6,12 +6,11 @@ mod signing;
 
 use std::sync::Arc;
 
-use self::jwt::Jwt;
-use self::passwords::Passwords;
-use self::passwords::random;
-use super::config::AuthToken;
-use super::config::Config;
 use kv_state::auth::tokens;
+
+use self::jwt::Jwt;
+use self::passwords::{Passwords, random};
+use super::config::{AuthToken, Config};
 
 /// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {

@@ -9,25 +9,18 @@
 
 use std::collections::HashMap;
 use std::num::NonZero;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::mpsc;
 use std::sync::mpsc::SyncSender;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 
 use aws_lc_rs::digest;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
-
-use kv_api::error::ApiError;
-use kv_api::error::Detailed;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_net::ClientKey;
-use kv_net::Permits;
+use kv_api::error::{ApiError, Detailed, Error, Unlisted};
 use kv_net::memory::Account;
+use kv_net::{ClientKey, Permits};
 use kv_runtime::blocking::SimScheduler;
 use kv_state::auth::Secret;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;

@@ -1,19 +1,12 @@
 //! The signature algorithms of JSON web tokens, with keys from PEM files as OpenSSL and Go write them.
 
 use aws_lc_rs::error::KeyRejected;
-use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
-use aws_lc_rs::signature;
-use aws_lc_rs::signature::EcdsaKeyPair;
-use aws_lc_rs::signature::EcdsaSigningAlgorithm;
-use aws_lc_rs::signature::EcdsaVerificationAlgorithm;
-use aws_lc_rs::signature::Ed25519KeyPair;
-use aws_lc_rs::signature::KeyPair;
-use aws_lc_rs::signature::ParsedPublicKey;
-use aws_lc_rs::signature::RsaKeyPair;
-use aws_lc_rs::signature::RsaParameters;
-use aws_lc_rs::signature::RsaSignatureEncoding;
-use aws_lc_rs::signature::VerificationAlgorithm;
+use aws_lc_rs::signature::{
+    EcdsaKeyPair, EcdsaSigningAlgorithm, EcdsaVerificationAlgorithm, Ed25519KeyPair, KeyPair,
+    ParsedPublicKey, RsaKeyPair, RsaParameters, RsaSignatureEncoding, VerificationAlgorithm,
+};
+use aws_lc_rs::{hmac, signature};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::pem::parse_x509_pem;
@@ -237,11 +230,11 @@ fn public_der(text: &[u8]) -> Result<Vec<u8>, String> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::*;
-    use aws_lc_rs::encoding::AsDer;
-    use aws_lc_rs::encoding::EcPrivateKeyRfc5915Der;
+    use aws_lc_rs::encoding::{AsDer, EcPrivateKeyRfc5915Der};
     use base64::Engine;
     use base64::prelude::BASE64_STANDARD;
+
+    use super::*;
 
     /// Keys for every method: its name, a private key and the public one.
     pub(crate) fn pairs() -> Vec<(&'static str, String, String)> {

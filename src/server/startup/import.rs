@@ -1,13 +1,14 @@
 //! Starts a member on etcd's data directory. [`kv_etcd_files::import`] does the work.
 
-use super::join;
-use crate::config::Config;
 use kv_base::Fault;
 use kv_etcd_files::directory::Rules;
 use kv_etcd_files::dirs::Dirs;
 use kv_etcd_files::import;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::command;
+
+use super::join;
+use crate::config::Config;
 
 /// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
 pub(crate) fn with_own_dirs(config: Config) -> Config {

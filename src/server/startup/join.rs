@@ -1,27 +1,22 @@
 //! Finds the ID of a member without data in a running cluster, by its peer URLs. The cluster then decides whether the
 //! member may start with that ID: see `raft/start/newcomer.rs`.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::time::Duration;
 
 use http::StatusCode;
+use kv_base::release::CLUSTER_VERSION;
+use kv_net::dns::resolve;
+use kv_net::{Dialer, Page, Url};
+use kv_raft::{Identity, KnownMember};
+use kv_runtime::blocking::blocking;
 use serde::Deserialize;
 use tracing::warn;
 
-use crate::config::Config;
-use crate::config::resolved;
+use crate::config::{Config, resolved};
 use crate::startup::peer_dialer;
 use crate::tasks::version;
-use kv_base::release::CLUSTER_VERSION;
-use kv_net::Dialer;
-use kv_net::Page;
-use kv_net::Url;
-use kv_net::dns::resolve;
-use kv_raft::Identity;
-use kv_raft::KnownMember;
-use kv_runtime::blocking::blocking;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

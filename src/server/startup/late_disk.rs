@@ -4,20 +4,19 @@ use std::fs;
 use std::fs::File;
 use std::future::pending;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kv_base::Fault;
+use kv_etcd_files::dirs;
+use kv_runtime::blocking::blocking;
+use kv_storage::disk::RealDisk;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tracing::warn;
 
 use super::repair;
 use crate::config::Config;
-use kv_base::Fault;
-use kv_etcd_files::dirs;
-use kv_runtime::blocking::blocking;
-use kv_storage::disk::RealDisk;
 
 /// How often the directories are checked if the kernel does not report mounts.
 const INTERVAL: Duration = Duration::from_secs(1);

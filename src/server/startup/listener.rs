@@ -4,28 +4,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use http::Request;
-use http::Response;
-use http::StatusCode;
+use http::{Request, Response, StatusCode};
+use kv_net::{Bound, Remote, RequestBody, Settings, Url};
+use kv_raft::Newcomer;
+use kv_runtime::supervisor::{Group, Supervisor, Tasks};
+use kv_runtime::task::Tracker;
+use kv_runtime::threads::Threads;
 use parking_lot::Mutex;
 
 use super::running::listener_task;
 use crate::body::Body;
-use crate::http::error;
-use crate::http::pages;
-use crate::http::peer;
+use crate::http::{error, pages, peer};
 use crate::startup::peer_dialer;
-use kv_net::Bound;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::Settings;
-use kv_net::Url;
-use kv_raft::Newcomer;
-use kv_runtime::supervisor::Group;
-use kv_runtime::supervisor::Supervisor;
-use kv_runtime::supervisor::Tasks;
-use kv_runtime::task::Tracker;
-use kv_runtime::threads::Threads;
 
 /// The peer URLs of the running members that have connected during startup.
 pub(crate) type Callers = Arc<Mutex<BTreeSet<Url>>>;

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-use tracing::info;
-
-use crate::config::Config;
-use crate::config::Retention;
-use kv_base::release::ARCH;
-use kv_base::release::VERSION;
+use kv_base::release::{ARCH, VERSION};
 use kv_base::text;
 use kv_net::Url;
 use kv_runtime::telemetry::fields;
+use serde_json::Value;
+use tracing::info;
+
+use crate::config::{Config, Retention};
 
 pub(crate) fn log(config: &Config, initialized: bool) {
     let mut all = identity_fields(config, initialized);

@@ -9,22 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use futures_util::future::select_ok;
-use http::HeaderName;
-use http::HeaderValue;
-use http::StatusCode;
-use http::header;
+use futures_util::future::{BoxFuture, select_ok};
+use http::{HeaderName, HeaderValue, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use kv_net::{Dialer, Page, Url};
+use kv_raft::{Connect, Identity, Lane, Wire};
 use parking_lot::Mutex;
-
-use kv_net::Dialer;
-use kv_net::Page;
-use kv_net::Url;
-use kv_raft::Connect;
-use kv_raft::Identity;
-use kv_raft::Lane;
-use kv_raft::Wire;
 
 /// The path of the upgrade request.
 pub(crate) const PATH: &str = "/raft/wire";

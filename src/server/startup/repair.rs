@@ -4,34 +4,27 @@
 //! of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
-use tracing::error;
-use tracing::info;
-use tracing::warn;
-
-use super::join;
-use super::late_disk::Directories;
-use crate::config::Config;
 use kv_base::Fault;
-use kv_net::Dialer;
-use kv_net::Url;
-use kv_raft::KnownMember;
-use kv_raft::Node;
+use kv_net::{Dialer, Url};
 use kv_raft::repair::Repair;
+use kv_raft::{KnownMember, Node};
 use kv_runtime::blocking::blocking;
 use kv_storage::disk;
 use kv_storage::disk::RealDisk;
 use kv_storage::free_space::FreeSpace;
+use tracing::{error, info, warn};
+
+use super::join;
+use super::late_disk::Directories;
+use crate::config::Config;
 
 /// Environment variable that tells a restarted process that the disk was full, so that it waits for free space.
 const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";

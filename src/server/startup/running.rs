@@ -2,52 +2,32 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use tokio::sync::watch;
-use tracing::info;
-use tracing::warn;
-
-use super::repair;
-use crate::config::Config;
-use crate::grpc::Grpc;
-use crate::grpc::Services;
-use crate::http::Http;
-use crate::http::Surface;
-use crate::hub::Hub;
-use crate::hub::HubTask;
-use crate::logins::Logins;
-use crate::member::MAX_CONCURRENT_HASHES;
-use crate::member::Member;
-use crate::router::Router;
-use crate::router::greet;
-use crate::router::settings;
-use crate::tasks::compactor;
-use crate::tasks::compactor::ReclaimLimits;
-use crate::tasks::corruption;
-use crate::tasks::leases;
-use crate::tasks::monitor;
-use crate::tasks::quorum;
-use crate::tasks::version;
-use crate::tls::Tls;
-use crate::traces::Traces;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_base::Fault;
-use kv_net::Bound;
-use kv_net::Permits;
-use kv_net::Settings;
-use kv_net::Url;
+use kv_net::{Bound, Permits, Settings, Url};
 use kv_raft::Node;
-use kv_runtime::supervisor::Group;
-use kv_runtime::supervisor::Tasks;
+use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::systemd::notify_init;
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
+use tokio::sync::{Semaphore, watch};
+use tracing::{info, warn};
+
+use super::repair;
+use crate::config::Config;
+use crate::grpc::{Grpc, Services};
+use crate::http::{Http, Surface};
+use crate::hub::{Hub, HubTask};
+use crate::logins::Logins;
+use crate::member::{MAX_CONCURRENT_HASHES, Member};
+use crate::router::{Router, greet, settings};
+use crate::tasks::compactor::ReclaimLimits;
+use crate::tasks::{compactor, corruption, leases, monitor, quorum, version};
+use crate::tls::Tls;
+use crate::traces::Traces;
 
 /// At shutdown, how long peer connections may take to end.
 const PEER_DRAIN: Duration = Duration::from_secs(1);

@@ -5,32 +5,22 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
-
-use super::keep_history;
-use crate::config::Config;
-use crate::config::Retention;
-use crate::member::Member;
-use crate::member::hash_page;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::CompactionRequest;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_base::text;
+use kv_base::{Fault, Uptime, metrics, text};
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_state::machine::Command;
 use kv_state::mvcc::Progress;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::keep_history;
+use crate::config::{Config, Retention};
+use crate::member::{Member, hash_page};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
@@ -399,12 +389,13 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::single_member::with_member;
     use kv_api::etcdserverpb::PutRequest;
     use kv_runtime::clock::Clock;
     use kv_runtime::testing::manual_clock::ManualClock;
     use kv_state::auth::Caller;
+
+    use super::*;
+    use crate::testing::single_member::with_member;
 
     /// Simulates a store that gains one revision per interval. Returns the interval and revision of each compaction.
     fn compactions(period: Duration, intervals: i64) -> Vec<(i64, i64)> {

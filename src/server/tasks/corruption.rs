@@ -10,22 +10,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::HeaderValue;
+use kv_api::error::Error;
+use kv_api::etcdserverpb::AlarmType;
+use kv_base::{Fault, text};
+use kv_net::{Dialer, Url};
+use kv_state::mvcc::HashKv;
 use serde::Deserialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-use tracing::error;
-use tracing::info;
-use tracing::warn;
+use tracing::{error, info, warn};
 
 use crate::member::Member;
 use crate::startup::peer_dialer::CLUSTER_ID;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::AlarmType;
-use kv_base::Fault;
-use kv_base::text;
-use kv_net::Dialer;
-use kv_net::Url;
-use kv_state::mvcc::HashKv;
 
 /// Another member's response to a hash request.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]

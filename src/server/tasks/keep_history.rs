@@ -6,17 +6,15 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tracing::info;
-use tracing::warn;
-
-use super::compactor;
-use crate::member::Member;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::text;
 use kv_net::memory::BUDGET;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::compactor;
+use crate::member::Member;
 
 /// How often the member checks whether the store is short of space or memory. It is short, so that writes cannot fill
 /// the last quarter of the quota between two checks.

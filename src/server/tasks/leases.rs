@@ -6,21 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::kvpb::{LeaseExpireRequest, V2ExpireRequest};
+use kv_base::{Uptime, metrics};
+use kv_net::memory;
+use kv_raft::Node;
+use kv_runtime::process_memory;
+use kv_state::lease::{LeaseId, Lessor};
+use kv_state::machine::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::member::Member;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::kvpb::LeaseExpireRequest;
-use kv_api::kvpb::V2ExpireRequest;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_net::memory;
-use kv_raft::Node;
-use kv_runtime::process_memory;
-use kv_state::lease::LeaseId;
-use kv_state::lease::Lessor;
-use kv_state::machine::Command;
 
 /// Maximum number of leases revoked by one log entry, which then locks the store for a few milliseconds. An entry
 /// revokes fewer leases if they have many keys.
@@ -185,26 +182,18 @@ async fn checkpoint(member: &Member, term: u64) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kv_api::error::{ApiError, Error};
+    use kv_api::etcdserverpb::alarm_request::AlarmAction;
+    use kv_api::etcdserverpb::{
+        AlarmRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, LeaseCheckpoint,
+        LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    };
+    use kv_api::kvpb::{LeaseCheckpointRequest, Renewal, V2Request};
+    use kv_net::memory::Kind;
+    use kv_state::auth::{Caller, Who};
 
     use super::*;
-    use crate::testing::single_member::server;
-    use crate::testing::single_member::with_member;
-    use kv_api::error::ApiError;
-    use kv_api::error::Error;
-    use kv_api::etcdserverpb::AlarmRequest;
-    use kv_api::etcdserverpb::AuthUserAddRequest;
-    use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-    use kv_api::etcdserverpb::LeaseCheckpoint;
-    use kv_api::etcdserverpb::LeaseGrantRequest;
-    use kv_api::etcdserverpb::LeaseRevokeRequest;
-    use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-    use kv_api::etcdserverpb::alarm_request::AlarmAction;
-    use kv_api::kvpb::LeaseCheckpointRequest;
-    use kv_api::kvpb::Renewal;
-    use kv_api::kvpb::V2Request;
-    use kv_net::memory::Kind;
-    use kv_state::auth::Caller;
-    use kv_state::auth::Who;
+    use crate::testing::single_member::{server, with_member};
 
     /// Grants lease 7 with a TTL of 100 s.
     async fn grant(node: &Node) {

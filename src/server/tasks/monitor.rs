@@ -4,28 +4,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
-
-use super::version;
-use crate::config::Config;
-use crate::hub::KEPT_TIME;
-use crate::member::Member;
-use crate::tasks::resource_usage;
 use kv_api::error::Error;
-use kv_api::kvpb::Attributes;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
-use kv_base::Uptime;
-use kv_base::metrics;
+use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::release::VERSION;
-use kv_base::text;
+use kv_base::{Uptime, metrics, text};
 use kv_net::memory;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
 use kv_state::lease::Lessor;
 use kv_state::machine::Command;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::version;
+use crate::config::Config;
+use crate::hub::KEPT_TIME;
+use crate::member::Member;
+use crate::tasks::resource_usage;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);

@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
-
-use crate::member::Member;
 use kv_base::text;
 use kv_runtime::telemetry::raw;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::member::Member;
 
 /// The interval between two checks for a leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

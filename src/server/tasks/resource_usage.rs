@@ -1,13 +1,10 @@
 //! Resource usage and limits of this process: open files, memory and CPU time.
 
 use std::fs;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
-
-use rustix::process::Resource;
-use rustix::process::getrlimit;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use kv_base::metrics;
+use rustix::process::{Resource, getrlimit};
 
 /// Turns off transparent huge pages. A huge page becomes resident as soon as any part of it is used, and zeroing the
 /// unused parts took a sixth of the time of a put.

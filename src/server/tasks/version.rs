@@ -3,19 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_api::error::{ApiError, Error};
+use kv_api::kvpb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
+use kv_base::metrics;
+use kv_base::release::{CLUSTER_VERSION, VERSION};
+use kv_state::machine::Command;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
-use tracing::warn;
+use tracing::{info, warn};
 
 use crate::member::Member;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::kvpb::ClusterVersionSetRequest;
-use kv_api::kvpb::DowngradeInfoSetRequest;
-use kv_base::metrics;
-use kv_base::release::CLUSTER_VERSION;
-use kv_base::release::VERSION;
-use kv_state::machine::Command;
 
 /// The interval between checks of the members' versions. It is shorter while the cluster has no version yet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);

@@ -3,19 +3,17 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
+use kv_base::Fault;
+use kv_raft::Node;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;
 use crate::flags;
 use crate::grpc::Grpc;
 use crate::logins::Logins;
 use crate::router::Router;
-use crate::startup::running::Running;
-use crate::startup::running::Security;
+use crate::startup::running::{Running, Security};
 use crate::tls::Tls;
-use kv_base::Fault;
-use kv_raft::Node;
 
 /// A running member. Call [`Embedded::stop`] to stop it: dropping it is not enough.
 pub struct Embedded {

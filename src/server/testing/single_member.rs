@@ -2,26 +2,23 @@
 
 use std::sync::Arc;
 
-use crate::call::Call;
-use crate::config::tests::config;
-use crate::logins::Logins;
-use crate::startup::running::Running;
-use crate::startup::running::Security;
-use crate::tls::Tls;
 use kv_api::etcdserverpb::PutRequest;
 use kv_base::release::VERSION;
 use kv_net::Remote;
-use kv_raft::Environment;
-use kv_raft::Node;
-use kv_raft::Options;
 use kv_raft::testing::Alone;
+use kv_raft::{Environment, Node, Options};
 use kv_runtime::testing::manual_clock::ManualClock;
 use kv_state::auth::Caller;
 use kv_state::machine;
 use kv_state::machine::Command;
-use kv_storage::disk::Disk;
-use kv_storage::disk::RealDisk;
+use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::engine::Kind;
+
+use crate::call::Call;
+use crate::config::tests::config;
+use crate::logins::Logins;
+use crate::startup::running::{Running, Security};
+use crate::tls::Tls;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
 pub async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {

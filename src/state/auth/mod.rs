@@ -24,33 +24,18 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use prost::Message;
-
 use kv_api::authpb::Role;
 use kv_api::error::ApiError;
-use kv_api::kvpb::AuthRecord;
-use kv_api::kvpb::AuthenticateRequest;
-use kv_api::kvpb::FollowUsers;
-use kv_api::kvpb::UserRecord;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-
+use kv_api::kvpb::{AuthRecord, AuthenticateRequest, FollowUsers, UserRecord};
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, Uptime, metrics, tables};
+use parking_lot::Mutex;
+use prost::Message;
 pub use rights::Access;
-pub use users::Secret;
-pub use who::Caller;
-pub use who::EVERY_REVISION;
-pub use who::Identity;
-pub use who::Who;
-
-use rights::Rights;
-use rights::RightsCache;
+use rights::{Rights, RightsCache};
 use tokens::Tokens;
+pub use users::Secret;
+pub use who::{Caller, EVERY_REVISION, Identity, Who};
 
 /// The name of the role with all permissions, and of the user that must have it while authentication is on.
 pub(crate) const ROOT: &str = "root";

@@ -3,16 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::Auth;
-use super::EVERY_REVISION;
-use super::Identity;
-use super::ROOT;
-use super::User;
-use super::Who;
-use kv_api::KeyRange;
-use kv_api::KeyRanges;
 use kv_api::authpb::permission::Type;
 use kv_api::error::ApiError;
+use kv_api::{KeyRange, KeyRanges};
+
+use super::{Auth, EVERY_REVISION, Identity, ROOT, User, Who};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {

@@ -1,18 +1,14 @@
 //! Changes and reads roles and their permissions.
 
+use kv_api::KeyRange;
+use kv_api::authpb::permission::Type;
+use kv_api::authpb::{Permission, Role};
+use kv_api::error::ApiError;
+use kv_api::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
+use kv_base::tables::{Batch, Table};
 use prost::Message;
 
-use super::Auth;
-use super::ROOT;
-use kv_api::KeyRange;
-use kv_api::authpb::Permission;
-use kv_api::authpb::Role;
-use kv_api::authpb::permission::Type;
-use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthRoleRevokePermissionRequest;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
+use super::{Auth, ROOT};
 
 impl Auth {
     pub(crate) fn role_add(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {

@@ -2,20 +2,17 @@
 
 use std::cell::Cell;
 
-use super::*;
-use kv_api::authpb::Permission;
-use kv_api::authpb::UserAddOptions;
 use kv_api::authpb::permission::Type;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthRoleRevokePermissionRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserChangePasswordRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::AuthUserRevokeRoleRequest;
+use kv_api::authpb::{Permission, UserAddOptions};
+use kv_api::error::{Error, Unlisted};
+use kv_api::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+};
 use kv_base::tables::Engine;
 use kv_storage::engine::memory::Memory;
+
+use super::*;
 
 /// Users and roles on tables in memory, changed by text commands.
 struct Bench {

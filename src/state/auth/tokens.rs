@@ -3,11 +3,9 @@
 //! A token is replicated through the log, so it is valid on all members. Tokens are kept only in memory. Each member
 //! expires a token independently, when the token has not been used on that member for its TTL.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kv_base::Uptime;

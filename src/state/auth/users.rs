@@ -2,23 +2,18 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use kv_api::authpb;
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::{
+    AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
+    AuthUserRevokeRoleRequest,
+};
+use kv_api::kvpb::UserRecord;
+use kv_base::tables::{Batch, Table};
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::Auth;
-use super::ROOT;
-use super::User;
-use kv_api::authpb;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserChangePasswordRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::AuthUserRevokeRoleRequest;
-use kv_api::kvpb::UserRecord;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
+use super::{Auth, ROOT, User};
 
 /// The data against which a password is verified.
 #[derive(Clone, Default)]

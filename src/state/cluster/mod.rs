@@ -10,30 +10,17 @@
 //! - An ID is never both a member and removed, and only a member has a start number.
 //! - The incarnation is 0 only while it is unknown.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use aws_lc_rs::digest;
 use aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY;
-use prost::Message;
-
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::DowngradeInfo;
-use kv_api::etcdserverpb::Member;
+use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::kvpb::ClusterRecord;
-use kv_api::kvpb::MemberRecord;
-use kv_api::kvpb::Membership;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DowngradeInfo, Member};
+use kv_api::kvpb::{ClusterRecord, MemberRecord, Membership};
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, tables};
+use prost::Message;
 
 /// The most peer URLs of one member. The consensus thread dials all of them at once.
 const MAX_PEER_URLS: usize = 16;

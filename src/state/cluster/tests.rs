@@ -1,10 +1,10 @@
 //! Tests of member IDs, checks of membership changes, and alarms.
 
-use super::*;
-use kv_api::kvpb::membership::Config;
-use kv_api::kvpb::membership::Node;
+use kv_api::kvpb::membership::{Config, Node};
 use kv_base::tables::Engine;
 use kv_storage::engine::memory::Memory;
+
+use super::*;
 
 fn urls(list: &[&str]) -> Vec<String> {
     list.iter().map(|url| url.to_string()).collect()
@@ -122,8 +122,7 @@ fn members_follow_the_raft_membership_and_keep_published_attributes() {
 
 #[test]
 fn strict_checks_keep_a_quorum() {
-    use ApiError::MemberNotEnoughStarted as NotStarted;
-    use ApiError::Unhealthy;
+    use ApiError::{MemberNotEnoughStarted as NotStarted, Unhealthy};
     let cluster = |voters: u64, started: u64| {
         let mut cluster = Cluster::default();
         let mut batch = Batch::default();

@@ -12,26 +12,17 @@
 
 mod table;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::ops::Bound;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
-
-use prost::Message;
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::LeaseCheckpoint;
 use kv_api::kvpb::LeaseRecord;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::metrics;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, Uptime, metrics, tables};
+use prost::Message;
 pub(crate) use table::Leases;
 
 /// How often the remaining time of a long lease is replicated to the other members.

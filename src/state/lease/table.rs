@@ -4,13 +4,12 @@
 //! The map consists of shards that clones share. A shard is copied when it changes while a clone exists.
 
 use std::collections::BTreeMap;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
-use super::Lease;
-use super::LeaseId;
 use kv_api::kvpb::LeaseRecord;
+
+use super::{Lease, LeaseId};
 
 /// The number of shards of the lease map. With a million leases, a shard has 100 KB and is copied in tens of
 /// microseconds.

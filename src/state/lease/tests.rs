@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-
-use super::*;
 use kv_base::tables::Write;
 use kv_storage::engine::memory::Memory;
+
+use super::*;
 
 const MINUTE: u64 = 60;
 

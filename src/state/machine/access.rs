@@ -5,23 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use super::Command;
-use super::Machine;
-use super::command::Class;
-use super::command::changes_users;
-use super::command::class;
-use crate::auth::Access;
-use crate::auth::EVERY_REVISION;
-use crate::auth::Who;
-use crate::lease::LeaseId;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+
+use super::command::{Class, changes_users, class};
+use super::{Command, Machine};
+use crate::auth::{Access, EVERY_REVISION, Who};
+use crate::lease::LeaseId;
 
 /// A command is heavy if its permission check visits more keys of leases than this. That takes half a millisecond.
 const LIGHT_VISITS: usize = 1000;

@@ -5,33 +5,19 @@
 
 use std::sync::Arc;
 
-use prost::Message;
-
-use crate::mvcc;
-use crate::mvcc::RangeScan;
-use crate::mvcc::txn::Fill;
-use crate::v2;
-use kv_api::etcdserverpb::AlarmResponse;
-use kv_api::etcdserverpb::CompactionResponse;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::LeaseCheckpointResponse;
-use kv_api::etcdserverpb::LeaseGrantResponse;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseRevokeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::kvpb::InternalRaftRequest;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::Proposal;
-use kv_api::kvpb::RequestHeader;
-use kv_api::kvpb::V2Event;
-use kv_api::kvpb::V2Request;
+use kv_api::etcdserverpb::{
+    AlarmResponse, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
+    LeaseCheckpointResponse, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+    PutRequest, PutResponse, RangeResponse, TxnRequest, TxnResponse,
+};
 use kv_api::kvpb::follow_request::Step;
 use kv_api::kvpb::origin::Kind;
+use kv_api::kvpb::{InternalRaftRequest, Origin, Proposal, RequestHeader, V2Event, V2Request};
+use prost::Message;
+
+use crate::mvcc::RangeScan;
+use crate::mvcc::txn::Fill;
+use crate::{mvcc, v2};
 
 /// Everything that can change the cluster's data.
 pub type Command = kv_api::kvpb::internal_raft_request::Command;
@@ -355,8 +341,9 @@ impl Quota {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::etcdserverpb::LeaseGrantRequest;
+
+    use super::*;
 
     #[test]
     fn the_minimum_ttl_is_one_and_a_half_election_timeouts() {

@@ -2,8 +2,7 @@
 //!
 //! The hash is not cryptographic: it detects bugs, not attacks.
 
-use kv_base::tables::Batch;
-use kv_base::tables::Write;
+use kv_base::tables::{Batch, Write};
 
 const KEYS: [u64; 3] = [
     0x9e37_79b9_7f4a_7c15,
@@ -75,8 +74,9 @@ fn mix(a: u64, b: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_base::tables::Table;
+
+    use super::*;
 
     fn hash(writes: &[(bool, Table, &str, &str)]) -> StateHash {
         let mut batch = Batch::default();

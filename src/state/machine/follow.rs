@@ -3,24 +3,19 @@
 //! Each step names the revision at which the store has to be, so a repeated or delayed step changes no key. The state
 //! of a migration is a [`Fence`]. It is an alarm, so it is replicated, and survives restarts and snapshots.
 
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::AlarmType;
+use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::fence::{Fence, Stage};
+use kv_api::kvpb::follow_request::Step;
+use kv_api::kvpb::{FollowChanges, FollowLeases, FollowRequest, Origin};
+use kv_base::Uptime;
+use kv_base::tables::Batch;
+
 use super::Machine;
 use crate::auth::ROOT;
 use crate::lease::LeaseId;
 use crate::v2;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::fence::Fence;
-use kv_api::fence::Stage;
-use kv_api::kvpb::FollowChanges;
-use kv_api::kvpb::FollowLeases;
-use kv_api::kvpb::FollowRequest;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::follow_request::Step;
-use kv_base::Uptime;
-use kv_base::tables::Batch;
 
 /// A log entry that copies revisions from another cluster may exceed `--max-request-bytes` by this many bytes. A
 /// revision cannot be split, and one short request can delete many keys. This is enough for 400,000 keys of 60 bytes.

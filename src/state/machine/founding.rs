@@ -4,22 +4,16 @@
 //! their cluster are removed. The new cluster begins as if its first entry had named its members. All members that
 //! start from the same snapshot with the same member list have the same tables and the same state hash.
 
-use crate::cluster::Cluster;
-use crate::mvcc::Loader;
-use crate::mvcc::Store;
-use crate::mvcc::compact;
-use crate::mvcc::index::REVISION_LIMIT;
 use kv_api::kvpb::Membership;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
+use kv_base::tables::{Batch, Table};
+use kv_base::{Fault, tables};
 
-use super::APPLIED;
-use super::Context;
-use super::MEMBERSHIP;
 use super::drift::StateHash;
 use super::snapshot::Status;
+use super::{APPLIED, Context, MEMBERSHIP};
+use crate::cluster::Cluster;
+use crate::mvcc::index::REVISION_LIMIT;
+use crate::mvcc::{Loader, Store, compact};
 
 /// The highest revision at which a cluster may start. It is half of the revision limit, which leaves the other half for
 /// writes.

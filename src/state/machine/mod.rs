@@ -27,55 +27,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-
-use crate::auth::Auth;
-use crate::auth::Who;
-use crate::cluster::Cluster;
-use crate::lease::LeaseId;
-use crate::lease::Lessor;
-use crate::mvcc::Checkpoint;
-use crate::mvcc::Event;
-use crate::mvcc::EventType;
-use crate::mvcc::Loaded;
-use crate::mvcc::Loader;
-use crate::mvcc::RangeScan;
-use crate::mvcc::Store;
-use crate::mvcc::Values;
-use crate::mvcc::origin::Source;
-use crate::v2;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::AlarmResponse;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::CompactionResponse;
-use kv_api::etcdserverpb::LeaseCheckpointResponse;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseGrantResponse;
-use kv_api::etcdserverpb::LeaseRevokeResponse;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
-use kv_api::kvpb::LeaseExpireRequest;
-use kv_api::kvpb::LogId;
-use kv_api::kvpb::Membership;
-use kv_api::kvpb::MembershipRecord;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::Proposal;
-use kv_api::mvccpb::KeyValue;
-use kv_base::Fault;
-use kv_base::Uptime;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-
-pub use command::Command;
-pub use command::Reply;
-pub use command::Unfilled;
-
+pub use command::{Command, Reply, Unfilled};
 use drift::StateHash;
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::{
+    AlarmResponse, AlarmType, CompactionResponse, LeaseCheckpointResponse, LeaseGrantRequest,
+    LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader,
+};
+use kv_api::kvpb::{
+    ClusterMemberAttrSetRequest, LeaseExpireRequest, LogId, Membership, MembershipRecord, Origin,
+    Proposal,
+};
+use kv_api::mvccpb::KeyValue;
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, Uptime, tables};
+use prost::Message;
 use snapshot::SmallTables;
+
+use crate::auth::{Auth, Who};
+use crate::cluster::Cluster;
+use crate::lease::{LeaseId, Lessor};
+use crate::mvcc::origin::Source;
+use crate::mvcc::{Checkpoint, Event, EventType, Loaded, Loader, RangeScan, Store, Values};
+use crate::v2;
 
 /// The key in [`Table::Meta`] of the *applied mark*: index, term and state hash of the last applied entry, 8 bytes
 /// each.

@@ -1,16 +1,13 @@
 //! Read-only queries about leases, members, alarms and the status of this member.
 
-use crate::lease::LeaseId;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{
+    AlarmMember, AlarmType, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member, StatusResponse,
+};
 use kv_base::Uptime;
 
 use super::Machine;
+use crate::lease::LeaseId;
 
 /// The maximum number of bytes of a lease's keys that are copied in one step. A step locks the store for well under a
 /// millisecond.

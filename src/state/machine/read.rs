@@ -5,22 +5,17 @@
 
 use std::collections::BTreeSet;
 
-use super::Machine;
-use crate::auth::Access;
-use crate::auth::Who;
-use crate::lease::Leases;
-use crate::mvcc::Chunks;
-use crate::mvcc::RangeScan;
-use crate::mvcc::Values;
-use crate::mvcc::origin::Changes;
-use crate::mvcc::txn;
 use kv_api::KeyRange;
 use kv_api::authpb::Permission;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::LeaseTimeToLiveResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::TxnRequest;
+use kv_api::etcdserverpb::{LeaseTimeToLiveResponse, RangeRequest, TxnRequest};
 use kv_api::kvpb::origins_request::Change;
+
+use super::Machine;
+use crate::auth::{Access, Who};
+use crate::lease::Leases;
+use crate::mvcc::origin::Changes;
+use crate::mvcc::{Chunks, RangeScan, Values, txn};
 
 impl Machine {
     /// Begins a Range. Continue with [`Machine::step_range`].

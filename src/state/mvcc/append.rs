@@ -2,19 +2,14 @@
 
 use std::collections::HashMap;
 
-use super::Event;
-use super::Revision;
-use super::Store;
-use super::index::Handle;
-use super::index::REVISION_LIMIT;
-use super::index::Version;
-use super::record::Encoder;
 use kv_api::error::Unlisted;
-use kv_api::kvpb::FollowChanges;
-use kv_api::kvpb::FollowRecord;
-use kv_api::kvpb::Origin;
+use kv_api::kvpb::{FollowChanges, FollowRecord, Origin};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::Batch;
+
+use super::index::{Handle, REVISION_LIMIT, Version};
+use super::record::Encoder;
+use super::{Event, Revision, Store};
 
 /// The highest revision and version that are accepted from another cluster. The index supports twice this value.
 const MAX_REVISION: i64 = REVISION_LIMIT / 2;
@@ -128,9 +123,10 @@ fn may_follow(before: Option<Version>, next: Version) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_base::tables::Engine;
     use kv_storage::engine::memory::Memory;
+
+    use super::*;
 
     /// A test record: key, revision, sub-revision, create revision and version.
     type Row = (&'static str, i64, u32, i64, i64);

@@ -3,14 +3,13 @@
 //! In a range of revisions, each record must be a version in the index, and their number must match the count. A record
 //! that is missing, unknown to the index, or fails its checksum is damage.
 
+use kv_base::tables::View;
+use kv_base::{Fault, tables};
+
 use super::Store;
 use super::compact::Sizes;
 use super::pin::Pin;
-use super::record::Pages;
-use super::record::Record;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::View;
+use super::record::{Pages, Record};
 
 /// The maximum number of records in one audit, unless a single block of 1024 revisions has more. The limit exists
 /// because compaction waits for a running audit.

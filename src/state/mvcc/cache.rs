@@ -8,25 +8,21 @@
 //! the tables, by revision. A revision never changes, so they need no invalidation. The ring uses the rest of the
 //! budget.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
-use parking_lot::Mutex;
-use prost::Message;
-use prost::encoding::decode_varint;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-
-use super::Revision;
-use super::index::Handle;
-use super::record;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables;
 use kv_base::tables::View;
+use parking_lot::Mutex;
+use prost::Message;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+
+use super::index::Handle;
+use super::{Revision, record};
 
 /// The value cache allocates and evicts memory in chunks of this size. With a small budget, a chunk is an eighth of the
 /// budget.
@@ -320,14 +316,13 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
+    use kv_base::tables::{Batch, Engine, Table};
+    use kv_storage::engine::memory::Memory;
+
     use super::*;
     use crate::mvcc::index::Version;
     use crate::mvcc::record;
     use crate::mvcc::record::Encoder;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Engine;
-    use kv_base::tables::Table;
-    use kv_storage::engine::memory::Memory;
 
     /// Returns tables with `count` values of 100 bytes, from revision 2 on.
     fn written(count: i64) -> (Memory, impl Fn(i64) -> Revision) {

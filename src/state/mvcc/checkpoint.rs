@@ -21,23 +21,14 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Buf;
-use prost::encoding::decode_varint;
-use prost::encoding::encode_varint;
-
-use super::Revision;
-use super::Store;
-use super::compact::Block;
-use super::compact::Compactor;
-use super::compact::Sizes;
-use super::index::Builder;
-use super::index::Handle;
-use super::index::Index;
-use super::index::Version;
-use super::index::Versions;
-use super::pin::Pin;
-use kv_base::Fault;
-use kv_base::tables;
 use kv_base::tables::View;
+use kv_base::{Fault, tables};
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::compact::{Block, Compactor, Sizes};
+use super::index::{Builder, Handle, Index, Version, Versions};
+use super::pin::Pin;
+use super::{Revision, Store};
 
 /// A checkpoint block with keys ends when it has `BLOCK_BYTES` bytes, or when `BLOCK_KEYS` keys were visited.
 const BLOCK_BYTES: usize = 64 << 10;

@@ -9,30 +9,20 @@
 //! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
 //! so a tombstone is never deleted before the versions that it deletes.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_api::error::{ApiError, Error};
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, tables};
 
-use super::Revision;
-use super::Store;
-use super::hash::HashKv;
-use super::hash::HashScan;
+use super::hash::{HashKv, HashScan};
 use super::index::Freed;
 use super::pending_deletes::PendingDeletes;
-use super::pin::Pin;
-use super::pin::Pins;
-use super::record;
+use super::pin::{Pin, Pins};
 use super::record::Record;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use super::{Revision, Store, record};
 
 /// The key in the meta table that stores the compaction revision. Reads below that revision are rejected.
 const COMPACTED: &[u8] = b"mvcc/compacted";

@@ -2,16 +2,13 @@
 
 use std::sync::OnceLock;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-use prost::Message;
-use prost::encoding::decode_varint;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-
-use super::index::Handle;
+use bytes::{Bytes, BytesMut};
 use kv_api::mvccpb::KeyValue;
 pub use kv_api::mvccpb::event::EventType;
+use prost::Message;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+
+use super::index::Handle;
 
 /// A put or a deletion. It is encoded at most once, for all its watchers.
 ///
@@ -120,8 +117,9 @@ impl Event {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_api::etcdserverpb::WatchResponse;
+
+    use super::*;
 
     fn kv(value: &'static [u8]) -> KeyValue {
         KeyValue {

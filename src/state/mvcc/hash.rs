@@ -7,21 +7,17 @@
 //! The hash of a compaction covers all records since the previous compaction. These records need not be read, because
 //! their checksums are computed when they are written. The tables detect damaged records by themselves.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
-use super::Revision;
-use super::Store;
-use super::pin::Pin;
-use super::record;
-use super::record::Pages;
-use super::record::Record;
 use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_base::tables;
 use kv_base::tables::View;
+
+use super::pin::Pin;
+use super::record::{Pages, Record};
+use super::{Revision, Store, record};
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -255,13 +251,12 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kv_api::etcdserverpb::DeleteRangeRequest;
-    use kv_api::etcdserverpb::PutRequest;
+    use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
     use kv_api::kvpb::Origin;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Engine;
+    use kv_base::tables::{Batch, Engine};
     use kv_storage::engine::memory::Memory;
+
+    use super::*;
 
     fn finish(mut scan: HashScan, store: &Store, tables: &Memory) -> HashKv {
         loop {

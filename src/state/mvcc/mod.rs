@@ -38,27 +38,17 @@ pub mod txn;
 pub mod values;
 
 pub use audit::Audit;
-pub use checkpoint::Checkpoint;
-pub use checkpoint::Loaded;
+pub use checkpoint::{Checkpoint, Loaded};
 pub use compact::Progress;
-pub use event::Event;
-pub use event::EventType;
-pub use hash::HashKv;
-pub use hash::HashScan;
+pub use event::{Event, EventType};
+pub use hash::{HashKv, HashScan};
+use kv_api::etcdserverpb::PutRequest;
 pub use pin::Pin;
-pub use range::Found;
-pub use range::RangeScan;
-pub use range::check as check_range;
-pub use range::check_stream;
+pub use range::{Found, RangeScan, check as check_range, check_stream};
 pub(crate) use record::Loader;
-pub use store::Lookup;
-pub use store::Store;
-pub use store::check_delete;
-pub use store::check_put;
+pub use store::{Lookup, Store, check_delete, check_put};
 pub use stream::Chunks;
 pub use values::Values;
-
-use kv_api::etcdserverpb::PutRequest;
 
 /// The position of a version in the history: the revision of its transaction, and its index in that transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

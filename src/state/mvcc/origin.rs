@@ -17,17 +17,14 @@
 use core::net::IpAddr;
 use std::collections::BTreeMap;
 
-use prost::Message;
-
-use super::Pin;
-use super::Revision;
-use super::Store;
-use super::record;
 use kv_api::error::Error;
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origin::Kind;
 use kv_base::tables;
 use kv_base::tables::View;
+use prost::Message;
+
+use super::{Pin, Revision, Store, record};
 
 /// This bit in the first byte of a stored origin marks the packed format. No origin in protobuf starts with this bit
 /// set.
@@ -262,12 +259,11 @@ impl Timeline {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kv_api::etcdserverpb::DeleteRangeRequest;
-    use kv_api::etcdserverpb::PutRequest;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Engine;
+    use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
+    use kv_base::tables::{Batch, Engine};
     use kv_storage::engine::memory::Memory;
+
+    use super::*;
 
     const NOW: i64 = 1_800_000_000_000;
 

@@ -6,22 +6,18 @@
 
 use std::ops::Range;
 
-use bytes::BufMut;
-use bytes::Bytes;
-use prost::Message;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-
-use super::Revision;
-use super::cache::Reader;
-use super::index::Version;
-use super::record;
+use bytes::{BufMut, Bytes};
 use kv_api::encoded::Encoded;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::{RangeResponse, ResponseHeader};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables;
 use kv_base::tables::View;
+use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+use super::cache::Reader;
+use super::index::Version;
+use super::{Revision, record};
 
 /// The number of bytes that are left free before the first encoded key, for the gRPC prefix and the response header.
 const HEADROOM_BYTES: usize = 64;

@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
+use kv_api::error::{ApiError, Error, Unlisted};
 use kv_base::Fault;
 use kv_base::tables::View;
+use parking_lot::Mutex;
 
 /// Protects the versions that are visible at a revision, until it is dropped or a snapshot replaces the store.
 #[derive(Debug)]

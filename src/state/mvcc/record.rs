@@ -4,27 +4,17 @@
 //! followed by the encoded `KeyValue`. A deletion stores only the key. The origin is outside the `KeyValue`, because
 //! hashes and clients must see the bytes that etcd would have written.
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use prost::Message;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-
-use super::Event;
-use super::Revision;
-use super::index::Version;
-use super::origin;
-use super::origin::Source;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Budget;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::loader;
+use kv_base::tables::{Budget, Table, View, loader};
+use kv_base::{Fault, tables};
+use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+use super::index::Version;
+use super::origin::Source;
+use super::{Event, Revision, origin};
 
 const KEY_BYTES: usize = 12;
 
@@ -369,11 +359,11 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use kv_base::tables::Batch;
-    use kv_base::tables::Engine;
+    use kv_base::tables::{Batch, Engine};
     use kv_storage::engine::memory::Memory;
     use kv_storage::prefetch;
+
+    use super::*;
 
     #[test]
     fn a_record_holds_the_bytes_prost_would_write() {

@@ -3,16 +3,15 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use kv_api::etcdserverpb::RangeRequest;
+use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kv_base::tables;
+use kv_base::tables::View;
 
 use super::Revision;
 use super::cache::Reader;
 use super::index::Version;
 use super::page::Page;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::range_request::SortOrder;
-use kv_api::etcdserverpb::range_request::SortTarget;
-use kv_base::tables;
-use kv_base::tables::View;
 
 #[derive(Clone, Copy)]
 pub(super) struct Sort {

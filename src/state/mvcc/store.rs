@@ -2,45 +2,28 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use bytes::BytesMut;
-
-use super::Event;
-use super::Revision;
-use super::cache::Cache;
-use super::checkpoint::Loaded;
-use super::compact::Compactor;
-use super::compact::Sizes;
-use super::hash::Checksums;
-use super::index::Freed;
-use super::index::Handle;
-use super::index::Index;
-use super::index::Version;
-use super::origin::Source;
-use super::pin::Pin;
-use super::range::RangeScan;
-use super::range::header;
-use super::record;
-use super::record::Encoder;
-use super::record::Loader;
-use super::record::Pages;
-use super::values::Values;
+use bytes::{Bytes, BytesMut};
 use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeRequest;
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, metrics, tables};
+
+use super::cache::Cache;
+use super::checkpoint::Loaded;
+use super::compact::{Compactor, Sizes};
+use super::hash::Checksums;
+use super::index::{Freed, Handle, Index, Version};
+use super::origin::Source;
+use super::pin::Pin;
+use super::range::{RangeScan, header};
+use super::record::{Encoder, Loader, Pages};
+use super::values::Values;
+use super::{Event, Revision, record};
 
 /// The keys of new records share buffers of this many bytes, which saves two allocations for each record.
 const RECORD_KEYS_BYTES: usize = 1 << 10;

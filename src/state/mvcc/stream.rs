@@ -4,28 +4,21 @@
 //! of adjacent keys are scattered over the tables, so the missing values of many chunks are read ahead together, in
 //! revision order.
 
-use std::ops::ControlFlow;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 
-use super::Store;
-use super::cache::Reader;
-use super::index::Version;
-use super::page;
-use super::page::Page;
-use super::page::Tail;
-use super::pin::Pin;
-use super::range::STEP_BYTES;
-use super::range::STEP_KEYS;
 use kv_api::KeyRange;
-use kv_api::encoded::Encoded;
-use kv_api::encoded::LONGEST_BYTES;
-use kv_api::encoded::too_long;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::{RangeRequest, ResponseHeader};
 use kv_base::tables;
 use kv_base::tables::View;
+
+use super::cache::Reader;
+use super::index::Version;
+use super::page::{Page, Tail};
+use super::pin::Pin;
+use super::range::{STEP_BYTES, STEP_KEYS};
+use super::{Store, page};
 
 /// The first chunk of a RangeStream has at most this many keys. The number is then doubled or halved to fit the size of
 /// the values.
@@ -308,16 +301,12 @@ impl Chunks {
 #[cfg(test)]
 mod tests {
 
+    use kv_api::etcdserverpb::{RangeResponse, RangeStreamResponse};
     use prost::Message;
 
-    use super::super::range::tests::Bench;
-    use super::super::range::tests::Counted;
-    use super::super::range::tests::everything;
-    use super::super::range::tests::sparse_history;
+    use super::super::range::tests::{Bench, Counted, everything, sparse_history};
     use super::*;
     use crate::mvcc::Progress;
-    use kv_api::etcdserverpb::RangeResponse;
-    use kv_api::etcdserverpb::RangeStreamResponse;
 
     const CHUNK_BYTES: usize = 1 << 12;
 

@@ -2,26 +2,21 @@
 //!
 //! These values are loaded in advance, so that nothing is read from disk while the store is locked.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use foldhash::fast::FixedState;
-
-use super::Pin;
-use super::Revision;
-use super::Store;
-use super::cache::Reader;
-use super::index::Handle;
-use super::index::Version;
 use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use kv_api::error::{ApiError, Error};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::View;
+
+use super::cache::Reader;
+use super::index::{Handle, Version};
+use super::{Pin, Revision, Store};
 
 /// One command may compare or rewrite at most this many stored values, and this many bytes of them. A value that is
 /// compared twice counts twice. All members must reject the same commands, so never change these numbers.

@@ -3,13 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use kv_api::kvpb::V2Event;
 use prost::Message;
 
-use super::Code;
-use super::FIRST_INDEX;
-use super::NodePath;
-use super::Refusal;
-use kv_api::kvpb::V2Event;
+use super::{Code, FIRST_INDEX, NodePath, Refusal};
 
 /// Maximum number of events in the history, as in etcd.
 const MAX_EVENTS: usize = 1000;

@@ -33,11 +33,9 @@ mod tests;
 pub mod watchers;
 
 pub use path::NodePath;
-pub use refusal::Code;
-pub use refusal::Refusal;
-pub(crate) use store::Records;
+pub use refusal::{Code, Refusal};
 pub use store::Store;
-pub(crate) use store::cost;
+pub(crate) use store::{Records, cost};
 pub use watchers::Watch;
 
 /// The internal path prefix of all client keys. Clients never see it.

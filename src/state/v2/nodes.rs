@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::vec;
 
-use super::NodePath;
 use kv_api::kvpb::V2Node;
+
+use super::NodePath;
 
 /// The number of nodes that a [`Walk`] fetches at a time.
 const NODES_PER_BATCH: usize = 256;

@@ -4,15 +4,12 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-
-use super::NodePath;
-use super::nodes::Walk;
-use super::shown;
 use kv_api::json;
 use kv_api::json::Escape;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Event;
-use kv_api::kvpb::V2Node;
+use kv_api::kvpb::{V2Action, V2Event, V2Node};
+
+use super::nodes::Walk;
+use super::{NodePath, shown};
 
 /// The JSON of a v2 directory listing is sent in chunks. A chunk ends once its nodes have this many [`text_bytes`].
 const CHUNK_BYTES: usize = 32 << 10;

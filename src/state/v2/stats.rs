@@ -3,9 +3,10 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::page;
 use kv_api::kvpb::V2Action;
 use kv_base::metrics;
+
+use super::page;
 
 /// The numbers of successful and failed operations.
 #[derive(Debug, Default)]

@@ -8,38 +8,18 @@ use std::sync::Arc;
 use std::vec;
 
 use bytes::Bytes;
+use kv_api::kvpb::{V2Action, V2Event, V2Node, V2Request};
+use kv_base::tables::{Batch, Pair, Table, View};
+use kv_base::{Fault, metrics, tables};
 use prost::Message;
 
-use super::AUTH;
-use super::Code;
-use super::FIRST_INDEX;
-use super::INSUFFICIENT;
-use super::KEYS;
-use super::NodePath;
-use super::Refusal;
-use super::Watch;
-use super::history::Change;
-use super::history::History;
-use super::nodes::Nodes;
-use super::nodes::Walk;
+use super::history::{Change, History};
+use super::nodes::{Nodes, Walk};
 use super::page::Listing;
 use super::path::MAX_LEVELS;
-use super::shown;
 use super::stats::Stats;
-use super::watchers::EventSink;
-use super::watchers::WatchOptions;
-use super::watchers::Watchers;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Event;
-use kv_api::kvpb::V2Node;
-use kv_api::kvpb::V2Request;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use super::watchers::{EventSink, WatchOptions, Watchers};
+use super::{AUTH, Code, FIRST_INDEX, INSUFFICIENT, KEYS, NodePath, Refusal, Watch, shown};
 
 /// The first byte of a key in the v2 table says whether the record is a node or an event.
 const NODE: u8 = b'n';

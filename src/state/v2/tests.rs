@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
+use kv_api::kvpb::{V2Action, V2Request};
+use kv_base::tables::{Batch, Engine};
+use kv_storage::engine::memory::Memory;
 use parking_lot::Mutex;
 
 use super::*;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Request;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_storage::engine::memory::Memory;
 
 /// A store with its storage engine, and a clock that the test controls.
 struct World {

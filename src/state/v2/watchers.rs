@@ -2,16 +2,14 @@
 //!
 //! An event looks up only its own path and its parents, and visits only the watchers that receive it.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::Weak;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
 
+use kv_api::kvpb::V2Event;
 use parking_lot::Mutex;
 
 use super::NodePath;
 use super::history::Change;
-use kv_api::kvpb::V2Event;
 
 /// Maximum number of concurrent watchers.
 pub(crate) const MAX_WATCHERS: usize = 100_000;

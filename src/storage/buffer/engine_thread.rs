@@ -9,33 +9,22 @@
 //! A simulation has no such thread and runs the same work as scheduled steps: see `runtime/worker.rs`.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
+use kv_base::tables::{Engine, Result, Table};
+use kv_base::{Fault, metrics};
+use kv_runtime::blocking::SimScheduler;
+use kv_runtime::process_memory;
 use rustix::io::Errno;
 use tracing::warn;
 
-use super::Control;
-use super::MAX_BACKLOG_BYTES;
-use super::Shared;
-use super::Stop;
 use super::generation::Generation;
-use super::min_backlog_bytes;
-use super::record;
 use super::record::Live;
+use super::{Control, MAX_BACKLOG_BYTES, Shared, Stop, min_backlog_bytes, record};
 use crate::engine::upkeep::Upkeep;
-use crate::successor::Ready;
-use crate::successor::Replaced;
-use kv_base::Fault;
-use kv_base::metrics;
-use kv_base::tables::Engine;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_runtime::blocking::SimScheduler;
-use kv_runtime::process_memory;
+use crate::successor::{Ready, Replaced};
 
 /// How often the engine thread checks whether the log entries of the writes that it is about to flush are durable.
 const LOG_POLL: Duration = Duration::from_millis(1);

@@ -11,41 +11,24 @@ mod generation;
 mod record;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use parking_lot::Condvar;
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
-use parking_lot::RwLock;
+use kv_base::Fault;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Result, Table, View};
+use kv_runtime::process_memory::LIMIT;
+use kv_runtime::worker::Worker;
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use self::generation::Change;
-use self::generation::Generation;
+use self::generation::{Change, Generation};
 use self::record::Live;
 use super::engine::OpenEngine;
 use super::engine::slot::EngineSlot;
-use super::engine::upkeep::Condition;
-use super::engine::upkeep::Upkeep;
+use super::engine::upkeep::{Condition, Upkeep};
 use super::free_space::FreeSpace;
-use super::successor::Ready;
-use super::successor::Replaced;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_runtime::process_memory::LIMIT;
-use kv_runtime::worker::Worker;
+use super::successor::{Ready, Replaced};
 
 /// The engine thread answers each request once, so with one slot it never waits for the caller.
 const REPLIES: usize = 1;

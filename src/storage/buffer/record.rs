@@ -2,18 +2,11 @@
 
 use std::path::Path;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use kv_base::Fault;
+use kv_base::tables::{Batch, Engine, Removed, Result, Table};
 
 use super::generation::Generation;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
 
 /// The length of the checksum that follows each value: CRC32C, little endian.
 pub(super) const CHECKSUM_BYTES: usize = 4;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 
+use kv_runtime::testing::seed::test_seed;
+use kv_runtime::testing::wait::block_until;
+
 use super::*;
 use crate::engine::memory::Memory;
 use crate::testing::faulty::Faulty;
-use kv_runtime::testing::seed::test_seed;
-use kv_runtime::testing::wait::block_until;
 
 /// A fake log whose durable index the test sets.
 #[derive(Clone, Default)]

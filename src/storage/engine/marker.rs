@@ -4,24 +4,18 @@
 //! format version. The number of the last flush and the length of the engine's log at that time follow. An engine that
 //! reopens at an earlier flush has lost durable data, even if its own checks pass.
 
-use std::fs;
-use std::io::Read;
-use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::io::{Read, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use parking_lot::Mutex;
-use rustix::fs::FlockOperation;
-use rustix::fs::flock;
-
-use super::Kind;
 use kv_base::Fault;
 use kv_base::tables::Result;
+use parking_lot::Mutex;
+use rustix::fs::{FlockOperation, flock};
+
+use super::Kind;
 
 const FILE: &str = "db.format";
 const ENGINE: &str = "db";

@@ -19,15 +19,12 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
-pub use marker::BBOLT_MAGIC;
-pub use marker::is_bbolt;
+use kv_base::Fault;
+use kv_base::tables::{Engine, Result, Table};
+pub use marker::{BBOLT_MAGIC, is_bbolt};
 
 use self::packed::Packed;
 use self::upkeep::Upkeep;
-use kv_base::Fault;
-use kv_base::tables::Engine;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
 
 /// The number of bytes in front of each key: the table's tag, and a byte that is reserved for tenants.
 const PREFIX: usize = 2;

@@ -15,19 +15,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View, Write};
 use parking_lot::Mutex;
-
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
 
 /// The maximum number of records in one block.
 const SLOTS: usize = 16;

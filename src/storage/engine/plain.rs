@@ -3,27 +3,15 @@
 //! A record's checksum covers the previous record's checksum. So a torn tail is truncated, and stale records after it
 //! can never become valid again.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View, Write};
 use parking_lot::Mutex;
 
 use super::memory::Memory;
-use crate::disk::Disk;
-use crate::disk::File;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
+use crate::disk::{Disk, File};
 
 /// The engine's file is rewritten without obsolete records once it is this many bytes larger than three times the live
 /// data.

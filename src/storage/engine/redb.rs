@@ -6,44 +6,22 @@
 
 use std::mem::discriminant;
 use std::ops::Bound;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use parking_lot::RwLock;
-use redb::CompactionMode;
-use redb::CursorError;
-use redb::Database;
-use redb::DatabaseError;
-use redb::Durability;
-use redb::ReadableDatabase;
-use redb::ReadableTable;
-use redb::TableDefinition;
-use redb::TableError;
-use redb::WriteTransaction;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View, Write};
+use kv_base::{Fault, disk_space, metrics};
+use parking_lot::{Mutex, RwLock};
+use redb::{
+    CompactionMode, CursorError, Database, DatabaseError, Durability, ReadableDatabase,
+    ReadableTable, TableDefinition, TableError, WriteTransaction,
+};
 
-use super::Kind;
-use super::PREFIX;
-use super::marker;
-use super::marker::EngineFiles;
-use super::marker::Flush;
-use crate::disk::Disk;
-use crate::disk::RealDisk;
-use kv_base::Fault;
-use kv_base::disk_space;
-use kv_base::metrics;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
+use super::marker::{EngineFiles, Flush};
+use super::{Kind, PREFIX, marker};
+use crate::disk::{Disk, RealDisk};
 
 /// The size of redb's cache, for reads and for unflushed writes.
 const CACHE_BYTES: usize = 32 << 20;

@@ -1,23 +1,14 @@
 //! Holds the current storage engine. Installing a snapshot replaces it.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use kv_base::Fault;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View};
 use parking_lot::RwLock;
 
 use super::OpenEngine;
-use super::upkeep::Condition;
-use super::upkeep::Upkeep;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use super::upkeep::{Condition, Upkeep};
 
 pub(crate) struct EngineSlot {
     path: PathBuf,

@@ -9,19 +9,11 @@ use std::ops::Bound;
 use std::path::Path;
 
 use bytes::Bytes;
+use kv_base::Fault;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View, Write};
 use parking_lot::Mutex;
 
 use crate::buffer::overlay;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
 
 pub struct Faulty<E> {
     engine: E,

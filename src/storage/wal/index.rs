@@ -2,24 +2,17 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use parking_lot::RwLock;
-
-use super::Entry;
-use super::Position;
-use super::record::Location;
-use super::record::Record;
-use super::record::decode_frame;
-use super::record::span;
-use super::record::strip;
-use super::segment::damaged;
-use crate::disk::Disk;
 use kv_base::tables::Result;
+use parking_lot::{Mutex, RwLock};
+
+use super::record::{Location, Record, decode_frame, span, strip};
+use super::segment::damaged;
+use super::{Entry, Position};
+use crate::disk::Disk;
 
 /// The state of the log after all records so far, without the entries themselves.
 #[derive(Clone, Debug, Default)]

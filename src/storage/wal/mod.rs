@@ -25,34 +25,24 @@ mod segment;
 mod writer;
 
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Condvar;
-use parking_lot::Mutex;
-
-use self::queue::Queue;
-use self::queue::RECORD_BYTES;
-use self::queue::Request;
-use self::queue::Shared;
-use self::record::Record;
-use self::segment::Header;
-pub use self::segment::PAIR;
-pub use self::segment::STARTS;
-pub use self::segment::is_own;
-use self::segment::parse_name;
-#[cfg(test)]
-pub(crate) use self::writer::Counters;
-use self::writer::Writer;
-use super::disk::DirLock;
-use super::disk::Disk;
-use super::disk::is_missing;
 use kv_base::Fault;
 use kv_base::tables::Result;
 use kv_runtime::worker::Worker;
+use parking_lot::{Condvar, Mutex};
+
+use self::queue::{Queue, RECORD_BYTES, Request, Shared};
+use self::record::Record;
+use self::segment::{Header, parse_name};
+pub use self::segment::{PAIR, STARTS, is_own};
+#[cfg(test)]
+pub(crate) use self::writer::Counters;
+use self::writer::Writer;
+use super::disk::{DirLock, Disk, is_missing};
 
 /// One log entry. Its data is opaque to this module.
 #[derive(Clone, Debug, PartialEq, Eq)]

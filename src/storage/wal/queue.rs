@@ -4,16 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Condvar;
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
+use kv_base::Fault;
+use kv_runtime::worker::Worker;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Done;
 use super::index::Published;
 use super::record::Record;
 use super::writer::Writer;
-use kv_base::Fault;
-use kv_runtime::worker::Worker;
 
 /// Callers block while the queued records have more bytes than this.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;

@@ -21,8 +21,7 @@
 
 use bytes::Bytes;
 
-use super::Entry;
-use super::Position;
+use super::{Entry, Position};
 
 /// The unit that a disk writes whole or not at all.
 pub(crate) const SECTOR: usize = 512;

@@ -22,34 +22,17 @@
 //! or reverted to earlier contents.
 
 use std::collections::VecDeque;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-
-use super::Options;
-use super::index::Index;
-use super::index::SegmentFile;
-use super::index::Slot;
-use super::index::State;
-use super::record::Frames;
-use super::record::Location;
-use super::record::Record;
-use super::record::SECTOR;
-use super::record::Sector;
-use super::record::body_of;
-use super::record::classify;
-use super::record::was_written;
-use super::segment::Active;
-use super::segment::Header;
-use super::segment::PAIR;
-use super::segment::STARTS;
-use super::segment::damaged;
-use super::segment::parse_name;
-use crate::disk::Disk;
-use crate::disk::File;
 use kv_base::Fault;
 use kv_base::tables::Result;
+
+use super::Options;
+use super::index::{Index, SegmentFile, Slot, State};
+use super::record::{Frames, Location, Record, SECTOR, Sector, body_of, classify, was_written};
+use super::segment::{Active, Header, PAIR, STARTS, damaged, parse_name};
+use crate::disk::{Disk, File};
 
 /// The result of recovery.
 pub(crate) struct Found {

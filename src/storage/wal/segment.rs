@@ -10,24 +10,16 @@
 //! preallocated.
 
 use std::ffi::OsStr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kv_base::Fault;
+use kv_base::tables::Result;
 use parking_lot::Mutex;
 
 use super::Position;
-use super::record::BODY;
-use super::record::Group;
-use super::record::Record;
-use super::record::SECTOR;
-use super::record::Sector;
-use super::record::classify;
-use super::record::seal_sector;
-use crate::disk::Disk;
-use crate::disk::File;
-use kv_base::Fault;
-use kv_base::tables::Result;
+use super::record::{BODY, Group, Record, SECTOR, Sector, classify, seal_sector};
+use crate::disk::{Disk, File};
 
 const MAGIC: &[u8; 8] = b"kv-wal\r\n";
 /// The format version that is written. Later versions must keep the magic, the version field and the sector layout.

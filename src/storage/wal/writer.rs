@@ -6,31 +6,17 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::Done;
-use super::Options;
-use super::index::Change;
-use super::index::Index;
-use super::index::Published;
-use super::index::Slot;
-use super::index::State;
-use super::record::Group;
-use super::record::Record;
-use super::record::SECTOR;
-use super::record::seal_sector;
-use super::recover::Found;
-use super::recover::Listing;
-use super::recover::droppable;
-use super::recover::is_droppable;
-use super::segment::Active;
-use super::segment::Header;
-use super::segment::Spares;
-use crate::disk::Disk;
-use kv_base::metrics;
 use kv_base::tables::Result;
-use kv_base::text;
+use kv_base::{metrics, text};
+
+use super::index::{Change, Index, Published, Slot, State};
+use super::record::{Group, Record, SECTOR, seal_sector};
+use super::recover::{Found, Listing, droppable, is_droppable};
+use super::segment::{Active, Header, Spares};
+use super::{Done, Options};
+use crate::disk::Disk;
 
 /// The collected records are written once they reach this many bytes, so that the buffer and the duration of one write
 /// stay bounded.

@@ -5,35 +5,25 @@
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-
-use crate::etcdutl::saved::Saved;
 use kv_base::Fault;
-use kv_base::text::format_duration;
-use kv_base::text::human_size;
+use kv_base::text::{format_duration, human_size};
 use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::terminal;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
+use kv_cli::{progress, terminal};
 use kv_ctl::doctor::peer_objection;
 use kv_ctl::flags::Globals;
-use kv_etcd_files::DATABASE;
-use kv_etcd_files::ambiguity;
-use kv_etcd_files::database;
-use kv_etcd_files::database::Contents;
-use kv_etcd_files::database::Database;
-use kv_etcd_files::directory::Directory;
-use kv_etcd_files::directory::Rules;
-use kv_etcd_files::dirs;
+use kv_etcd_files::database::{Contents, Database};
+use kv_etcd_files::directory::{Directory, Rules};
 use kv_etcd_files::dirs::Dirs;
-use kv_etcd_files::import;
-use kv_net::Dialer;
-use kv_net::tls;
+use kv_etcd_files::{DATABASE, ambiguity, database, dirs, import};
+use kv_net::{Dialer, tls};
+
+use crate::etcdutl::saved::Saved;
 
 /// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may
 /// change them during a read.

@@ -9,14 +9,10 @@ mod plan;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
-
-use kv_cli::driver;
+use clap::{CommandFactory, Parser, Subcommand};
 use kv_cli::failure::Failure;
-use kv_cli::parse;
 use kv_cli::voice::Voice;
+use kv_cli::{driver, parse};
 use kv_ctl::context::Context;
 use kv_ctl::flags::Globals;
 

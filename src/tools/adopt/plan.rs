@@ -7,18 +7,14 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::text::human_size;
-use kv_base::text::quote_for_shell as quote;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_base::text::{human_size, quote_for_shell as quote};
+use kv_cli::failure::{Exit, Failure};
 use kv_client::Config;
 use kv_ctl::context::Context;
 use kv_ctl::doctor::Cluster;
 use kv_server::flags;
-use kv_server::flags::Refusal;
-use kv_server::flags::Request;
+use kv_server::flags::{Refusal, Request};
 
 /// The releases of etcd whose files kv reads.
 const RELEASES: [&str; 4] = ["3.4.", "3.5.", "3.6.", "3.7."];

@@ -3,17 +3,13 @@
 //! The values come from `/metrics`, which works for both etcd and kv. A separate thread scrapes them every second,
 //! because parsing the long text would delay the measured requests.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kv_client::{Config, Endpoint, Metrics};
+use kv_runtime::threads;
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
-
-use kv_client::Config;
-use kv_client::Endpoint;
-use kv_client::Metrics;
-use kv_runtime::threads;
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -3,24 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::ArgAction;
-use clap::Args;
-use clap::ValueEnum;
+use clap::{ArgAction, Args, ValueEnum};
+use kv_base::text::go;
+use kv_cli::failure::Failure;
+use kv_cli::terminal::Terminal;
+use kv_cli::voice::Voice;
+use kv_cli::{password, voice};
+use kv_client::{Client, Config};
+use kv_net::{Dialer, tls};
+use kv_runtime::task;
 use parking_lot::Mutex;
 
 use super::keys::seeded_bytes;
 use super::pacer::Plan;
-use kv_base::text::go;
-use kv_cli::failure::Failure;
-use kv_cli::password;
-use kv_cli::terminal::Terminal;
-use kv_cli::voice;
-use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Config;
-use kv_net::Dialer;
-use kv_net::tls;
-use kv_runtime::task;
 
 /// How long to wait for a server that has just been started to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,11 +1,12 @@
 //! `bench lease-keepalive`: each client repeatedly renews its own lease.
 
-use super::flags::Global;
-use super::load::Run;
-use super::report::Outcome;
 use kv_api::etcdserverpb::LeaseGrantRequest;
 use kv_cli::failure::Failure;
 use kv_cli::voice;
+
+use super::flags::Global;
+use super::load::Run;
+use super::report::Outcome;
 
 const TTL: i64 = 100;
 

@@ -1,30 +1,24 @@
 //! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-
-use super::cost::Meter;
-use super::flags::Global;
-use super::pacer::Pacer;
-use super::pacer::Plan;
-use super::recorder::Recorder;
-use super::report::Outcome;
-use super::report::Part;
-use super::report::terminal;
 use kv_cli::failure::Failure;
 use kv_cli::progress;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::Error;
+use kv_client::{Client, Error};
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use parking_lot::Mutex;
+
+use super::cost::Meter;
+use super::flags::Global;
+use super::pacer::{Pacer, Plan};
+use super::recorder::Recorder;
+use super::report::{Outcome, Part, terminal};
 
 /// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
 const MAX_IN_FLIGHT: usize = 1024;

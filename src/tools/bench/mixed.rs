@@ -4,30 +4,23 @@
 //! put to event.
 
 use std::cell::Cell;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::flags::Global;
-use super::keys::KeySpace;
-use super::keys::random_bytes;
-use super::load::Run;
-use super::load::Shares;
-use super::recorder::Recorder;
-use super::report::Outcome;
-use super::txn::put;
-use super::txn::txn;
 use kv_api::error::Detailed;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
+use kv_api::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchResponse,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_cli::failure::Failure;
 use kv_cli::voice;
-use kv_client::Client;
-use kv_client::Watcher;
-use kv_client::prefix_end;
+use kv_client::{Client, Watcher, prefix_end};
+
+use super::flags::Global;
+use super::keys::{KeySpace, random_bytes};
+use super::load::{Run, Shares};
+use super::recorder::Recorder;
+use super::report::Outcome;
+use super::txn::{put, txn};
 
 /// The number of keys in one range request.
 const KEYS_PER_RANGE: u64 = 100;

@@ -32,22 +32,16 @@ mod watch;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
+use clap::{CommandFactory, Parser, Subcommand};
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::parse::Line;
+use kv_cli::voice::Voice;
+use kv_cli::{about, driver, help, parse};
+use kv_runtime::task;
 use tokio::runtime::Builder;
 
 use self::flags::Global;
 use self::report::Outcome;
-use kv_cli::about;
-use kv_cli::driver;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::help;
-use kv_cli::parse;
-use kv_cli::parse::Line;
-use kv_cli::voice::Voice;
-use kv_runtime::task;
 
 /// A low-level benchmark tool for etcd3
 #[derive(Parser)]

@@ -1,28 +1,22 @@
 //! `bench mvcc put`: benchmarks the MVCC store in this process, without a server.
 
 use std::fs;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use kv_api::kvpb::Origin;
+use kv_base::tables::{Batch, Engine};
+use kv_cli::failure::Failure;
+use kv_cli::voice::Voice;
+use kv_state::mvcc::Store;
+use kv_storage::engine::Kind;
+use kv_storage::{engine, prefetch};
 
 use super::flags::Global;
 use super::keys::random_bytes;
 use super::recorder::Recorder;
-use super::report::Outcome;
-use super::report::Part;
-use super::txn::put;
-use super::txn::txn;
-use kv_api::kvpb::Origin;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_cli::failure::Failure;
-use kv_cli::voice::Voice;
-use kv_state::mvcc::Store;
-use kv_storage::engine;
-use kv_storage::engine::Kind;
-use kv_storage::prefetch;
+use super::report::{Outcome, Part};
+use super::txn::{put, txn};
 
 /// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;

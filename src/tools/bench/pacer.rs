@@ -4,18 +4,14 @@
 //! thread sleeps in the kernel and releases each request when it is due.
 
 use std::num::NonZeroU64;
-use std::sync::Arc;
-use std::sync::Weak;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
-
-use tokio::sync::Semaphore;
+use std::time::{Duration, Instant};
 
 use kv_cli::failure::Failure;
 use kv_runtime::threads;
+use tokio::sync::Semaphore;
 
 /// The number and rate of the requests in a load.
 #[derive(Clone, Copy, Debug)]

@@ -1,25 +1,20 @@
 //! `bench put`: writes one key per request.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::flags::Global;
-use super::keys::KeySpace;
-use super::keys::key;
-use super::load;
-use super::report::Outcome;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_base::text::format_duration;
-use kv_base::text::go;
-use kv_base::text::human_size;
+use kv_api::etcdserverpb::{
+    CompactionRequest, HashKvRequest, PutRequest, RangeRequest, StatusRequest,
+};
+use kv_base::text::{format_duration, go, human_size};
 use kv_cli::failure::Failure;
 use kv_cli::voice;
 use kv_client::Client;
 use kv_runtime::task;
+
+use super::flags::Global;
+use super::keys::{KeySpace, key};
+use super::load;
+use super::report::Outcome;
 
 /// Benchmark put
 #[derive(clap::Args)]

@@ -2,16 +2,14 @@
 
 use std::ffi::OsString;
 
-use super::flags::Form;
-use super::flags::Global;
-use super::load;
-use super::report::Outcome;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
-use kv_client::Client;
-use kv_client::Error;
-use kv_client::prefix_end;
+use kv_client::{Client, Error, prefix_end};
+
+use super::flags::{Form, Global};
+use super::load;
+use super::report::Outcome;
 
 const PAGE: i64 = 10_000;
 

@@ -3,22 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::flags::Global;
-use super::keys::key;
-use super::keys::random_bytes;
-use super::load::Run;
-use super::report::Outcome;
-use super::txn::put;
-use super::txn::txn;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_api::etcdserverpb::compare::TargetUnion;
-use kv_api::v3lockpb::LockRequest;
-use kv_api::v3lockpb::UnlockRequest;
+use kv_api::v3lockpb::{LockRequest, UnlockRequest};
 use kv_cli::failure::Failure;
-use kv_client::Client;
-use kv_client::QueueEntry;
-use kv_client::Session;
 use kv_client::concurrency::compare;
+use kv_client::{Client, QueueEntry, Session};
+
+use super::flags::Global;
+use super::keys::{key, random_bytes};
+use super::load::Run;
+use super::report::Outcome;
+use super::txn::{put, txn};
 
 const KEY_BYTES: i64 = 16;
 const LOCK: &[u8] = b"stmlock";

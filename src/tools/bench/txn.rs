@@ -1,25 +1,19 @@
 //! `bench txn-put` and `bench txn-mixed`: write transactions, alone or mixed with read transactions.
 
 use std::ffi::OsString;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kv_cli::failure::Failure;
+use kv_cli::{parse, voice};
 
 use super::flags::Global;
-use super::keys::KeySpace;
-use super::keys::key;
+use super::keys::{KeySpace, key};
 use super::load;
 use super::load::Run;
-use super::range::announce;
-use super::range::bounds;
+use super::range::{announce, bounds};
 use super::report::Outcome;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::request_op::Request;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_cli::voice;
 
 /// Builds a transaction without comparisons.
 pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {

@@ -4,26 +4,20 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use kv_api::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
+use kv_api::mvccpb::Event;
+use kv_cli::failure::Failure;
+use kv_client::{Client, MAX_UNREAD_BYTES, MAX_UNREAD_RESPONSES};
+use kv_runtime::task;
 
 use super::flags::Global;
-use super::keys::KeySpace;
-use super::keys::key;
-use super::keys::random_bytes;
+use super::keys::{KeySpace, key, random_bytes};
 use super::load::Run;
 use super::pacer::Plan;
 use super::recorder::Recorder;
 use super::report::Outcome;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::mvccpb::Event;
-use kv_cli::failure::Failure;
-use kv_client::Client;
-use kv_client::MAX_UNREAD_BYTES;
-use kv_client::MAX_UNREAD_RESPONSES;
-use kv_runtime::task;
 
 /// If a stream receives nothing for this long, its remaining events count as missing.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,42 +1,26 @@
 //! Opens a database path, which is a snapshot file or the data of a stopped member, of kv or of etcd.
 
-use std::fs;
-use std::io;
 use std::io::Read;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use indicatif::ProgressBar;
+use kv_api::error::{Error, without_prefix};
+use kv_base::Fault;
+use kv_base::tables::{Batch, View};
+use kv_cli::failure::{Exit, Failure};
+use kv_state::machine::snapshot::{Export, ReadError, Status};
+use kv_state::machine::{Machine, snapshot};
+use kv_state::mvcc::{HashKv, Store};
+use kv_storage::buffer::Tables;
+use kv_storage::disk::{DirLock, RealDisk};
+use kv_storage::wal::Position;
+use kv_storage::{disk, engine, prefetch, successor, wal};
 
 use super::etcd::EtcdFile;
-use super::saved::Saved;
-use super::saved::Sha;
-use kv_api::error::Error;
-use kv_api::error::without_prefix;
-use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::View;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_state::machine::Machine;
-use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::Export;
-use kv_state::machine::snapshot::ReadError;
-use kv_state::machine::snapshot::Status;
-use kv_state::mvcc::HashKv;
-use kv_state::mvcc::Store;
-use kv_storage::buffer::Tables;
-use kv_storage::disk;
-use kv_storage::disk::DirLock;
-use kv_storage::disk::RealDisk;
-use kv_storage::engine;
-use kv_storage::prefetch;
-use kv_storage::successor;
-use kv_storage::wal;
-use kv_storage::wal::Position;
+use super::saved::{Saved, Sha};
 
 /// Interval between attempts to lock a directory that is in use.
 const RETRY: Duration = Duration::from_millis(100);

@@ -3,15 +3,14 @@
 use std::time::Instant;
 
 use clap::Args;
+use kv_base::Fault;
+use kv_base::text::{format_duration, human_size};
+use kv_cli::failure::Failure;
+use kv_cli::progress;
 use tracing::info;
 
 use super::Globals;
 use super::database::Member;
-use kv_base::Fault;
-use kv_base::text::format_duration;
-use kv_base::text::human_size;
-use kv_cli::failure::Failure;
-use kv_cli::progress;
 
 /// Defragment the data directory of a stopped member
 #[derive(Debug, Args)]

@@ -4,16 +4,13 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use super::database::retry_while_in_use;
-use super::saved::Saved;
 use kv_base::Fault;
 use kv_cli::failure::Failure;
-use kv_etcd_files::DATABASE;
-use kv_etcd_files::database;
-use kv_etcd_files::database::Contents;
-use kv_etcd_files::database::Database;
-use kv_etcd_files::dirs;
-use kv_etcd_files::wal;
+use kv_etcd_files::database::{Contents, Database};
+use kv_etcd_files::{DATABASE, database, dirs, wal};
+
+use super::database::retry_while_in_use;
+use super::saved::Saved;
 
 pub(crate) struct EtcdFile {
     /// The database file as raw bytes, to check its digest.

@@ -1,24 +1,19 @@
 //! `export`: writes data directories for the real etcd.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use super::Globals;
-use super::database;
 use kv_api::etcdserverpb::AlarmType;
-use kv_base::text::human_size;
-use kv_base::text::quote_for_shell;
+use kv_base::text::{human_size, quote_for_shell};
 use kv_cli::failure::Failure;
-use kv_cli::progress;
-use kv_cli::voice;
-use kv_etcd_files::dirs;
-use kv_etcd_files::export;
+use kv_cli::{progress, voice};
+use kv_etcd_files::{dirs, export};
 use kv_raft::Stopped;
 use kv_state::machine::Machine;
 use kv_state::machine::command::DEFAULT_QUOTA_BYTES;
+
+use super::{Globals, database};
 
 /// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
 ///

@@ -4,22 +4,17 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-
-use super::Globals;
-use super::database;
-use super::database::Database;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::parse;
 use kv_cli::parse::Line;
-use kv_cli::progress;
-use kv_ctl::render::JsonStyle;
-use kv_ctl::render::Page;
-use kv_ctl::render::Render;
+use kv_cli::{parse, progress};
+use kv_ctl::render::{JsonStyle, Page, Render};
 use kv_state::mvcc::HashKv;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
+
+use super::database::Database;
+use super::{Globals, database};
 
 /// Print the hash of all keys and revisions in a database file
 #[derive(Debug, Args)]

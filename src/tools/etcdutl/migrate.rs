@@ -4,14 +4,14 @@
 //! remain: the target version must be supported, and reachable from the current one.
 
 use clap::Args;
-use tracing::info;
-
-use super::Globals;
-use super::database::Member;
 use kv_cli::about;
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
 use kv_state::cluster::Cluster;
+use tracing::info;
+
+use super::Globals;
+use super::database::Member;
 
 /// The lowest version that etcd can migrate to.
 const LOWEST: Version = Version { major: 3, minor: 5 };

@@ -13,29 +13,18 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
-
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_base::text::go;
-use kv_cli::about;
-use kv_cli::driver;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
-use kv_cli::parse;
 use kv_cli::parse::Line;
-use kv_cli::progress;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
-use kv_cli::write;
+use kv_cli::{about, driver, parse, progress, write};
 use kv_ctl::render;
-use kv_ctl::render::Render;
-use kv_ctl::render::RenderOptions;
+use kv_ctl::render::{Render, RenderOptions};
 use kv_runtime::telemetry;
-use kv_runtime::telemetry::Level;
-use kv_runtime::telemetry::tool;
+use kv_runtime::telemetry::{Level, tool};
 use kv_storage::engine;
 
 /// The command line.

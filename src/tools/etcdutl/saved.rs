@@ -5,29 +5,17 @@ use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
-use parking_lot::Mutex;
-
-use kv_api::snapshot::DIGEST_BYTES;
-use kv_api::snapshot::has_digest;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
+use kv_api::snapshot::{DIGEST_BYTES, has_digest};
+use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View, Write};
+use kv_base::{Fault, tables};
 use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::Import;
-use kv_state::machine::snapshot::ReadError;
-use kv_state::machine::snapshot::Status;
+use kv_state::machine::snapshot::{Import, ReadError, Status};
 use kv_storage::engine::memory::Memory;
+use parking_lot::Mutex;
 
 pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
 

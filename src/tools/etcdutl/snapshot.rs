@@ -1,32 +1,24 @@
 //! `snapshot status` describes a snapshot, and `snapshot restore` creates a member's data directory from it.
 
 use std::ffi::OsString;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use clap::Args;
-use clap::Subcommand;
-use tracing::info;
-
-use super::Globals;
-use super::database;
-use super::database::Database;
+use clap::{Args, Subcommand};
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
 use kv_cli::progress;
-use kv_ctl::render::JsonStyle;
-use kv_ctl::render::Page;
-use kv_ctl::render::Render;
+use kv_ctl::render::{JsonStyle, Page, Render};
 use kv_net::Url;
-use kv_raft::Initial;
-use kv_raft::InitialCluster;
-use kv_state::machine::snapshot::ReadError;
-use kv_state::machine::snapshot::Status;
+use kv_raft::{Initial, InitialCluster};
+use kv_state::machine::snapshot::{ReadError, Status};
 use kv_storage::engine::Kind;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
+use tracing::info;
+
+use super::database::Database;
+use super::{Globals, database};
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]

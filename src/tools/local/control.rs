@@ -1,21 +1,15 @@
 //! The control socket through which other commands reach the running `kv local up`. Request and reply are one JSON line
 //! each.
 
-use std::fs;
 use std::fs::File;
-use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
-use serde::Deserialize;
-use serde::Serialize;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
-use tokio::net::UnixListener;
-use tokio::net::UnixStream;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
 
 use crate::local::home::Member;
 

@@ -4,19 +4,14 @@
 //! the ports of its peers. The running `up` holds a lock on the directory, so files left by a killed `up` are never
 //! mistaken for a running cluster.
 
-use std::fs;
-use std::fs::DirBuilder;
-use std::fs::File;
-use std::io;
+use std::fs::{DirBuilder, File};
 use std::net::TcpListener;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
 /// All are below 32768: Linux assigns higher ports to outgoing connections, which would block a member's start.

@@ -1,10 +1,8 @@
 //! Converts a member's JSON log lines to plain text: the message, then its fields.
 
-use serde_json::Map;
-use serde_json::Value;
-
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::Level;
+use serde_json::{Map, Value};
 
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]

@@ -12,26 +12,16 @@ mod status;
 mod up;
 
 use std::ffi::OsString;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Args;
-use clap::CommandFactory;
-use clap::Parser;
-use clap::Subcommand;
-use clap::ValueHint;
-use tokio::time::Instant;
-
-use control::Action;
-use control::MemberState;
-use control::Request;
-use control::State;
-use kv_cli::driver;
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueHint};
+use control::{Action, MemberState, Request, State};
 use kv_cli::failure::Failure;
-use kv_cli::help;
 use kv_cli::voice::Voice;
+use kv_cli::{driver, help};
+use tokio::time::Instant;
 
 const DEFAULT_DIR: &str = "local.etcd";
 

@@ -6,18 +6,13 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::process::CommandExt;
-use std::os::unix::process::parent_id;
+use std::os::unix::process::{CommandExt, parent_id};
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 
-use rustix::process::Signal;
-use rustix::process::set_parent_process_death_signal;
+use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::local::home::ClusterDir;
-use crate::local::home::Member;
+use crate::local::home::{ClusterDir, Member};
 use crate::local::log_line::LogLine;
 
 /// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.

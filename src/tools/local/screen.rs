@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
-use tokio::sync::mpsc;
-
 use kv_cli::terminal;
 use kv_cli::terminal::Terminal;
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::mpsc;
 
 /// Capacity of the output queue: many screens of text, so that a briefly stalled terminal does not fill it.
 const QUEUED_LINES: usize = 1024;

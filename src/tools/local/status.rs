@@ -3,25 +3,20 @@
 use std::path::Path;
 use std::time::Duration;
 
-use clap::Args;
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use futures_util::future::join_all;
-use serde::Serialize;
-use tonic::Code;
-
-use crate::local::control;
-use crate::local::control::MemberState;
-use crate::local::control::Request;
-use crate::local::control::State;
-use crate::local::home::Member;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{StatusRequest, StatusResponse};
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::table;
 use kv_cli::terminal::Terminal;
-use kv_client::Client;
-use kv_client::Config;
+use kv_client::{Client, Config};
+use serde::Serialize;
+use tonic::Code;
+
+use crate::local::control;
+use crate::local::control::{MemberState, Request, State};
+use crate::local::home::Member;
 
 /// Timeout for a status or metrics request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

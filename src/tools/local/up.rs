@@ -8,41 +8,26 @@ use std::fs::File;
 use std::io;
 use std::io::Write;
 use std::os::fd::OwnedFd;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
 
 use clap::Args;
-use rustix::fs::Mode;
-use rustix::process::Pid;
-use rustix::process::Signal;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::BufReader;
-use tokio::net::unix::pipe;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-
-use crate::local::DEFAULT_DIR;
-use crate::local::control;
-use crate::local::control::Action;
-use crate::local::control::Answer;
-use crate::local::control::MemberState;
-use crate::local::control::Request;
-use crate::local::control::State;
-use crate::local::home::ClusterDir;
-use crate::local::home::MAX_MEMBERS;
-use crate::local::home::Member;
-use crate::local::home::Options;
-use crate::local::log_line::LogLine;
-use crate::local::process;
-use crate::local::screen::Screen;
-use crate::local::status;
 use kv_runtime::task;
 use kv_runtime::task::Task;
 use kv_runtime::telemetry::Level;
+use rustix::fs::Mode;
+use rustix::process::{Pid, Signal};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::unix::pipe;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::local::control::{Action, Answer, MemberState, Request, State};
+use crate::local::home::{ClusterDir, MAX_MEMBERS, Member, Options};
+use crate::local::log_line::LogLine;
+use crate::local::screen::Screen;
+use crate::local::{DEFAULT_DIR, control, process, status};
 
 /// Capacity of the event queue: enough for a burst from all members at once, as at their start.
 const QUEUED_EVENTS: usize = 256;

@@ -12,39 +12,28 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchRequest,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
 use tokio::task::LocalSet;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::harness::Server;
-use crate::harness::TempDir;
-use crate::harness::eventually_within;
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::inject_delay_async;
-use crate::harness::test_seed;
+use crate::harness::{Server, TempDir, eventually_within, inject_delay_async, test_seed};
 
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 24;

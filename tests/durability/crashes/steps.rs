@@ -8,31 +8,23 @@
 //! `KV_CRASH_CYCLES` sets the minimum number of cuts. `SEED` determines which unsynced data survives them.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::fs::File;
-use std::io::BufRead;
-use std::io::BufReader;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use bytes::Bytes;
 use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_storage::buffer;
+use kv_base::tables::{Batch, Table};
 use kv_storage::buffer::Tables;
-use kv_storage::engine;
 use kv_storage::engine::Kind;
+use kv_storage::{buffer, engine};
 
-use crate::harness::TempDir;
-use crate::harness::exit_after;
 use crate::harness::fuse_disk::LossyDisk;
-use crate::harness::number;
-use crate::harness::wait_for_moment;
+use crate::harness::{TempDir, exit_after, number, wait_for_moment};
 
 /// Generations that a writer commits unless the power fails first. It then compacts the engine.
 const GENERATIONS: u64 = 2;

@@ -5,35 +5,24 @@
 
 mod scenarios;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
 use kv_net::Url;
-use kv_raft::Initial;
-use kv_raft::InitialCluster;
-use kv_raft::InitialState;
-use kv_raft::Node;
-use kv_storage::testing::sim_disk::Failure;
-use kv_storage::testing::sim_disk::SimDisk;
+use kv_raft::{Initial, InitialCluster, InitialState, Node};
+use kv_storage::testing::sim_disk::{Failure, SimDisk};
 
 use super::checker::check_run;
 use super::history::Recorder;
 use super::host::Computer;
-use super::member;
-use super::member::Loss;
-use super::member::Member;
-use super::member::Running;
-use super::membership;
-use super::network::Conditions;
-use super::network::Host;
-use super::network::Network;
+use super::member::{Loss, Member, Running};
+use super::network::{Conditions, Host, Network};
 use super::transport::Transport;
-use super::workload;
 use super::workload::ClientContext;
+use super::{member, membership, workload};
 
 /// The simulated time per tick.
 const TICK: Duration = Duration::from_millis(1);

@@ -6,14 +6,9 @@
 
 use std::borrow::Cow;
 
-use base64::Engine;
-use base64::alphabet;
-use base64::engine::DecodePaddingMode;
-use base64::engine::GeneralPurpose;
-use base64::engine::GeneralPurposeConfig;
-use prost_reflect::FieldDescriptor;
-use prost_reflect::Kind;
-use prost_reflect::MessageDescriptor;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use base64::{Engine, alphabet};
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 use super::wire::Draft;
 

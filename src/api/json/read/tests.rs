@@ -1,12 +1,12 @@
 //! Tests of the JSON parser: accepted input and error messages.
 
+use prost::Message;
+
 use super::*;
-use crate::etcdserverpb::PutRequest;
-use crate::etcdserverpb::TxnRequest;
 use crate::etcdserverpb::request_op::Request;
+use crate::etcdserverpb::{PutRequest, TxnRequest};
 use crate::json::descriptors::find_message;
 use crate::txn::MAX_DEPTH;
-use prost::Message;
 
 fn read_as<M: Message + Default>(name: &str, text: &[u8]) -> Result<M, String> {
     let of = find_message(&format!("etcdserverpb.{name}")).expect("a message");

@@ -5,18 +5,13 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-
 use kv_api::kvpb::RevisionAtRequest;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::KeyValue;
 use kv_api::mvccpb::event::EventType;
+use kv_api::mvccpb::{Event, KeyValue};
 use kv_cli::progress;
 use kv_cli::voice::Voice;
-use kv_client::Client;
-use kv_client::history;
-use kv_client::history::Events;
-use kv_client::history::Keys;
-use kv_client::history::Wanted;
+use kv_client::history::{Events, Keys, Wanted};
+use kv_client::{Client, history};
 
 /// What kv reports about the age of its history. All fields are 0 for etcd.
 #[derive(Clone, Copy, Default)]

@@ -8,33 +8,24 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::SignedDuration;
-
-use self::history::Retention;
-use crate::commands::keys::next_page;
-use crate::context::Context;
-use crate::long_call::size;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::StatusRequest;
-use kv_api::etcdserverpb::StatusResponse;
+use kv_api::etcdserverpb::{RangeRequest, StatusRequest, StatusResponse};
 use kv_api::mvccpb::KeyValue;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::complete::keys::group;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::parse;
-use kv_cli::progress;
-use kv_cli::table;
-use kv_cli::terminal;
 use kv_cli::voice::Voice;
+use kv_cli::{parse, progress, table, terminal};
 use kv_client::Client;
-use kv_client::history::Keys;
-use kv_client::history::bounds;
-use serde_json::Value;
-use serde_json::json;
+use kv_client::history::{Keys, bounds};
+use serde_json::{Value, json};
+
+use self::history::Retention;
+use crate::commands::keys::next_page;
+use crate::context::Context;
+use crate::long_call::size;
+use crate::render::{JsonStyle, Page, Render};
 
 /// Number of keys that `du` reads per range request.
 const PAGE: i64 = 500;

@@ -3,19 +3,16 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
-use super::Output;
-use super::Row;
-use super::origin_json;
-use super::print_record;
-use crate::commands::keys::next_page;
-use crate::context::Context;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
 use kv_client::history;
 use kv_client::history::Keys;
 use serde_json::json;
+
+use super::{Output, Row, origin_json, print_record};
+use crate::commands::keys::next_page;
+use crate::context::Context;
 
 /// Keys per range request. etcd counts all remaining keys for each page, so pages are large.
 const PAGE: i64 = 5000;

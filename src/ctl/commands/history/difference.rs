@@ -1,18 +1,14 @@
 //! Shows the difference between two values, line by line.
 
 use std::io;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use similar::Algorithm;
-use similar::ChangeTag;
+use kv_base::text::{go, human_size};
+use kv_cli::terminal::{Colour, Terminal};
+use serde_json::Value;
+use similar::{Algorithm, ChangeTag};
 
 use crate::decode;
-use kv_base::text::go;
-use kv_base::text::human_size;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
-use serde_json::Value;
 
 /// Number of unchanged lines that are shown before and after a change.
 const CONTEXT_LINES: usize = 2;

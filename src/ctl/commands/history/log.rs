@@ -3,30 +3,16 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
-use super::Output;
-use super::Row;
-use super::limit;
-use super::origin_json;
-use super::point;
-use super::print_record;
-use crate::context::Context;
-use crate::render::JsonStyle;
-use kv_base::text::go;
-use kv_base::text::human_size;
+use kv_base::text::{go, human_size};
 use kv_cli::failure::Failure;
 use kv_cli::parse;
-use kv_client::Client;
-use kv_client::history;
-use kv_client::history::Action;
-use kv_client::history::Change;
-use kv_client::history::Feed;
-use kv_client::history::Filter;
-use kv_client::history::Keys;
-use kv_client::history::Point;
-use kv_client::history::Revision;
-use serde_json::Value;
-use serde_json::json;
+use kv_client::history::{Action, Change, Feed, Filter, Keys, Point, Revision};
+use kv_client::{Client, history};
+use serde_json::{Value, json};
+
+use super::{Output, Row, limit, origin_json, point, print_record};
+use crate::context::Context;
+use crate::render::JsonStyle;
 
 /// Number of revisions that are fetched at a time before they are printed.
 const PAGE: usize = 1000;

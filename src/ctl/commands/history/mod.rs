@@ -8,31 +8,22 @@ mod log;
 mod undo;
 mod versions;
 
-use jiff::Timestamp;
-use jiff::ZonedDateTime;
-
 pub(crate) use blame::Blame;
-pub(crate) use log::Log;
-pub(crate) use undo::Undo;
-pub(crate) use undo::print_undo_hint;
-pub(crate) use versions::History;
-
-use crate::context::Context;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
+use jiff::{Timestamp, ZonedDateTime};
 use kv_api::kvpb::origin::Kind;
 use kv_base::text::go;
 use kv_cli::failure::Failure;
 use kv_cli::format::Format;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
-use kv_client::Client;
-use kv_client::history;
-use kv_client::history::Origin;
-use kv_client::history::Point;
-use serde_json::Value;
-use serde_json::json;
+use kv_cli::terminal::{Colour, Terminal};
+use kv_client::history::{Origin, Point};
+use kv_client::{Client, history};
+pub(crate) use log::Log;
+use serde_json::{Value, json};
+pub(crate) use undo::{Undo, print_undo_hint};
+pub(crate) use versions::History;
+
+use crate::context::Context;
+use crate::render::{JsonStyle, Page, Render};
 
 /// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;

@@ -3,32 +3,19 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use kv_base::text::quote_bytes_for_shell;
+use kv_cli::failure::Failure;
+use kv_cli::{parse, progress, terminal};
+use kv_client::history::{Effect, Keys, Plan, Point, Step, Target};
+use kv_client::{Client, history};
+use serde_json::{Value, json};
 
-use super::Output;
-use super::Record;
-use super::counted;
 use super::difference::difference;
-use super::point;
-use crate::commands::get::check_range_flags;
-use crate::commands::get::key_range;
+use super::{Output, Record, counted, point};
+use crate::commands::get::{check_range_flags, key_range};
 use crate::context::Context;
 use crate::input;
 use crate::render::JsonStyle;
-use kv_base::text::quote_bytes_for_shell;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_cli::progress;
-use kv_cli::terminal;
-use kv_client::Client;
-use kv_client::history;
-use kv_client::history::Effect;
-use kv_client::history::Keys;
-use kv_client::history::Plan;
-use kv_client::history::Point;
-use kv_client::history::Step;
-use kv_client::history::Target;
-use serde_json::Value;
-use serde_json::json;
 
 /// Memory limit for the keys and old values of an undo. It is half of a cluster's default storage quota.
 const MAX_PLAN_BYTES: usize = 1 << 30;

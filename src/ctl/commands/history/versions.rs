@@ -3,26 +3,19 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
-use super::Output;
-use super::difference::difference;
-use super::limit;
-use super::origin_json;
-use super::print_record;
-use crate::context::Context;
-use crate::render::JsonStyle;
 use kv_api::mvccpb::KeyValue;
-use kv_base::text::go;
-use kv_base::text::human_size;
+use kv_base::text::{go, human_size};
 use kv_cli::failure::Failure;
 use kv_cli::parse;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
+use kv_cli::terminal::{Colour, Terminal};
 use kv_client::history;
-use kv_client::history::Action;
-use kv_client::history::Version;
-use serde_json::Value;
-use serde_json::json;
+use kv_client::history::{Action, Version};
+use serde_json::{Value, json};
+
+use super::difference::difference;
+use super::{Output, limit, origin_json, print_record};
+use crate::context::Context;
+use crate::render::JsonStyle;
 
 /// Number of versions that are fetched at a time before they are printed.
 const PAGE: usize = 100;

@@ -3,17 +3,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::complete::keys::group;
-use kv_client::Client;
-use kv_client::Watcher;
 use kv_client::history::Keys;
+use kv_client::{Client, Watcher};
 use kv_runtime::task;
 use kv_runtime::task::Task;
+use parking_lot::Mutex;
 
 /// Maximum number of prefixes that `top` counts changes for, to bound its memory. Changes below further prefixes are
 /// not counted.

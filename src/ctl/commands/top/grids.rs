@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use crate::doctor::Cluster;
-use crate::doctor::Node;
 use kv_api::etcdserverpb::StatusResponse;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
+
+use crate::doctor::{Cluster, Node};
 
 pub(crate) fn members(cluster: &Cluster) -> Grid {
     let row = |node: &Node| match &node.status {

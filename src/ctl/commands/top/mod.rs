@@ -7,23 +7,18 @@ mod changes;
 mod grids;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
+use kv_cli::failure::Failure;
+use kv_cli::terminal::{Colour, Terminal};
+use kv_cli::{table, terminal};
+use kv_client::Config;
 
 use self::changes::Changes;
-use self::grids::clients;
-use self::grids::members;
+use self::grids::{clients, members};
 use crate::context::Context;
-use crate::doctor::Cluster;
-use crate::doctor::logged_in;
-use kv_cli::failure::Failure;
-use kv_cli::table;
-use kv_cli::terminal;
-use kv_cli::terminal::Colour;
-use kv_cli::terminal::Terminal;
-use kv_client::Config;
+use crate::doctor::{Cluster, logged_in};
 
 /// Delay between polls while no member answers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

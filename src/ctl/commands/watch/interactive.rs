@@ -4,20 +4,17 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 
-use clap::CommandFactory;
-use clap::Parser;
-use tokio::sync::mpsc;
-
-use super::Variables;
-use super::Watch;
-use super::printer::Printer;
-use crate::context::Context;
-use crate::input;
+use clap::{CommandFactory, Parser};
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_cli::failure::Failure;
 use kv_cli::parse;
-use kv_runtime::task;
-use kv_runtime::threads;
+use kv_runtime::{task, threads};
+use tokio::sync::mpsc;
+
+use super::printer::Printer;
+use super::{Variables, Watch};
+use crate::context::Context;
+use crate::input;
 
 /// Lines are executed one at a time, so reading further ahead would only use memory.
 const QUEUED_LINES: usize = 1;

@@ -6,15 +6,14 @@ mod printer;
 use std::ffi::OsString;
 
 use clap::Args;
+use kv_api::etcdserverpb::WatchCreateRequest;
+use kv_base::text::go;
+use kv_cli::failure::{Exit, Failure};
+use kv_cli::parse;
+use kv_client::prefix_end;
 
 use self::printer::Printer;
 use crate::context::Context;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_cli::parse;
-use kv_client::prefix_end;
 
 /// Watches events stream on keys or prefixes
 #[derive(Clone, Debug, Args)]

@@ -4,25 +4,19 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use prost::Message;
-
-use crate::child::exit_text;
-use crate::child::not_started;
-use crate::context::Context;
-use crate::render;
-use crate::render::JsonStyle;
-use crate::render::Page;
-use crate::render::Render;
-use crate::render::RenderOptions;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
 use kv_base::text::go;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
+use kv_cli::failure::{Exit, Failure};
 use kv_cli::format::Format;
-use serde_json::Value;
-use serde_json::json;
+use prost::Message;
+use serde_json::{Value, json};
+
+use crate::child::{exit_text, not_started};
+use crate::context::Context;
+use crate::render;
+use crate::render::{JsonStyle, Page, Render, RenderOptions};
 
 /// Prints watch responses in the `--write-out` format.
 #[derive(Clone)]

@@ -3,15 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Finding;
-use super::Level;
-use super::each;
-use super::finding;
-use super::list;
-use super::rounded_duration;
-use crate::doctor::cluster::Cluster;
-use crate::doctor::cluster::age;
 use kv_base::text::format_duration;
+
+use super::{Finding, Level, each, finding, list, rounded_duration};
+use crate::doctor::cluster::{Cluster, age};
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 

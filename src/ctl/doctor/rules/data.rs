@@ -3,23 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Finding;
-use super::Level;
-use super::addresses::NAME_ALL_MEMBERS;
-use super::each;
-use super::finding;
-use super::list;
-use super::rounded_duration;
-use crate::doctor::cluster::Cluster;
-use crate::doctor::cluster::Node;
-use crate::doctor::cluster::age;
-use crate::doctor::cluster::has_full_disk;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::fence::Fence;
-use kv_api::fence::Stage;
+use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
+use kv_api::fence::{Fence, Stage};
 use kv_base::disk_space;
 use kv_base::text::human_size;
+
+use super::addresses::NAME_ALL_MEMBERS;
+use super::{Finding, Level, each, finding, list, rounded_duration};
+use crate::doctor::cluster::{Cluster, Node, age, has_full_disk};
 
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {

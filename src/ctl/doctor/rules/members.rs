@@ -3,14 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Finding;
-use super::Level;
-use super::finding;
-use super::list;
-use super::rounded_duration;
-use crate::doctor::cluster::Cluster;
-use crate::doctor::cluster::age;
 use kv_api::etcdserverpb::Member;
+
+use super::{Finding, Level, finding, list, rounded_duration};
+use crate::doctor::cluster::{Cluster, age};
 
 pub(crate) fn single_member(cluster: &Cluster) -> Vec<Finding> {
     if cluster.voters().count() != 1 {

@@ -13,9 +13,9 @@ mod tests;
 
 use std::time::Duration;
 
-use super::cluster::Cluster;
-use super::cluster::Node;
 use kv_api::etcdserverpb::StatusResponse;
+
+use super::cluster::{Cluster, Node};
 
 /// How urgent a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

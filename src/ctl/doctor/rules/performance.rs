@@ -1,12 +1,7 @@
 //! Rules about performance: slow disks and networks, lagging members, and overload.
 
-use super::Finding;
-use super::Level;
-use super::each;
-use super::finding;
-use super::rounded_duration;
-use crate::doctor::cluster::Cluster;
-use crate::doctor::cluster::age;
+use super::{Finding, Level, each, finding, rounded_duration};
+use crate::doctor::cluster::{Cluster, age};
 
 /// Minimum number of samples for the 99th percentile. With fewer, one outlier such as the first operation after startup
 /// can dominate it.

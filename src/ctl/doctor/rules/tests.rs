@@ -3,19 +3,16 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-
-use super::*;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AlarmMember;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::DowngradeInfo;
-use kv_api::etcdserverpb::HashKvResponse;
-use kv_api::etcdserverpb::Member;
-use kv_api::etcdserverpb::ResponseHeader;
+use kv_api::etcdserverpb::{
+    AlarmMember, AlarmType, DowngradeInfo, HashKvResponse, Member, ResponseHeader,
+};
 use kv_api::fence::Stage;
 use kv_base::disk_space;
 use kv_client::Metrics;
 use kv_net::tls::Summary;
+
+use super::*;
 
 /// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {

@@ -2,43 +2,26 @@
 //!
 //! Only `recv` waits. All other methods return immediately.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use kv_api::error::{ApiError, DUPLICATE_WATCH, Detailed, reason};
+use kv_api::etcdserverpb::watch_request::RequestUnion;
+use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use kv_net::Remote;
+use kv_net::memory::Charge;
+use kv_net::rpc::{WatchIds, charge_watch, reduce_filters};
 use tonic::Status;
 
 use super::encode;
-use super::feed::ReadResult;
-use super::feed::Reader;
-use super::hub::Group;
-use super::hub::Hub;
-use super::notifier::Notifier;
-use super::notifier::Reason;
+use super::feed::{ReadResult, Reader};
+use super::hub::{Group, Hub};
+use super::notifier::{Notifier, Reason};
 use super::recent_events::revision;
-use super::unread::MAX_UNREAD;
-use super::unread::MAX_UNREAD_BYTES;
-use super::unread::Unread;
+use super::unread::{MAX_UNREAD, MAX_UNREAD_BYTES, Unread};
 use crate::body::Piece;
 use crate::caller::Caller;
-use kv_api::error::ApiError;
-use kv_api::error::DUPLICATE_WATCH;
-use kv_api::error::Detailed;
-use kv_api::error::reason;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_api::etcdserverpb::watch_request::RequestUnion;
-use kv_net::Remote;
-use kv_net::memory::Charge;
-use kv_net::rpc::WatchIds;
-use kv_net::rpc::charge_watch;
-use kv_net::rpc::reduce_filters;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
 const MAX_CREATING: usize = 1024;

@@ -1,16 +1,13 @@
 //! Tests of one client's watch stream. There is no cluster: the tests inject its responses.
 
 use bytes::Buf;
+use kv_api::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
+use kv_api::mvccpb::{Event, KeyValue};
+use kv_client::{Client, Config};
+use kv_net::rpc::message::PREFIX;
 use prost::Message;
 
 use super::*;
-use kv_api::etcdserverpb::WatchCancelRequest;
-use kv_api::etcdserverpb::WatchProgressRequest;
-use kv_api::mvccpb::Event;
-use kv_api::mvccpb::KeyValue;
-use kv_client::Client;
-use kv_client::Config;
-use kv_net::rpc::message::PREFIX;
 
 /// The cluster's revision when the watchers are created.
 const NOW: i64 = 5;

@@ -6,20 +6,15 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
-use futures_util::Stream;
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
-use futures_util::stream;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, StreamBody};
+use kv_api::error::Unlisted;
+use kv_net::memory::{Charge, Kind};
 use tonic::Status;
 
 use crate::body::Body;
 use crate::body::shared_bytes::Data;
-use kv_api::error::Unlisted;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
 
 /// This much text is built before it is charged, and before the task yields. It takes about 0.1 ms.
 const STEP_BYTES: usize = 32 << 10;
@@ -104,10 +99,10 @@ pub(crate) fn streamed(first: Data, rest: Texts) -> Body {
 #[cfg(test)]
 mod tests {
     use bytes::Buf;
-
-    use super::*;
     use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
     use kv_net::testing::accounts;
+
+    use super::*;
 
     const TEXT_BYTES: usize = 4 << 20;
 

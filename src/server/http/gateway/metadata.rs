@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
-use http::header;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use kv_api::error::Detailed;
+use kv_net::rpc::head;
 use tonic::Status;
 
 use crate::call::VIA_GATEWAY;
-use kv_api::error::Detailed;
-use kv_net::rpc::head;
 
 /// Headers with this prefix are forwarded without the prefix.
 const PREFIX: &str = "grpc-metadata-";

@@ -5,55 +5,32 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
+use bytes::{Buf, Bytes};
 use futures_util::stream::try_unfold;
-use http::HeaderMap;
-use http::Response;
+use futures_util::{StreamExt, TryStreamExt};
+use http::{HeaderMap, Response};
 use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use tonic::Code;
-use tonic::Status;
-use tracing::debug;
-
-use super::Gateway;
-use super::JSON;
-use super::LARGE_BYTES;
-use super::answer;
-use super::chunks::Chunks;
-use super::chunks::Texts;
-use super::chunks::streamed;
-use super::first;
-use super::read;
-use super::read_any;
-use super::reply;
-use super::shown;
-use super::status_code;
-use super::values::Values;
-use crate::body::Body;
-use crate::body::shared_bytes::Data;
+use http_body_util::{BodyExt, Full};
 use kv_api::error::Unlisted;
 use kv_api::json;
-use kv_api::json::Escape;
-use kv_api::json::MessageDescriptor;
+use kv_api::json::{Escape, MessageDescriptor};
 use kv_net::Remote;
-use kv_net::memory::Account;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_net::rpc::Method;
-use kv_net::rpc::Shape;
+use kv_net::memory::{Account, Kind, SMALL_BYTES};
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 use kv_net::rpc::paths::Route;
-use kv_runtime::task::Boxed;
-use kv_runtime::task::boxed;
+use kv_net::rpc::{Method, Shape};
+use kv_runtime::task::{Boxed, boxed};
+use tonic::{Code, Status};
+use tracing::debug;
+
+use super::chunks::{Chunks, Texts, streamed};
+use super::values::Values;
+use super::{Gateway, JSON, LARGE_BYTES, answer, first, read, read_any, reply, shown, status_code};
+use crate::body::Body;
+use crate::body::shared_bytes::Data;
 
 /// Runs a streaming call and returns its HTTP response.
 pub(crate) async fn call(
@@ -270,12 +247,12 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
-
-    use super::*;
     use kv_api::etcdserverpb::SnapshotResponse;
     use kv_net::rpc::Encoding;
     use kv_net::rpc::message::encode;
     use kv_net::testing::accounts;
+
+    use super::*;
 
     /// Returns the lines of a response whose only frame has a message for each of `sizes`.
     fn snapshot(sizes: &[usize], account: &Arc<Account>) -> Texts {

@@ -3,21 +3,16 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use http_body::Body;
-use tonic::Status;
-
-use super::Input;
-use super::within;
 use kv_api::error::Detailed;
 use kv_api::json::Extent;
-use kv_net::memory::Account;
-use kv_net::memory::Charge;
+use kv_net::memory::{Account, Charge};
+use tonic::Status;
+
+use super::{Input, within};
 
 /// A JSON request may be this many times larger than the size limit for protobuf messages. Base64 adds a third, and
 /// short fields grow several times in JSON.
@@ -152,14 +147,13 @@ impl Values {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use futures_util::FutureExt;
-    use futures_util::stream;
+    use futures_util::{FutureExt, stream};
     use http_body::Frame;
-    use http_body_util::BodyExt;
-    use http_body_util::StreamBody;
+    use http_body_util::{BodyExt, StreamBody};
     use kv_net::memory::Kind;
     use kv_net::testing::accounts;
+
+    use super::*;
 
     fn values(pieces: Vec<Bytes>, longest: usize) -> Vec<Result<Bytes, String>> {
         let frames = pieces.into_iter().map(|piece| Ok(Frame::data(piece)));

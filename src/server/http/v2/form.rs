@@ -3,16 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::Method;
-use http::header;
-
-use super::BufferedRequest;
-use crate::http::gateway::LARGE_BYTES;
+use http::{Method, header};
 use kv_base::text::go;
 use kv_net::convert;
 use kv_net::memory::Account;
-use kv_state::v2::Code;
-use kv_state::v2::Refusal;
+use kv_state::v2::{Code, Refusal};
+
+use super::BufferedRequest;
+use crate::http::gateway::LARGE_BYTES;
 
 /// Go's limit on the number of parameters in a query or a body.
 const MAX_PARAMETERS: usize = 10_000;

@@ -1,70 +1,36 @@
 //! `/v2/keys`: parses reads, writes and watches, and builds their responses.
 
-use std::sync::Arc;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use futures_util::Stream;
-use futures_util::StreamExt;
-use futures_util::stream;
-use http::HeaderMap;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Method;
-use http::Response;
-use http::StatusCode;
+use futures_util::{Stream, StreamExt, stream};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, StreamBody};
+use kv_api::error::{ApiError, Unlisted};
+use kv_api::kvpb::{V2Action, V2Event, V2Request};
+use kv_net::memory::{Account, BUDGET, Charge, Kind, SMALL_BYTES, Weight, call_bytes};
+use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
+use kv_net::{Remote, convert};
+use kv_state::v2;
+use kv_state::v2::page::Listing;
+use kv_state::v2::store::MAX_TTL_SECONDS;
+use kv_state::v2::watchers::WatchOptions;
+use kv_state::v2::{Code, INSUFFICIENT, NodePath, Refusal, Watch, page};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::BufferedRequest;
-use super::ETCD_INDEX;
-use super::auth;
-use super::auth::Login;
-use super::auth::Use;
-use super::form;
+use super::auth::{Login, Use};
 use super::form::Form;
-use super::propose_for;
-use super::registry;
-use super::unavailable;
+use super::{BufferedRequest, ETCD_INDEX, auth, form, propose_for, registry, unavailable};
 use crate::body::Body;
 use crate::body::shared_bytes::Data;
-use crate::http::JSON;
-use crate::http::answer;
 use crate::http::gateway::LARGE_BYTES;
 use crate::http::gateway::chunks::streamed;
-use crate::http::head_bytes;
-use crate::http::method_not_allowed;
+use crate::http::{JSON, answer, head_bytes, method_not_allowed};
 use crate::member::Member;
-use kv_api::error::ApiError;
-use kv_api::error::Unlisted;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Event;
-use kv_api::kvpb::V2Request;
-use kv_net::Remote;
-use kv_net::convert;
-use kv_net::memory::Account;
-use kv_net::memory::BUDGET;
-use kv_net::memory::Charge;
-use kv_net::memory::Kind;
-use kv_net::memory::SMALL_BYTES;
-use kv_net::memory::Weight;
-use kv_net::memory::call_bytes;
-use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
-use kv_state::v2;
-use kv_state::v2::Code;
-use kv_state::v2::INSUFFICIENT;
-use kv_state::v2::NodePath;
-use kv_state::v2::Refusal;
-use kv_state::v2::Watch;
-use kv_state::v2::page;
-use kv_state::v2::page::Listing;
-use kv_state::v2::store::MAX_TTL_SECONDS;
-use kv_state::v2::watchers::WatchOptions;
 
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
@@ -592,13 +558,12 @@ fn watch_events(
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use kv_api::kvpb::V2Node;
+    use kv_net::testing::accounts;
 
     use super::super::propose;
     use super::*;
-    use crate::testing::single_member::server;
-    use crate::testing::single_member::with_member;
-    use kv_api::kvpb::V2Node;
-    use kv_net::testing::accounts;
+    use crate::testing::single_member::{server, with_member};
 
     #[test]
     fn a_backlog_of_events_is_limited_by_the_budget() {

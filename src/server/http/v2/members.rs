@@ -2,36 +2,25 @@
 
 use std::sync::Arc;
 
-use http::Method;
-use http::Response;
-use http::StatusCode;
-use http::header;
-use serde::Deserialize;
-use serde_json::json;
-
-use super::BufferedRequest;
-use super::auth;
-use super::auth::Login;
-use super::check_json_size;
-use super::error_response;
-use super::method_not_allowed;
-use super::no_credentials;
-use crate::body::Body;
-use crate::http;
-use crate::http::JSON;
-use crate::http::TEXT;
-use crate::http::answer;
-use crate::member::Member;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
+use http::{Method, Response, StatusCode, header};
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb;
-use kv_api::etcdserverpb::MemberAddRequest;
-use kv_api::etcdserverpb::MemberRemoveRequest;
-use kv_api::etcdserverpb::MemberUpdateRequest;
+use kv_api::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, MemberUpdateRequest};
 use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
 use kv_net::Url;
 use kv_state::cluster;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::auth::Login;
+use super::{
+    BufferedRequest, auth, check_json_size, error_response, method_not_allowed, no_credentials,
+};
+use crate::body::Body;
+use crate::http;
+use crate::http::{JSON, TEXT, answer};
+use crate::member::Member;
 
 type HttpError = (StatusCode, String);
 

@@ -16,40 +16,26 @@ mod members;
 pub(crate) mod registry;
 mod stats;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use http::HeaderName;
-use http::HeaderValue;
-use http::Method;
-use http::Request;
-use http::Response;
-use http::StatusCode;
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use kv_api::error::{ApiError, Error};
+use kv_api::kvpb::{V2Event, V2Request};
+use kv_net::memory::{Account, Kind};
+use kv_net::{Remote, RequestBody};
+use kv_state::auth::Caller;
+use kv_state::machine::{Command, Reply};
+use kv_state::v2::store::path_bytes;
+use kv_state::v2::{Code, Refusal};
 use serde_json::json;
 
 pub(crate) use self::auth::is_v2_root;
-use super::JSON;
-use super::answer;
-use super::method_not_allowed;
-use super::not_found;
+use super::{JSON, answer, method_not_allowed, not_found};
 use crate::body::Body;
 use crate::call::Credentials;
 use crate::member::Member;
 use crate::startup::peer_dialer::CLUSTER_ID;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::kvpb::V2Event;
-use kv_api::kvpb::V2Request;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::memory::Account;
-use kv_net::memory::Kind;
-use kv_state::auth::Caller;
-use kv_state::machine::Command;
-use kv_state::machine::Reply;
-use kv_state::v2::Code;
-use kv_state::v2::Refusal;
-use kv_state::v2::store::path_bytes;
-
-use std::sync::Arc;
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
@@ -209,8 +195,9 @@ fn raft_refusal(error: &Error) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use kv_net::testing::accounts;
+
+    use super::*;
 
     #[test]
     fn invalid_text_is_charged_for_its_decoded_size() {

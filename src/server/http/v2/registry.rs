@@ -5,32 +5,20 @@
 
 use std::sync::Arc;
 
-use http::Method;
-use http::Request;
-use http::Response;
-use http::StatusCode;
-use http::Uri;
-use http::header;
+use http::{Method, Request, Response, StatusCode, Uri, header};
+use kv_api::kvpb::{V2Action, V2Request};
+use kv_net::memory::Account;
+use kv_net::{Remote, RequestBody};
+use kv_state::v2;
+use kv_state::v2::{NodePath, Refusal};
 
-use super::BufferedRequest;
 use super::auth::read_many;
 use super::form::Form;
-use super::propose;
-use super::read_request;
+use super::{BufferedRequest, propose, read_request};
 use crate::body::Body;
-use crate::http::TEXT;
-use crate::http::answer;
-use crate::http::error;
+use crate::http::{TEXT, answer, error};
 use crate::logins::passwords;
 use crate::member::Member;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Request;
-use kv_net::Remote;
-use kv_net::RequestBody;
-use kv_net::memory::Account;
-use kv_state::v2;
-use kv_state::v2::NodePath;
-use kv_state::v2::Refusal;
 
 /// The parent of all token directories, as in etcd's service.
 const DIRECTORY: &str = "/_etcd/registry";
@@ -209,8 +197,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::testing::single_member::server;
-    use crate::testing::single_member::with_member;
+    use crate::testing::single_member::{server, with_member};
 
     #[tokio::test]
     async fn directories_are_counted_one_at_a_time() {

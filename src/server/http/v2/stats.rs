@@ -2,20 +2,15 @@
 
 use std::time::Duration;
 
-use http::Method;
-use http::Response;
-use http::StatusCode;
+use http::{Method, Response, StatusCode};
 use jiff::Timestamp;
+use kv_base::text;
 use serde_json::json;
 
-use super::error_response;
-use super::method_not_allowed;
+use super::{error_response, method_not_allowed};
 use crate::body::Body;
-use crate::http::JSON;
-use crate::http::answer;
-use crate::http::not_found;
+use crate::http::{JSON, answer, not_found};
 use crate::member::Member;
-use kv_base::text;
 
 pub(crate) fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     if !matches!(page, "self" | "store" | "leader") {

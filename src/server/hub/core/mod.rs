@@ -12,42 +12,30 @@
 //! The `async` methods never wait. They only yield, because the hub shares its thread with apply, and there may be
 //! millions of watchers. Do not cancel them while the hub is still in use.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_api::KeyRange;
+use kv_api::error::{ApiError, DUPLICATE_WATCH, EMPTY_RANGE, Unlisted, reason};
+use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
+use kv_base::metrics;
+use kv_net::rpc::{WatchIds, charge_watch};
+use kv_state::auth::Who;
+use kv_state::mvcc::Event;
 use slab::Slab;
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::backlog::Backlog;
 use super::by_key::ByKey;
-use super::encoded::EVENTS_PER_STEP;
-use super::encoded::Encoded;
-use super::encoded::Previous;
+use super::encoded::{EVENTS_PER_STEP, Encoded, Previous};
 use super::frame;
 use super::frame::Frame;
 use super::matching::Synced;
 use super::outbox::Outbox;
-use super::watcher::State;
-use super::watcher::Watcher;
-use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::DUPLICATE_WATCH;
-use kv_api::error::EMPTY_RANGE;
-use kv_api::error::Unlisted;
-use kv_api::error::reason;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_base::metrics;
-use kv_net::rpc::WatchIds;
-use kv_net::rpc::charge_watch;
-use kv_state::auth::Who;
-use kv_state::mvcc::Event;
+use super::watcher::{State, Watcher};
 
 /// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;

@@ -1,20 +1,17 @@
 //! Tests of the hub's core. Each response of a stream is rendered as a line of text.
 
 use std::pin::pin;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
 use futures_util::FutureExt;
+use kv_api::etcdserverpb::watch_create_request::FilterType;
+use kv_api::mvccpb::KeyValue;
+use kv_net::memory::{Account, Kind};
 use prost::Message;
 
 use super::super::outbox::Drained;
 use super::*;
 use crate::body::shared_bytes::Joined;
-use kv_api::etcdserverpb::watch_create_request::FilterType;
-use kv_api::mvccpb::KeyValue;
-use kv_net::memory::Account;
-use kv_net::memory::Kind;
 
 /// Runs `work` to its end, and returns how often it has yielded.
 fn run(work: impl Future<Output = ()>) -> usize {

@@ -5,42 +5,24 @@
 //! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A
 //! complete snapshot therefore has all keys that its header counts.
 
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
-use prost::Message;
-use prost::encoding::encode_varint;
-use prost::encoding::encoded_len_varint;
-
-use super::FORMAT;
-use super::FRAME_BYTES;
-use super::FRAME_HEADER_BYTES;
-use super::HEADER;
-use super::MAGIC;
-use super::RECORDS;
-use super::STEP_BYTES;
-use super::TRAILER;
-use super::TRAILER_BYTES;
-use super::frame_checksum;
-use crate::lease;
-use crate::machine::Machine;
-use crate::mvcc::Pin;
-use crate::mvcc::Revision;
-use crate::mvcc::record;
-use crate::v2;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::kvpb::LeaseRecord;
-use kv_api::kvpb::SnapshotHeader;
+use bytes::{BufMut, Bytes, BytesMut};
+use kv_api::error::{Error, Unlisted};
+use kv_api::kvpb::{LeaseRecord, SnapshotHeader};
 use kv_api::snapshot::BLOCK_BYTES;
 use kv_base::Fault;
-use kv_base::tables::Budget;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Budget, Pair, Table, View};
+use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
+
+use super::{
+    FORMAT, FRAME_BYTES, FRAME_HEADER_BYTES, HEADER, MAGIC, RECORDS, STEP_BYTES, TRAILER,
+    TRAILER_BYTES, frame_checksum,
+};
+use crate::machine::Machine;
+use crate::mvcc::{Pin, Revision, record};
+use crate::{lease, v2};
 
 /// The maximum number of key-value pairs and bytes that one step of a snapshot export reads.
 const STEP: Budget = Budget {

@@ -1,27 +1,17 @@
 //! Reads a snapshot. The checksum of each frame is verified before its records are returned.
 
-use bytes::Buf;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, Bytes, BytesMut};
+use kv_api::kvpb::SnapshotHeader;
+use kv_api::snapshot::BLOCK_BYTES;
+use kv_base::tables::{Batch, Table};
+use kv_base::{Fault, tables};
 use prost::Message;
 use prost::encoding::decode_varint;
 
-use super::FORMAT;
-use super::FRAME_HEADER_BYTES;
-use super::HEADER;
-use super::LONGEST_FRAME;
-use super::MAGIC;
-use super::RECORDS;
-use super::SMALL_TABLES;
-use super::Status;
-use super::TRAILER;
-use super::frame_checksum;
-use kv_api::kvpb::SnapshotHeader;
-use kv_api::snapshot::BLOCK_BYTES;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
+use super::{
+    FORMAT, FRAME_HEADER_BYTES, HEADER, LONGEST_FRAME, MAGIC, RECORDS, SMALL_TABLES, Status,
+    TRAILER, frame_checksum,
+};
 
 /// etcd's error message for a file that is not a database.
 const NOT_A_SNAPSHOT: &str = "invalid database";

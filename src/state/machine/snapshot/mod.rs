@@ -15,24 +15,17 @@ mod import;
 mod small;
 
 use std::collections::HashSet;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 
-use crate::mvcc::Loader;
-use crate::mvcc::Store;
-use crate::mvcc::record::Pages;
-use kv_base::Fault;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-
-pub use export::Export;
-pub use export::Format;
-pub use export::Walk;
+pub use export::{Export, Format, Walk};
 pub use import::Import;
+use kv_base::tables::{Batch, Table, View};
+use kv_base::{Fault, tables};
 pub(super) use small::SmallTables;
+
+use crate::mvcc::record::Pages;
+use crate::mvcc::{Loader, Store};
 
 const MAGIC: &[u8; 8] = b"kvsnap\r\n";
 const FORMAT: u32 = 1;

@@ -4,14 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_base::tables;
+use kv_base::tables::{Batch, Pair, Table, View, Write};
 
 use super::SMALL_TABLES;
-use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_base::tables::Write;
 
 /// The contents of the tables in [`SMALL_TABLES`], as a map from a table's position in that list and a key to the
 /// value. Clones share the map until one of them changes.

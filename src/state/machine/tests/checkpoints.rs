@@ -1,34 +1,20 @@
 //! Restarting from an index checkpoint plus the later records gives the same state as reading all records. This holds
 //! for every later flush of the tables, regardless of what was compacted and reclaimed since the checkpoint.
 
-use crate::lease::LeaseId;
-use crate::machine::Command;
-use crate::machine::Context;
-use crate::machine::Machine;
-use crate::machine::Options;
-use crate::machine::command;
-use crate::mvcc::Audit;
-use crate::mvcc::Checkpoint;
-use crate::mvcc::Loaded;
-use crate::mvcc::Progress;
-use crate::mvcc::audit::Next;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RequestOp, TxnRequest,
+};
 use kv_api::kvpb::Origin;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Batch, Engine, Pair, Table, View};
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
+
+use crate::lease::LeaseId;
+use crate::machine::{Command, Context, Machine, Options, command};
+use crate::mvcc::audit::Next;
+use crate::mvcc::{Audit, Checkpoint, Loaded, Progress};
 
 const LEASES: i64 = 6;
 

@@ -6,77 +6,39 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::Who;
-use crate::lease::LeaseId;
-use crate::lease::Renewal;
-use crate::machine::Command;
-use crate::machine::Context;
-use crate::machine::Effect;
-use crate::machine::Machine;
-use crate::machine::Options;
-use crate::machine::Outcome;
-use crate::machine::Reply;
-use crate::machine::command;
-use crate::machine::command::Quota;
-use crate::machine::founding;
-use crate::machine::snapshot;
-use crate::mvcc::Event;
-use crate::mvcc::EventType;
-use crate::mvcc::Progress;
-use crate::v2;
 use kv_api::authpb::Permission;
 use kv_api::error::Error;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AuthDisableRequest;
-use kv_api::etcdserverpb::AuthEnableRequest;
-use kv_api::etcdserverpb::AuthRoleAddRequest;
-use kv_api::etcdserverpb::AuthRoleDeleteRequest;
-use kv_api::etcdserverpb::AuthRoleGrantPermissionRequest;
-use kv_api::etcdserverpb::AuthUserAddRequest;
-use kv_api::etcdserverpb::AuthUserChangePasswordRequest;
-use kv_api::etcdserverpb::AuthUserDeleteRequest;
-use kv_api::etcdserverpb::AuthUserGrantRoleRequest;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseCheckpoint;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
-use kv_api::kvpb::Attributes;
-use kv_api::kvpb::AuthenticateRequest;
-use kv_api::kvpb::ClusterMemberAttrSetRequest;
-use kv_api::kvpb::ClusterVersionSetRequest;
-use kv_api::kvpb::DowngradeInfoSetRequest;
-use kv_api::kvpb::LeaseCheckpointRequest;
-use kv_api::kvpb::LeaseExpireRequest;
-use kv_api::kvpb::Membership;
-use kv_api::kvpb::Origin;
-use kv_api::kvpb::Proposal;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Request;
-use kv_api::kvpb::membership::Config;
-use kv_api::kvpb::membership::Node;
+use kv_api::etcdserverpb::{
+    AlarmRequest, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+    AuthRoleGrantPermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, AuthUserGrantRoleRequest, CompactionRequest, Compare,
+    DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use kv_api::kvpb::membership::{Config, Node};
+use kv_api::kvpb::{
+    Attributes, AuthenticateRequest, ClusterMemberAttrSetRequest, ClusterVersionSetRequest,
+    DowngradeInfoSetRequest, LeaseCheckpointRequest, LeaseExpireRequest, Membership, Origin,
+    Proposal, V2Action, V2Request,
+};
 use kv_api::snapshot::BLOCK_BYTES;
 use kv_base::Uptime;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View};
+use kv_runtime::testing::transcript;
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 
+use crate::auth::Who;
+use crate::lease::{LeaseId, Renewal};
+use crate::machine::command::Quota;
+use crate::machine::{
+    Command, Context, Effect, Machine, Options, Outcome, Reply, command, founding, snapshot,
+};
+use crate::mvcc::{Event, EventType, Progress};
 use crate::testing::read_ranges;
-use kv_runtime::testing::transcript;
+use crate::v2;
 
 const TABLES: [Table; 7] = [
     Table::Meta,

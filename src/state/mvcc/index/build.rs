@@ -1,17 +1,10 @@
 //! Bulk-loads an index from versions in key order. Fills the leaves one by one, then builds the inner nodes.
 
-use super::Handle;
-use super::Index;
-use super::LongKeys;
-use super::Version;
-use super::bytes;
 use super::entry::Entry;
-use super::key_bytes;
-use super::leaf::INLINE_KEY;
-use super::leaf::Keys;
-use super::leaf::Leaf;
+use super::leaf::{INLINE_KEY, Keys, Leaf};
 use super::node::Node;
 use super::stamp::Stamp;
+use super::{Handle, Index, LongKeys, Version, bytes, key_bytes};
 
 /// Builds an index from versions that are sorted by key, then by revision.
 pub(crate) struct Builder<const N: usize = 64> {

@@ -1,11 +1,9 @@
 //! The versions of one key: the newest one, and older ones that are not yet compacted.
 
-use super::Freed;
-use super::Handle;
-use super::Version;
 use super::blocks::Blocks;
 use super::node::touch;
 use super::stamp::Stamp;
+use super::{Freed, Handle, Version};
 use crate::mvcc::Revision;
 
 /// The versions of a key that were superseded, oldest first. Never empty.

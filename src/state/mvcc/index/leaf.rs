@@ -8,9 +8,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::mem;
 
-use super::bytes;
 use super::entry::Entry;
-use super::key_bytes;
+use super::{bytes, key_bytes};
 
 /// A key of more than this many bytes gets its own allocation. The suffixes of the other keys in a leaf then fit in one
 /// buffer with 16-bit offsets.

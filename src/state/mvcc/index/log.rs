@@ -1,7 +1,6 @@
 //! The number of live keys in a subtree at each revision, as an append-only step function.
 
-use super::blocks::BLOCK;
-use super::blocks::Blocks;
+use super::blocks::{BLOCK, Blocks};
 
 /// The maximum number of key count changes that [`Log::sum`] merges. Merging that many takes 0.2 ms.
 const SUM_LIMIT: usize = 64 * BLOCK;

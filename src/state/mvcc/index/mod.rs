@@ -22,15 +22,13 @@ mod tests;
 
 use std::ops::ControlFlow;
 
+use kv_api::KeyRange;
+
 pub(crate) use self::build::Builder;
 pub(crate) use self::entry::Versions;
-use self::node::Allowance;
-use self::node::Node;
-use self::node::Span;
-use self::node::Write;
+use self::node::{Allowance, Node, Span, Write};
 pub use self::stamp::REVISION_LIMIT;
 use crate::mvcc::Revision;
-use kv_api::KeyRange;
 
 /// The callback of a walk over the index, called for each key. `Break` ends the walk.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;

@@ -11,18 +11,11 @@
 
 use std::ops::ControlFlow;
 
-use super::Change;
-use super::Deleted;
-use super::Export;
-use super::Freed;
-use super::Handle;
-use super::Version;
-use super::Visit;
-use super::bytes;
 use super::entry::Entry;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::separators::Separators;
+use super::{Change, Deleted, Export, Freed, Handle, Version, Visit, bytes};
 use crate::mvcc::Revision;
 
 /// A split rebuilds the log of a node only from fewer key creations and deletions than this, which takes about 2 ms.

@@ -1,7 +1,6 @@
 //! Packs a version of a key into 24 bytes.
 
-use super::Freed;
-use super::Version;
+use super::{Freed, Version};
 use crate::mvcc::Revision;
 
 /// A key's version number has 32 low bits in a field of their own, and this many high bits in the field of the main

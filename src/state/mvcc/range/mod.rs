@@ -7,32 +7,20 @@
 
 use std::ops::ControlFlow;
 
-use super::Revision;
-use super::Store;
-use super::cache::Cache;
-use super::cache::Reader;
-use super::index::Handle;
-use super::index::Version;
-use super::page;
-use super::page::Page;
-use super::page::Tail;
-use super::pin::Pin;
-use super::sorted::Rows;
-use super::sorted::Sort;
 use kv_api::KeyRange;
-use kv_api::encoded::Encoded;
-use kv_api::encoded::LONGEST_BYTES;
-use kv_api::encoded::too_long;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::range_request::SortOrder;
-use kv_api::etcdserverpb::range_request::SortTarget;
+use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
+use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kv_api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kv_base::metrics;
 use kv_base::tables::View;
+
+use super::cache::{Cache, Reader};
+use super::index::{Handle, Version};
+use super::page::{Page, Tail};
+use super::pin::Pin;
+use super::sorted::{Rows, Sort};
+use super::{Revision, Store, page};
 
 /// One step of a Range holds the store's lock for at most this many keys or bytes, whichever limit comes first.
 pub(super) const STEP_KEYS: usize = 512;

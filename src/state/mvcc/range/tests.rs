@@ -3,21 +3,15 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use prost::Message;
-
-use super::*;
-use crate::mvcc::Lookup;
-use crate::mvcc::Progress;
-use crate::mvcc::record;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Table};
 use kv_storage::engine::memory::Memory;
+use prost::Message;
+
+use super::*;
+use crate::mvcc::{Lookup, Progress, record};
 
 pub(crate) struct Bench {
     pub(crate) tables: Memory,

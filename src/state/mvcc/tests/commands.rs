@@ -4,46 +4,28 @@
 //! `txn COMPARE & COMPARE ? OP ; OP : OP`, and a comparison `TARGET KEY OPERATOR OPERAND`. A nested transaction is
 //! enclosed in parentheses.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use crate::mvcc;
-use crate::mvcc::Chunks;
-use crate::mvcc::Pin;
-use crate::mvcc::Progress;
-use crate::mvcc::Store;
-use crate::mvcc::Values;
-use crate::mvcc::txn;
-use crate::mvcc::txn::Fill;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
+};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Table;
+use kv_base::tables::{Batch, Engine, Table, View};
+use kv_runtime::testing::transcript;
 use kv_storage::engine::memory::Memory;
 
-use super::line::Line;
-use super::line::unescape;
-use crate::testing::load_values;
-use crate::testing::next_chunk;
-use crate::testing::read_ranges;
-use crate::testing::read_txn;
-use kv_base::tables::View;
-use kv_runtime::testing::transcript;
+use super::line::{Line, unescape};
+use crate::mvcc;
+use crate::mvcc::txn::Fill;
+use crate::mvcc::{Chunks, Pin, Progress, Store, Values, txn};
+use crate::testing::{load_values, next_chunk, read_ranges, read_txn};
 
 #[test]
 fn transcripts_match_the_golden_texts() {

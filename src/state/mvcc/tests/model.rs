@@ -4,54 +4,29 @@
 //! compaction. The other reclaims in slices between commands, is held back by pins, and restarts occasionally, often
 //! from a checkpoint that was written block by block between commands.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use crate::mvcc::Audit;
-use crate::mvcc::Checkpoint;
-use crate::mvcc::Chunks;
-use crate::mvcc::HashKv;
-use crate::mvcc::Loaded;
-use crate::mvcc::Pin;
-use crate::mvcc::Progress;
-use crate::mvcc::Store;
-use crate::mvcc::Values;
-use crate::mvcc::audit::Next;
-use crate::mvcc::txn;
-use crate::mvcc::txn::Fill;
 use bytes::Bytes;
 use kv_api::KeyRange;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::ResponseOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Table;
-use kv_base::tables::View;
+use kv_base::tables::{Batch, Engine, Table, View};
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 use prost::Message;
 
-use crate::testing::load_values;
-use crate::testing::next_chunk;
-use crate::testing::read_ranges;
-use crate::testing::read_txn;
+use crate::mvcc::audit::Next;
+use crate::mvcc::txn::Fill;
+use crate::mvcc::{Audit, Checkpoint, Chunks, HashKv, Loaded, Pin, Progress, Store, Values, txn};
+use crate::testing::{load_values, next_chunk, read_ranges, read_txn};
 
 const STEPS: usize = 5_000;
 

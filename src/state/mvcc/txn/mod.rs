@@ -20,45 +20,27 @@ use std::collections::BTreeSet;
 use std::mem;
 use std::ops::ControlFlow;
 
-use super::Revision;
-use super::Store;
-use super::index::Version;
-use super::put_cost;
-use super::range;
-use super::range::RangeScan;
-use super::range::header;
-use super::store::Change;
-use super::store::Leases;
-use super::store::check_delete;
-use super::store::check_put;
-use super::values::Values;
-use kv_api::KeyRange;
-use kv_api::KeyRanges;
-use kv_api::error::ApiError;
-use kv_api::error::Error;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::DeleteRangeResponse;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::PutResponse;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::ResponseHeader;
-use kv_api::etcdserverpb::ResponseOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::TxnResponse;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::response_op::Response;
+use kv_api::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_api::ranges::first_within;
 use kv_api::txn::MAX_DEPTH;
+use kv_api::{KeyRange, KeyRanges};
 use kv_base::metrics;
 use kv_base::tables::Batch;
+
+use super::index::Version;
+use super::range::{RangeScan, header};
+use super::store::{Change, Leases, check_delete, check_put};
+use super::values::Values;
+use super::{Revision, Store, put_cost, range};
 
 /// How many keys one transaction may compare. That many lock the state machine for 3 ms. All members must reject the
 /// same transactions, so never change this number.

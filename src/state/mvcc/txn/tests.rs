@@ -1,12 +1,12 @@
 //! Tests of the checks, limits and costs of transactions.
 
-use super::*;
-use crate::mvcc::Found;
-use crate::mvcc::range::tests::Bench;
-use crate::mvcc::range::tests::everything;
 use kv_api::error::Error;
 use kv_base::tables::Engine;
 use kv_storage::engine::memory::Memory;
+
+use super::*;
+use crate::mvcc::Found;
+use crate::mvcc::range::tests::{Bench, everything};
 
 fn operation(request: Request) -> RequestOp {
     RequestOp {

@@ -4,7 +4,6 @@
 //! little-endian u32.
 
 use aws_lc_rs::digest;
-
 use kv_base::tables::Table;
 
 pub(crate) const WHOLE: u8 = 0;

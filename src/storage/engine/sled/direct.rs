@@ -15,15 +15,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Buf;
-use sled::InlineArray;
-
-use super::metadata::Location;
-use super::metadata::Metadata;
-use super::metadata::take_bytes;
-use super::slabs;
-use super::slabs::Slab;
 use kv_base::tables::Result;
 use kv_runtime::process_memory;
+use sled::InlineArray;
+
+use super::metadata::{Location, Metadata, take_bytes};
+use super::slabs;
+use super::slabs::Slab;
 
 /// The ID of sled's default tree, which holds all pairs.
 const TREE: u64 = 1;

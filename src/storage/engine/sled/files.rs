@@ -11,12 +11,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::super::marker::Flush;
 use kv_base::Fault;
 use kv_base::tables::Result;
+
+use super::super::marker::Flush;
 
 /// The file in which sled stores its fanout.
 const SETTINGS: &str = "durability_cookie";

@@ -3,15 +3,14 @@
 //! The metadata is a list of updates: `leaf u64 | tree u64 | location u64 | length u64 | lowest key`, all little-endian.
 //! The highest byte of the location is the size class plus one, the rest is the slot. Location 0 removes the leaf.
 
-use std::io::ErrorKind;
-use std::io::Read;
+use std::io::{ErrorKind, Read};
 use std::path::Path;
 
 use bytes::Buf;
-
-use super::files;
 use kv_base::Fault;
 use kv_base::tables::Result;
+
+use super::files;
 
 /// The updates in the newest snapshot and in the logs after it, oldest first. All of them can be decoded.
 pub(super) struct Metadata(Vec<u8>);

@@ -2,15 +2,13 @@
 //! file whose leaves all moved to other classes before the directory was opened.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use rustix::fs::FallocateFlags;
-use rustix::fs::fallocate;
-
-use super::metadata::Metadata;
 use kv_base::Fault;
 use kv_base::tables::Result;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::metadata::Metadata;
 
 /// The number of size classes. sled creates a file for each of them whenever it opens.
 const CLASSES: usize = 78;

@@ -1,9 +1,10 @@
 //! When sled is reopened, and how it is read meanwhile.
 
-use super::chunks::CHUNK_BYTES;
-use super::*;
 use kv_runtime::testing::wait::block_until;
 use tempfile::TempDir;
+
+use super::chunks::CHUNK_BYTES;
+use super::*;
 
 #[test]
 fn failed_reopen_is_reported_without_a_write() {

@@ -3,18 +3,16 @@
 //! If a slot holds a different leaf than the metadata says, sled retries forever. This can happen in a copy of a
 //! directory that was in use. Without the watchdog, the member would report nothing and not react to shutdown signals.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI32;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::thread;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, thread};
 
-use super::READERS;
 use kv_base::Fault;
 use kv_runtime::threads;
+
+use super::READERS;
 
 /// A read is stuck if 12 checks, 5 seconds apart, find its thread running. Checks are counted instead of time, so a
 /// suspended process causes no false alarm. A read that is blocked on a hanging disk does not count as running.
@@ -98,8 +96,9 @@ impl Watchdog {
 mod tests {
     use std::sync::Barrier;
 
-    use super::*;
     use kv_runtime::testing::wait::block_until;
+
+    use super::*;
 
     #[test]
     fn only_a_long_running_read_is_stuck() {

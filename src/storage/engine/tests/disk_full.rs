@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use super::*;
 use kv_base::tables::Write;
+
+use super::*;
 
 /// The file size limit, in blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
 const LIMIT: &str = "8192";

@@ -1,13 +1,13 @@
 //! Corrupts the engines' files. Every read must return either the written value or an error.
 
 use std::io::Write as _;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::*;
 use kv_base::tables::Result;
+
+use super::*;
 
 /// The number of bit flips to try in a file of this size. Each file is also partly zeroed, truncated and removed.
 fn flips(bytes: usize) -> usize {

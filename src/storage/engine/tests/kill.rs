@@ -1,13 +1,13 @@
 //! Kills a writer at random moments. Its directory must reopen with exactly a prefix of the writes, which includes
 //! every write whose flush returned.
 
-use std::io::BufRead;
-use std::io::BufReader;
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
-use super::*;
 use kv_runtime::testing::wait::inject_delay;
+
+use super::*;
 
 const ROUNDS: u32 = 10;
 

@@ -10,12 +10,14 @@ mod readers;
 mod renamed;
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View};
+use kv_runtime::testing::seed::test_seed;
+use tempfile::TempDir;
 
 use super::Kind;
 use super::memory::Memory;
@@ -25,14 +27,6 @@ use crate::buffer;
 use crate::buffer::Tables;
 use crate::testing::faulty::Faulty;
 use crate::testing::sim_disk::SimDisk;
-use kv_base::tables::Batch;
-use kv_base::tables::Budget;
-use kv_base::tables::Engine;
-use kv_base::tables::Pair;
-use kv_base::tables::Table;
-use kv_base::tables::View;
-use kv_runtime::testing::seed::test_seed;
-use tempfile::TempDir;
 
 /// Copies a directory as a killed process would leave it.
 fn copy_dir(from: &Path, to: &Path) {

@@ -1,20 +1,17 @@
 //! Runs continuous readers next to a writer, and copies the files after each commit, as a kill would leave them. Each
 //! copy must reopen at the end of a generation.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
+
+use kv_base::tables::{Removed, Result};
+use kv_runtime::testing::wait::block_until;
 
 use super::*;
 use crate::engine::OpenEngine;
 use crate::engine::slot::EngineSlot;
-use crate::engine::upkeep::Condition;
-use crate::engine::upkeep::Upkeep;
-use kv_base::tables::Removed;
-use kv_base::tables::Result;
-use kv_runtime::testing::wait::block_until;
+use crate::engine::upkeep::{Condition, Upkeep};
 
 const READERS: u32 = 2;
 

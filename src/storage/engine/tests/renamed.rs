@@ -3,10 +3,7 @@
 use std::fs::File;
 use std::os::fd::AsRawFd;
 
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::super::redb::Redb;
 use super::*;

@@ -8,32 +8,21 @@
 
 mod survival;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fastrand::Rng;
-use parking_lot::Mutex;
-use parking_lot::MutexGuard;
-
-use self::survival::CrashOutcome;
-use self::survival::Name;
-use self::survival::Node;
-use self::survival::Rename;
-use self::survival::surviving_names;
-use crate::disk::DirLock;
-use crate::disk::Disk;
-use crate::disk::File;
-use crate::disk::in_use;
-use crate::engine::Kind;
-use crate::engine::OpenEngine;
-use crate::engine::packed::Packed;
-use crate::engine::plain::Plain;
 use kv_base::Fault;
 use kv_base::tables::Result;
+use parking_lot::{Mutex, MutexGuard};
+
+use self::survival::{CrashOutcome, Name, Node, Rename, surviving_names};
+use crate::disk::{DirLock, Disk, File, in_use};
+use crate::engine::packed::Packed;
+use crate::engine::plain::Plain;
+use crate::engine::{Kind, OpenEngine};
 
 /// An injected failure other than a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

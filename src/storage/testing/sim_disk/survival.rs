@@ -3,8 +3,7 @@
 //! Each sector keeps its old contents or one of its newer versions; it is never torn. A directory change is atomic,
 //! and survives only if all earlier changes of the same paths do.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use fastrand::Rng;

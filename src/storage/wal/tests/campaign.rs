@@ -4,16 +4,13 @@
 //! recovered log must equal the model at some record at or after the last successful flush.
 //! A failing assertion prints the seed. `KV_WAL_SEED=n` runs only that seed; `KV_WAL_RUNS=n` sets the number of runs.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
 
-use crate::testing::sim_disk::Failure;
-use crate::testing::sim_disk::SimDisk;
+use crate::testing::sim_disk::{Failure, SimDisk};
 use crate::wal::record::SECTOR;
 use crate::wal::*;
 

@@ -3,21 +3,18 @@
 mod campaign;
 mod sim_disk;
 
-use std::fs;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
-use std::thread;
+use std::{fs, thread};
+
+use kv_runtime::testing::wait::holds_within;
+use tempfile::TempDir;
 
 use super::queue::QUEUE_BYTES;
 use super::*;
-use crate::disk::File;
-use crate::disk::RealDisk;
-use crate::testing::sim_disk::Failure;
-use crate::testing::sim_disk::SimDisk;
-use kv_runtime::testing::wait::holds_within;
-use tempfile::TempDir;
+use crate::disk::{File, RealDisk};
+use crate::testing::sim_disk::{Failure, SimDisk};
 
 /// The names of the segments and spares.
 fn segments(dir: &TempDir) -> Vec<String> {

@@ -1,20 +1,13 @@
 //! Golden tests of the write-ahead log on a simulated disk, in `transcripts/`.
 
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
 
-use crate::testing::sim_disk::Failure;
-use crate::testing::sim_disk::SimDisk;
-use crate::wal::Entry;
-use crate::wal::Options;
-use crate::wal::Position;
-use crate::wal::Recovered;
-use crate::wal::Wal;
 use bytes::Bytes;
-
 use kv_runtime::testing::transcript;
+
+use crate::testing::sim_disk::{Failure, SimDisk};
+use crate::wal::{Entry, Options, Position, Recovered, Wal};
 
 #[test]
 fn transcripts_match_the_golden_texts() {

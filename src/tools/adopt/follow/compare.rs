@@ -1,13 +1,9 @@
 //! Compares the keys of both clusters at one revision.
 
+use kv_api::etcdserverpb::{HashKvRequest, RangeRequest};
 use prost::Message;
 
-use super::side::Result;
-use super::side::Side;
-use super::side::Stop;
-use super::side::all_keys;
-use kv_api::etcdserverpb::HashKvRequest;
-use kv_api::etcdserverpb::RangeRequest;
+use super::side::{Result, Side, Stop, all_keys};
 
 /// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.
 const PAGE_BYTES: usize = 8 << 20;

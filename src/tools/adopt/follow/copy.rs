@@ -7,20 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use tokio::sync::mpsc;
-
-use super::side::Result;
-use super::side::Side;
-use super::side::Stop;
-use crate::etcdutl::database::Database;
-use kv_api::kvpb::FollowRecord;
-use kv_api::kvpb::FollowUsers;
+use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
-use kv_base::tables::Batch;
-use kv_base::tables::Engine;
-use kv_base::tables::Table;
-use kv_base::tables::Write;
+use kv_base::tables::{Batch, Engine, Table, Write};
 use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_runtime::blocking::blocking;
@@ -30,6 +20,10 @@ use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
 use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
+use tokio::sync::mpsc;
+
+use super::side::{Result, Side, Stop};
+use crate::etcdutl::database::Database;
 
 /// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
 const QUEUED_BATCHES: usize = 2;

@@ -8,38 +8,25 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
-use futures_util::stream;
-use prost::Message;
-use tokio::time::Instant;
-
-use super::Trigger;
-use super::compare;
-use super::copy::Snapshot;
-use super::replay;
-use super::say;
-use super::side::Result;
-use super::side::Side;
-use super::side::Stop;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::WatchResponse;
-use kv_api::fence::Fence;
-use kv_api::fence::Stage;
-use kv_api::kvpb::FollowChanges;
-use kv_api::kvpb::FollowLeases;
-use kv_api::kvpb::FollowRecord;
-use kv_api::kvpb::FollowRequest;
-use kv_api::kvpb::FollowUsers;
-use kv_api::kvpb::LeaseRecord;
+use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use kv_api::fence::{Fence, Stage};
 use kv_api::kvpb::follow_request::Step;
+use kv_api::kvpb::{
+    FollowChanges, FollowLeases, FollowRecord, FollowRequest, FollowUsers, LeaseRecord,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_client::Watcher;
 use kv_state::machine::follow::PROVISIONAL_TTL;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::copy::Snapshot;
+use super::side::{Result, Side, Stop};
+use super::{Trigger, compare, replay, say};
 
 /// Target size in bytes of one request that sends changes to the destination cluster. A revision is never split, so a
 /// request can be larger.

@@ -12,32 +12,24 @@ mod side;
 
 use std::cell::Cell;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::SocketAddr;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::OptionFuture;
-use tokio::signal::unix::Signal;
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use kv_api::fence::{Fence, Stage};
+use kv_api::kvpb::follow_request::Step;
+use kv_cli::failure::{Exit, Failure};
+use kv_client::Config;
+use kv_ctl::context::Context;
+use kv_net::{Dialer, tls};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use self::follower::Follower;
 use self::replay::Renewer;
-use self::side::Result;
-use self::side::Side;
-use self::side::Stop;
-use kv_api::fence::Fence;
-use kv_api::fence::Stage;
-use kv_api::kvpb::follow_request::Step;
-use kv_cli::failure::Exit;
-use kv_cli::failure::Failure;
-use kv_client::Config;
-use kv_ctl::context::Context;
-use kv_net::Dialer;
-use kv_net::tls;
+use self::side::{Result, Side, Stop};
 
 /// The pause before the migration is tried again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);

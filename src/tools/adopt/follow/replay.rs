@@ -9,33 +9,21 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use tokio::sync::mpsc;
-use tokio::sync::watch;
-use tokio::time::timeout;
-use tokio_stream::wrappers::UnboundedReceiverStream;
-
-use super::side::Result;
-use super::side::Side;
-use super::side::Stop;
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::CompactionRequest;
-use kv_api::etcdserverpb::Compare;
-use kv_api::etcdserverpb::DeleteRangeRequest;
-use kv_api::etcdserverpb::LeaseGrantRequest;
-use kv_api::etcdserverpb::LeaseKeepAliveRequest;
-use kv_api::etcdserverpb::LeaseRevokeRequest;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::PutRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RequestOp;
-use kv_api::etcdserverpb::TxnRequest;
-use kv_api::etcdserverpb::compare::CompareResult;
-use kv_api::etcdserverpb::compare::CompareTarget;
-use kv_api::etcdserverpb::compare::TargetUnion;
+use kv_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::request_op::Request;
+use kv_api::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kv_api::mvccpb::KeyValue;
 use kv_client::Config;
 use kv_runtime::task;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use super::side::{Result, Side, Stop};
 
 /// Maximum number of operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum
 /// over the levels.

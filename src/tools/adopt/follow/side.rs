@@ -4,19 +4,14 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use tonic::Code;
-
 use kv_api::error::ApiError;
-use kv_api::etcdserverpb::AlarmRequest;
-use kv_api::etcdserverpb::AlarmType;
-use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::etcdserverpb::RangeRequest;
-use kv_api::etcdserverpb::RangeResponse;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
+use kv_api::etcdserverpb::{
+    AlarmRequest, AlarmType, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+};
 use kv_api::fence::Fence;
-use kv_client::Client;
-use kv_client::Config;
-use kv_client::Endpoint;
+use kv_client::{Client, Config, Endpoint};
+use tonic::Code;
 
 /// The timeout of calls that take longer the more data the cluster has.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,19 +1,16 @@
 //! The report in the format of etcd's `benchmark` tool.
 
-use std::env;
 use std::fmt::Write;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{env, fs};
 
-use serde_json::Value;
-use serde_json::json;
+use kv_base::text::{format_duration, go};
+use kv_cli::failure::Failure;
+use serde_json::{Value, json};
 
 use super::Part;
 use crate::bench::recorder::Report;
-use kv_base::text::format_duration;
-use kv_base::text::go;
-use kv_cli::failure::Failure;
 
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
 const BUCKETS: usize = 10;

@@ -1,8 +1,6 @@
 //! The JSON report: one line for each request type. Latencies are in milliseconds.
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::Part;
 use crate::bench::cost::Member;

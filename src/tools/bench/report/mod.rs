@@ -10,13 +10,13 @@ pub(crate) mod etcd;
 pub(crate) mod json;
 pub(crate) mod terminal;
 
-use super::cost::Member;
-use super::flags::Form;
-use super::flags::Global;
-use super::recorder::Report;
 use kv_cli::failure::Failure;
 use kv_cli::terminal::Terminal;
 use kv_cli::voice::Voice;
+
+use super::cost::Member;
+use super::flags::{Form, Global};
+use super::recorder::Report;
 
 /// The results of a load.
 #[derive(Default)]

@@ -3,15 +3,14 @@
 use std::fmt::Write;
 
 use hdrhistogram::Histogram;
-
-use super::Outcome;
-use super::Part;
-use crate::bench::cost::Member;
-use crate::bench::recorder::Second;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 use kv_cli::table;
 use kv_cli::terminal::Terminal;
+
+use super::{Outcome, Part};
+use crate::bench::cost::Member;
+use crate::bench::recorder::Second;
 
 const BAR: usize = 40;
 

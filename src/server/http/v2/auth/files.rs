@@ -1,16 +1,13 @@
 //! Stores v2 users and roles as files in the v2 store, under a prefix that clients cannot access.
 
 use http::StatusCode;
+use kv_api::kvpb::{V2Action, V2Request};
+use kv_state::v2::store::auth_path;
+use kv_state::v2::{Code, Refusal};
 
-use super::super::check_json_size;
-use super::super::propose;
+use super::super::{check_json_size, propose};
 use super::HttpError;
 use crate::member::Member;
-use kv_api::kvpb::V2Action;
-use kv_api::kvpb::V2Request;
-use kv_state::v2::Code;
-use kv_state::v2::Refusal;
-use kv_state::v2::store::auth_path;
 
 /// The file that says whether authentication is on.
 pub(crate) const ENABLED_FILE: &str = "enabled";

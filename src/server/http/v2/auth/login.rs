@@ -5,23 +5,17 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use http::HeaderValue;
-use http::header;
-
-use super::super::BufferedRequest;
-use super::super::passes_v3;
-use super::Entry;
-use super::GUEST;
-use super::ROOT;
-use super::files::is_enabled;
-use super::read_many;
-use super::roles::Role;
-use super::roles::User;
-use crate::call::Credentials;
-use crate::member::Member;
+use http::{HeaderValue, header};
 use kv_net::Remote;
 use kv_net::memory::Account;
 use kv_state::auth::Secret;
+
+use super::super::{BufferedRequest, passes_v3};
+use super::files::is_enabled;
+use super::roles::{Role, User};
+use super::{Entry, GUEST, ROOT, read_many};
+use crate::call::Credentials;
+use crate::member::Member;
 
 /// The roles of a user are checked on a blocking thread if there are more than this. Parsing a large role takes about a
 /// millisecond.

@@ -7,48 +7,28 @@ mod files;
 mod login;
 mod roles;
 
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
-use http::Method;
-use http::Response;
-use http::StatusCode;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
-
-use self::files::ENABLED_FILE;
-use self::files::file;
-pub(crate) use self::files::is_enabled;
-use self::files::is_name;
-use self::files::names;
-use self::files::read;
-use self::files::remove;
-use self::files::write;
-pub(crate) use self::login::Login;
-pub(crate) use self::login::Use;
-use self::login::account;
-pub(crate) use self::login::is_root;
-pub(crate) use self::login::is_v2_root;
-pub(crate) use self::login::may_use;
-use self::roles::Permissions;
-use self::roles::Role;
-use self::roles::User;
-use super::BufferedRequest;
-use super::check_json_size;
-use super::error_response;
-use super::form;
-use super::method_not_allowed;
-use super::no_credentials;
-use crate::body::Body;
-use crate::http::JSON;
-use crate::http::answer;
-use crate::http::not_found;
-use crate::member::Member;
+use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_net::Permits;
 use kv_net::memory::Account;
 use kv_runtime::blocking::blocking;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+
+pub(crate) use self::files::is_enabled;
+use self::files::{ENABLED_FILE, file, is_name, names, read, remove, write};
+use self::login::account;
+pub(crate) use self::login::{Login, Use, is_root, is_v2_root, may_use};
+use self::roles::{Permissions, Role, User};
+use super::{
+    BufferedRequest, check_json_size, error_response, form, method_not_allowed, no_credentials,
+};
+use crate::body::Body;
+use crate::http::{JSON, answer, not_found};
+use crate::member::Member;
 
 const ROOT: &str = "root";
 const GUEST: &str = "guest";

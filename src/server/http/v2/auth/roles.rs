@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::HttpError;
-use super::ROOT;
-use super::conflict;
+use super::{HttpError, ROOT, conflict};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]

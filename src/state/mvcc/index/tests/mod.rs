@@ -6,19 +6,11 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use fastrand::Rng;
-
-use super::Builder;
-use super::Freed;
-use super::Handle;
-use super::Index;
-use super::Version;
-use super::excess_bytes;
-use super::key_bytes;
-use super::node::REPLAY_LIMIT;
-use super::node::Span;
-use super::node::touched;
-use crate::mvcc::Revision;
 use kv_api::KeyRange;
+
+use super::node::{REPLAY_LIMIT, Span, touched};
+use super::{Builder, Freed, Handle, Index, Version, excess_bytes, key_bytes};
+use crate::mvcc::Revision;
 
 impl<const N: usize> Index<N> {
     /// Panics unless every summary agrees with the versions below it.

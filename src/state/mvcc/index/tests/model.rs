@@ -1,15 +1,12 @@
 //! A reference implementation of the index on an ordered map, for tests. It is simple, and counts in linear time.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::ops::ControlFlow;
+use std::ops::{Bound, ControlFlow};
+
+use kv_api::KeyRange;
 
 use crate::mvcc::Revision;
-use crate::mvcc::index::Freed;
-use crate::mvcc::index::Handle;
-use crate::mvcc::index::Version;
-use crate::mvcc::index::Visit;
-use kv_api::KeyRange;
+use crate::mvcc::index::{Freed, Handle, Version, Visit};
 
 #[derive(Default)]
 struct Chain {
