@@ -71,7 +71,7 @@ impl Namespace {
         for op in ops.filter_map(|op| op.request.as_mut()) {
             match op {
                 Request::RequestRange(range) => {
-                    self.prefix_range(&mut range.key, &mut range.range_end)
+                    self.prefix_range(&mut range.key, &mut range.range_end);
                 }
                 Request::RequestPut(put) => self.prefix_key(&mut put.key),
                 Request::RequestDeleteRange(delete) => {

@@ -312,6 +312,7 @@ impl Context {
     }
 
     /// Returns buffered standard input.
+    #[expect(clippy::disallowed_methods, reason = "the context provides the input")]
     pub(crate) fn input(&mut self) -> impl BufRead + use<> {
         io::BufReader::new(io::stdin())
     }

@@ -39,9 +39,9 @@ pub struct Options {
 /// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
 pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
     if dirs.is_imported() {
-        dirs.check_one_history()?
+        dirs.check_one_history()?;
     } else {
-        import(dirs, options).map_err(|fault| explain(dirs, fault))?
+        import(dirs, options).map_err(|fault| explain(dirs, fault))?;
     }
     if !dirs.data.join(OUTER_MARKER).exists() {
         rename_log(dirs)?;

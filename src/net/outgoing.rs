@@ -271,7 +271,7 @@ mod tests {
                 let read = far.read_exact(&mut [0; 500]).await;
                 read.expect("an open stream");
             }
-            std::future::pending::<()>().await
+            std::future::pending::<()>().await;
         };
         let connection = pin!(write_parts(stream, &[&[LARGE]]));
         let ended = tokio::select! {

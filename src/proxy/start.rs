@@ -93,9 +93,9 @@ pub(crate) fn greet(address: &str, endpoints: &[String]) {
 
 fn refuse(reason: &str) -> ExitCode {
     if telemetry::is_plain() {
-        kv_cli::print_error(Voice::Own, &Failure::error(reason))
+        kv_cli::print_error(Voice::Own, &Failure::error(reason));
     } else {
-        kv_cli::remark(reason)
+        kv_cli::remark(reason);
     }
     ExitCode::FAILURE
 }

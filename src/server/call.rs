@@ -32,7 +32,7 @@ pub(crate) const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-
 const LEADERLESS_ELECTIONS: u32 = 3;
 
 /// Created once for each call, and passed to its service.
-pub struct Call {
+pub(crate) struct Call {
     pub(crate) member: Arc<Member>,
     pub(crate) remote: Arc<Remote>,
     pub(crate) credentials: Credentials,

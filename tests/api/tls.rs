@@ -65,13 +65,13 @@ async fn certificates_with_wrong_dates_usage_or_name_are_rejected() {
     type Change<'a> = &'a dyn Fn(&mut CertificateParams);
     let wrong: [(&str, Change<'_>); 4] = [
         ("it has expired", &|params| {
-            params.not_after = day(2020, 1, 1)
+            params.not_after = day(2020, 1, 1);
         }),
         ("it is not valid yet", &|params| {
-            params.not_before = day(3000, 1, 1)
+            params.not_before = day(3000, 1, 1);
         }),
         ("it is for servers", &|params| {
-            params.extended_key_usages = vec![ServerAuth]
+            params.extended_key_usages = vec![ServerAuth];
         }),
         ("it has another common name", &|params| {
             params.distinguished_name.push(DnType::CommonName, "bob");

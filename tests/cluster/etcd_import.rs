@@ -309,13 +309,13 @@ fn unusable_directory_is_refused_and_not_changed() {
             });
         }),
         ("its end is missing", |data| {
-            edit(&data.join(DB), |bytes| bytes.truncate(20_000))
+            edit(&data.join(DB), |bytes| bytes.truncate(20_000));
         }),
         ("both meta pages are invalid", |data| {
-            edit(&data.join(DB), |bytes| bytes[..8192].fill(0))
+            edit(&data.join(DB), |bytes| bytes[..8192].fill(0));
         }),
         ("no such file", |data| {
-            fs::remove_file(data.join(DB)).expect("removed")
+            fs::remove_file(data.join(DB)).expect("removed");
         }),
         // Damage a record whose value contains zeros. They must not make the damage look like an incomplete write.
         (".wal: the record at byte", |data| {
@@ -325,7 +325,7 @@ fn unusable_directory_is_refused_and_not_changed() {
             });
         }),
         ("is missing; the log ends at", |data| {
-            edit(&data.join(WAL), |bytes| bytes.truncate(30_000))
+            edit(&data.join(WAL), |bytes| bytes.truncate(30_000));
         }),
         // The import finds this damage only after it has written most of its files.
         ("does not follow from the earlier version", |data| {
@@ -404,9 +404,9 @@ fn incomplete_last_write_is_ignored() {
         edit(&server.data_dir().join(WAL), |bytes| {
             let sector = position(bytes, b"large/2").next_multiple_of(512);
             if is_cut {
-                bytes.truncate(sector + 3)
+                bytes.truncate(sector + 3);
             } else {
-                bytes[sector..].fill(0)
+                bytes[sector..].fill(0);
             }
         });
         server.restart();
@@ -502,9 +502,9 @@ fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
     let at = offsets.find(is_used).expect("the file has data");
     let is_cut = random.u8(..5) == 0;
     if is_cut {
-        bytes.truncate(at)
+        bytes.truncate(at);
     } else {
-        bytes[at] ^= 1 << random.u8(..8)
+        bytes[at] ^= 1 << random.u8(..8);
     }
     println!("byte {at}, cut: {is_cut}");
     is_cut

@@ -133,9 +133,9 @@ fn mutated_crls_and_ca_files_cause_no_panic() {
             (list.clone(), mutate(&mut random, &trusted))
         };
         if random.bool() {
-            std::fs::write(&server.crl, &lists).expect("a file")
+            std::fs::write(&server.crl, &lists).expect("a file");
         } else {
-            replace(&server.crl, &pem("X509 CRL", &lists))
+            replace(&server.crl, &pem("X509 CRL", &lists));
         }
         replace(&server.trusted_ca, &pem("CERTIFICATE", &authorities));
         match Acceptor::new(&server, Endpoint::Client) {

@@ -467,7 +467,7 @@ async fn rejected_requests_do_not_close_a_connection_with_an_open_watch() {
     let mut send = |frames: &[&[u8]]| {
         stream
             .write_all(&frames.concat())
-            .expect("an open connection")
+            .expect("an open connection");
     };
     send(&[&preface(1 << 20)]);
     read_until(&mut answers, SETTINGS);

@@ -348,9 +348,9 @@ impl Planner<'_> {
         };
         self.charge(step.bytes())?;
         if effect.is_skip() {
-            self.plan.skipped.push(step)
+            self.plan.skipped.push(step);
         } else {
-            self.plan.steps.push(step)
+            self.plan.steps.push(step);
         }
         Ok(())
     }

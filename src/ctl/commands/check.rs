@@ -155,24 +155,24 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
     };
     let throughput = outcome.rate() as u64 + 1;
     if outcome.rate() / rate as f64 > 0.9 {
-        line(PASS, format!("Throughput is {throughput} writes/s"))?
+        line(PASS, format!("Throughput is {throughput} writes/s"))?;
     } else {
-        line(FAIL, format!("Throughput too low: {throughput} writes/s"))?
+        line(FAIL, format!("Throughput too low: {throughput} writes/s"))?;
     }
     let slowest = outcome.slowest();
     if slowest <= MAX_LATENCY_SECONDS {
-        line(PASS, format!("Slowest request took {slowest:.6}s"))?
+        line(PASS, format!("Slowest request took {slowest:.6}s"))?;
     } else {
         line(
             TOO_SLOW,
             format!("Slowest request took too long: {slowest:.6}s"),
-        )?
+        )?;
     }
     let stddev = outcome.stddev();
     if stddev <= MAX_STDDEV_SECONDS {
-        line(PASS, format!("Stddev is {stddev:.6}s"))?
+        line(PASS, format!("Stddev is {stddev:.6}s"))?;
     } else {
-        line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?
+        line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?;
     }
     context.line(if good { "PASS" } else { "FAIL" })?;
     if good {

@@ -477,7 +477,7 @@ mod tests {
             ) {
                 (Err(error), Err(part)) => assert!(error.contains(part), "{error}"),
                 (found, expected) => {
-                    assert_eq!(found.as_ref().ok(), expected.as_ref().ok(), "{word}")
+                    assert_eq!(found.as_ref().ok(), expected.as_ref().ok(), "{word}");
                 }
             }
         }

@@ -111,6 +111,7 @@ pub(crate) fn key(line: &Line) -> Result<&str, Failure> {
     key.ok_or_else(|| bad_args("key required"))
 }
 
+#[expect(clippy::disallowed_methods, reason = "the v2 commands have no context")]
 fn value(line: &Line) -> Result<String, Failure> {
     if let Some(value) = line.args.get(1) {
         return Ok(value.clone());

@@ -579,9 +579,9 @@ impl Charge {
             let fits = bytes <= usable(account.budget.share(kind), bytes);
             let mut deadline = start + WAIT_TIMEOUT;
             if fits {
-                last_fit = Instant::now()
+                last_fit = Instant::now();
             } else {
-                deadline = deadline.min(last_fit + GROWTH_TIMEOUT)
+                deadline = deadline.min(last_fit + GROWTH_TIMEOUT);
             }
             // Subscribe to notifications of released memory before checking the budget. Otherwise a release right after
             // the check would be missed.

@@ -50,7 +50,7 @@ pub fn in_order<T, F: Future<Output = Result<T, Status>>>(
                     Ok(call) => running.push_back(renew(id, call)),
                     // The queue itself may hold the memory, so one renewal always runs.
                     Err(_) if running.is_empty() => {
-                        running.push_back(renew(id, charge.account().charge(Kind::Requests)))
+                        running.push_back(renew(id, charge.account().charge(Kind::Requests)));
                     }
                     Err(_) => break,
                 }

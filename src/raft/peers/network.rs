@@ -270,7 +270,7 @@ impl InFlight {
                 match &answer {
                     Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
                     Ok(AppendEntriesResponse::Success) => {
-                        followed.accepted(to, term, sent, last, commit)
+                        followed.accepted(to, term, sent, last, commit);
                     }
                     // A log conflict also shows that the member accepts this leader.
                     Ok(_) => followed.accepted(to, term, sent, None, None),

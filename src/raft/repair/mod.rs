@@ -235,9 +235,9 @@ impl Repair {
             // With its checkpoint, the member can start despite a damaged record, and the quorum may need it.
             let is_failing = damaged_at.is_some_and(|now| self.check_rate(now).is_err());
             if !is_failing && checkpoint::exists(&*self.disk, &self.snap)? {
-                self.clear()?
+                self.clear()?;
             } else {
-                self.write(&Note::Suspected(reason.clone()))?
+                self.write(&Note::Suspected(reason.clone()))?;
             }
         }
         joined.map_err(|error| {
@@ -454,9 +454,9 @@ impl Repair {
             // Delete the files of an earlier repair. Also delete a file whose name already exists in `old_dir`: it was
             // created for the new member before a crash, and that member has not started yet.
             if is_old_dir(name) || there.contains(&target) {
-                disk.remove(&path)?
+                disk.remove(&path)?;
             } else {
-                disk.rename(&path, &target)?
+                disk.rename(&path, &target)?;
             }
         }
         disk.sync_dir(&old_dir)?;

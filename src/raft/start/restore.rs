@@ -9,14 +9,13 @@
 //! The log is written first and the applied index last, so a server rejects a directory from an interrupted restore.
 
 use std::fs;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use kv_base::Fault;
 use kv_base::tables::Batch;
 use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
-use kv_state::machine::{Context, founding, snapshot};
+use kv_state::machine::{Context, founding};
 use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
 use kv_storage::wal::Position;
@@ -114,12 +113,6 @@ pub struct Planned {
 impl Planned {
     /// Creates the member from `snapshot`, whose `status` was read before. After a failure, everything that was
     /// created is removed.
-    #[cfg(test)]
-    pub(crate) fn run(&self, status: &Status, snapshot: &mut dyn Read) -> Result<(), ReadError> {
-        self.run_from(status, &mut |keep| snapshot::read(snapshot, keep))
-    }
-
-    /// Like [`Planned::run`], for a snapshot in any format.
     pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
         let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
         let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::Uptime;
 use kv_state::machine::snapshot;
-use kv_state::machine::snapshot::{Export, Status};
+use kv_state::machine::snapshot::{Export, ReadError, Status};
 
 use super::*;
 use crate::peers::link::{Answer, Ask};
 use crate::propose::request::Requests;
+use crate::start::restore::Planned;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
     let tables = &**node.tables();
@@ -44,10 +45,13 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     };
     let planned = restore.plan().expect("the directory is usable");
     let status = snapshot::status(&mut &snapshot[..]).expect("a valid snapshot");
-    planned
-        .run(&status, &mut &snapshot[..])
-        .expect("a valid snapshot");
+    run(&planned, &status, &mut &snapshot[..]).expect("a valid snapshot");
     options
+}
+
+/// Restores a snapshot in kv's format.
+fn run(planned: &Planned, status: &Status, source: &mut dyn io::Read) -> Result<(), ReadError> {
+    planned.run_from(status, &mut |keep| snapshot::read(source, keep))
 }
 
 #[tokio::test]
@@ -173,9 +177,9 @@ fn copy(from: &Path, to: &Path) {
         let entry = entry.expect("readable");
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
-            copy(&entry.path(), &target)
+            copy(&entry.path(), &target);
         } else {
-            drop(std::fs::copy(entry.path(), target).expect("a copy"))
+            std::fs::copy(entry.path(), target).expect("a copy");
         }
     }
 }
@@ -409,17 +413,17 @@ async fn partly_restored_member_does_not_start() {
     let planned = restore.plan().expect("the directory is usable");
     let status = snapshot::status(&mut &snapshot[..]).expect("a valid snapshot");
     let cut = &snapshot[..snapshot.len() - 300];
-    assert!(planned.run(&status, &mut &*cut).is_err());
+    assert!(run(&planned, &status, &mut &*cut).is_err());
     assert!(!scratch.path.exists(), "nothing is left behind");
     let dir = planned.open().expect("the directory is usable");
     let filled = planned.fill(&dir, &status, &mut |keep| {
         kv_state::machine::snapshot::read(&mut &*cut, keep)
     });
     assert!(filled.is_err());
-    assert!(planned.run(&status, &mut &*cut).is_err(), "it is in use");
+    assert!(run(&planned, &status, &mut &*cut).is_err(), "it is in use");
     drop(dir);
     assert!(
-        planned.run(&status, &mut &*snapshot).is_err(),
+        run(&planned, &status, &mut &*snapshot).is_err(),
         "it is not empty"
     );
     let reason = refusal(Node::start(options, environment().0).await);
@@ -442,6 +446,6 @@ fn failed_restore_does_not_block_the_next_attempt() {
     };
     for _ in 0..2 {
         let planned = restore.clone().plan().expect("the directory is usable");
-        assert!(planned.run(&Status::default(), &mut io::empty()).is_err());
+        assert!(run(&planned, &Status::default(), &mut io::empty()).is_err());
     }
 }

@@ -46,9 +46,9 @@ fn limit_panic_hook() {
     let of_shuttle = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         if IS_EXPLORING.get() {
-            of_shuttle(info)
+            of_shuttle(info);
         } else {
-            standard(info)
+            standard(info);
         }
     }));
 }

@@ -52,7 +52,7 @@ pub(crate) fn watch(
     stream::unfold((call, None), move |(call, sent)| async move {
         while sent == Some(state(&call, service)) {
             if call.member.config.gates.stop_grpc_service_on_defrag {
-                tokio::time::sleep(POLL_INTERVAL).await
+                tokio::time::sleep(POLL_INTERVAL).await;
             } else {
                 std::future::pending().await
             }

@@ -365,7 +365,7 @@ impl Attempt<'_> {
         let node = &self.client.call.member.node;
         loop {
             if self.owns_lease {
-                tokio::time::sleep(RENEWAL).await
+                tokio::time::sleep(RENEWAL).await;
             } else {
                 std::future::pending().await
             }

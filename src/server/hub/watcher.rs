@@ -120,9 +120,9 @@ impl Watcher {
             whole
                 .split(limit)
                 .into_iter()
-                .for_each(|piece| self.outbox.push(piece))
+                .for_each(|piece| self.outbox.push(piece));
         } else {
-            self.outbox.push(whole)
+            self.outbox.push(whole);
         }
     }
 }

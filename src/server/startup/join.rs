@@ -178,7 +178,7 @@ async fn fetch_members(dialer: &Dialer, others: &[Url]) -> Result<MemberList, St
                 Some(list) if list.rows.is_empty() => {}
                 Some(list) => return Ok(list),
                 None => {
-                    warn!(address = %url, "cannot read the member list that another member returned")
+                    warn!(address = %url, "cannot read the member list that another member returned");
                 }
             },
             Err(error) => warn!(

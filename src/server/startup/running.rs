@@ -45,7 +45,7 @@ pub(crate) struct Security {
 }
 
 /// A member with its listeners and background tasks. Dropping it aborts them.
-pub struct Running {
+pub(crate) struct Running {
     pub(crate) member: Arc<Member>,
     clients: Tasks,
     background: Tasks,

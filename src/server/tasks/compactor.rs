@@ -314,9 +314,9 @@ async fn release_all(node: &Node) {
     while node.query_local(|machine| machine.store.is_releasing()) {
         wait_for_engine(node).await;
         if node.release_tombstones(writable_records(node)) {
-            tokio::task::yield_now().await
+            tokio::task::yield_now().await;
         } else {
-            tokio::time::sleep(HELD_RETRY).await
+            tokio::time::sleep(HELD_RETRY).await;
         }
     }
 }

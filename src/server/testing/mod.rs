@@ -2,4 +2,4 @@
 
 pub mod embedded;
 #[cfg(test)]
-pub mod single_member;
+pub(crate) mod single_member;

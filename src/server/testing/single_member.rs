@@ -21,12 +21,12 @@ use crate::startup::running::{Running, Security};
 use crate::tls::Tls;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
-pub async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {
+pub(crate) async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {
     with_member_on(RealDisk, 0, name, test).await;
 }
 
 /// Like [`with_member`], on `disk` and with a value cache of `cache_bytes`.
-pub async fn with_member_on(
+pub(crate) async fn with_member_on(
     disk: impl Disk,
     cache_bytes: usize,
     name: &str,
@@ -59,7 +59,7 @@ pub async fn with_member_on(
 }
 
 /// Starts a server with the default flags and without listeners on `node`.
-pub fn server(node: &Node) -> Running {
+pub(crate) fn server(node: &Node) -> Running {
     let config = config("");
     let security = Security {
         tls: Tls::default(),
@@ -69,13 +69,13 @@ pub fn server(node: &Node) -> Running {
 }
 
 /// Returns an anonymous call on a new connection.
-pub fn call(server: &Running) -> Call {
+pub(crate) fn call(server: &Running) -> Call {
     let remote = Remote::new("127.0.0.1:1".into());
     Call::new(&server.member, &remote, &http::HeaderMap::new(), None)
 }
 
 /// Puts a key with a value of `bytes`.
-pub async fn put(node: &Node, key: &[u8], bytes: usize) {
+pub(crate) async fn put(node: &Node, key: &[u8], bytes: usize) {
     let put = Command::Put(PutRequest {
         key: key.to_vec(),
         value: vec![7; bytes],

@@ -259,7 +259,7 @@ impl Lessor {
         self.leases.len()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
     }
 

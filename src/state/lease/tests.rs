@@ -366,7 +366,7 @@ fn random_operations_keep_the_lessor_consistent() {
             }
             2 => drop(lessor.renew(id, at(now))),
             3 => drop(drafted(|batch| {
-                lessor.checkpoint(batch, id, random.i64(0..900))
+                lessor.checkpoint(batch, id, random.i64(0..900));
             })),
             4 => drop(lessor.take_checkpoints(at(now), 3)),
             5 if step % 50 == 0 => lessor.demote(),

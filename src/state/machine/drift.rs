@@ -81,10 +81,10 @@ mod tests {
     fn hash(writes: &[(bool, Table, &str, &str)]) -> StateHash {
         let mut batch = Batch::default();
         for (put, table, key, value) in writes {
-            if put {
-                batch.put(*table, key.to_string(), value.to_string())
+            if *put {
+                batch.put(*table, key.to_string(), value.to_string());
             } else {
-                batch.delete(*table, key.to_string())
+                batch.delete(*table, key.to_string());
             }
         }
         let mut hash = StateHash::default();

@@ -388,9 +388,9 @@ impl Store {
                 "a compaction frees no version after its revision"
             );
             if tombstone && !compactor.is_released(at) {
-                drop(compactor.held.insert(at))
+                compactor.held.insert(at);
             } else {
-                compactor.pending_deletes.add(at)
+                compactor.pending_deletes.add(at);
             }
         }
         if done {

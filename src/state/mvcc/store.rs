@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use kv_api::KeyRange;
-use kv_api::error::{ApiError, Error};
+use kv_api::error::ApiError;
+#[cfg(test)]
+use kv_api::error::Error;
 use kv_api::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
 };
@@ -158,9 +160,9 @@ impl Store {
             done = self.index.compact(finished, usize::MAX, &mut freed);
             for Freed { at, .. } in freed.drain(..) {
                 if at.main <= upto {
-                    self.sizes.free(at)
+                    self.sizes.free(at);
                 } else {
-                    drop(self.compactor.held.insert(at))
+                    self.compactor.held.insert(at);
                 }
             }
         }

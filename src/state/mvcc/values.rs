@@ -192,7 +192,7 @@ impl Store {
     pub fn has_values_after(&self, ranges: &[(&[u8], &[u8])], revision: i64) -> bool {
         let mut is_newer = false;
         self.walk_values(ranges, |version, _| {
-            is_newer |= version.modified.main > revision
+            is_newer |= version.modified.main > revision;
         });
         is_newer
     }

@@ -320,9 +320,9 @@ fn a_crash_loses_whole_writes_from_the_end() {
             )
             .unwrap();
             if random.bool() {
-                engine.fail_within(random.u64(1..30))
+                engine.fail_within(random.u64(1..30));
             } else {
-                engine.crash_in_next_flush()
+                engine.crash_in_next_flush();
             }
             let mut known = index;
             for _ in 0..random.usize(1..100) {

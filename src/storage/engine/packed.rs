@@ -481,9 +481,9 @@ mod tests {
         for key in keys {
             let length = random.usize(..2 * MAX_INLINE_BYTES) / random.usize(1..9);
             if random.bool() {
-                batch.put(Table::Revisions, key, vec![random.u8(..); length])
+                batch.put(Table::Revisions, key, vec![random.u8(..); length]);
             } else {
-                batch.delete(Table::Revisions, key)
+                batch.delete(Table::Revisions, key);
             }
         }
         batch

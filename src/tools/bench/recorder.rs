@@ -228,7 +228,7 @@ pub(crate) mod tests {
             recorder.latency(
                 start + Duration::from_millis(millis),
                 Duration::from_millis(latency),
-            )
+            );
         };
         at(100, 5);
         at(900, 7);

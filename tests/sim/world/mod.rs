@@ -249,9 +249,9 @@ impl World {
         for host in hosts {
             let member = self.members.get_mut(&host).expect("it is one of them");
             if self.paused.contains(&host) {
-                member.computer.freeze(TICK)
+                member.computer.freeze(TICK);
             } else {
-                member.computer.run(TICK)
+                member.computer.run(TICK);
             }
             if member.computer.is_up() && (member.ended().is_some() || !member.disk.has_power()) {
                 self.handle_exit(host);
@@ -704,7 +704,7 @@ impl World {
             }
             18 if STARTED_TWICE => self.start_twice(host),
             19 if WRONG_ADDRESS && has_data && hosts.len() > 1 => {
-                self.start_with_wrong_flags(host, &hosts)
+                self.start_with_wrong_flags(host, &hosts);
             }
             _ => {
                 let conditions = Conditions {

@@ -89,9 +89,9 @@ fn format_line(sign: ChangeTag, line: &str, skipped: usize, terminal: Option<Ter
     let mut text = String::from(if skipped > 0 { "…" } else { "" });
     for letter in line.chars().skip(skipped).take(width.saturating_add(1)) {
         if letter.is_control() || !(letter.is_ascii() || go::is_printable(letter)) {
-            text.extend(letter.escape_default())
+            text.extend(letter.escape_default());
         } else {
-            text.push(letter)
+            text.push(letter);
         }
     }
     if text.chars().count() > width {

@@ -198,10 +198,10 @@ fn each_rule_detects_its_condition() {
             status(c, 2).header.as_mut().unwrap().cluster_id = 8;
         }),
         (&["no-agreement"], |c| {
-            c.read = Some(Err("context deadline exceeded".into()))
+            c.read = Some(Err("context deadline exceeded".into()));
         }),
         (&["slow-agreement"], |c| {
-            c.read = Some(Ok(Duration::from_secs(1)))
+            c.read = Some(Ok(Duration::from_secs(1)));
         }),
         (&["no-space"], |c| alarm(c, AlarmType::Nospace)),
         (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
@@ -210,7 +210,7 @@ fn each_rule_detects_its_condition() {
             status(c, 0).errors.push(fault.to_string());
         }),
         (&[], |c| {
-            show(c, "", "kv_damage_repaired_timestamp_seconds 0\n")
+            show(c, "", "kv_damage_repaired_timestamp_seconds 0\n");
         }),
         (&["migration"], |c| {
             alarm(c, AlarmType::Corrupt);
@@ -225,7 +225,7 @@ fn each_rule_detects_its_condition() {
             c.hashes = vec![(1, hash(5, 9)), (2, Err("too slow".into()))];
         }),
         (&["nearly-full"], |c| {
-            status(c, 0).db_size_in_use = 1900 << 20
+            status(c, 0).db_size_in_use = 1900 << 20;
         }),
         (&["unused-space"], |c| status(c, 0).db_size_in_use = 1 << 20),
         (&["single-member"], |c| {
@@ -239,7 +239,7 @@ fn each_rule_detects_its_condition() {
         (&["never-started"], |c| c.members[0].name.clear()),
         (&["same-name"], |c| c.members[0].name = "m2".into()),
         (&["even-members", "learner"], |c| {
-            c.members[2].is_learner = true
+            c.members[2].is_learner = true;
         }),
         (&["lagging"], |c| {
             status(c, 2).raft_index = 1;
@@ -247,7 +247,7 @@ fn each_rule_detects_its_condition() {
         }),
         (&["slow-apply"], |c| status(c, 2).raft_applied_index = 1),
         (&["versions-differ"], |c| {
-            status(c, 2).version = "3.6.0".into()
+            status(c, 2).version = "3.6.0".into();
         }),
         (&["downgrade"], |c| {
             status(c, 0).downgrade_info = Some(DowngradeInfo {
@@ -277,13 +277,13 @@ fn each_rule_detects_its_condition() {
             c.members[0].client_ur_ls = vec!["http://localhost:2379".into()];
         }),
         (&["slow-log"], |c| {
-            slow(c, "etcd_disk_wal_fsync_duration_seconds")
+            slow(c, "etcd_disk_wal_fsync_duration_seconds");
         }),
         (&["slow-storage"], |c| {
-            slow(c, "etcd_disk_backend_commit_duration_seconds")
+            slow(c, "etcd_disk_backend_commit_duration_seconds");
         }),
         (&["slow-network"], |c| {
-            slow(c, "etcd_network_peer_round_trip_time_seconds")
+            slow(c, "etcd_network_peer_round_trip_time_seconds");
         }),
         (&["elections"], |c| {
             let hour = Timestamp::now().as_second() - 3600;
@@ -295,7 +295,7 @@ fn each_rule_detects_its_condition() {
             );
         }),
         (&["proposals-wait"], |c| {
-            show(c, "", "etcd_server_proposals_pending 5000\n")
+            show(c, "", "etcd_server_proposals_pending 5000\n");
         }),
         (&["proposals-fail"], |c| {
             let failed = |n| format!("etcd_server_proposals_failed_total {n}\n");
@@ -311,7 +311,7 @@ fn each_rule_detects_its_condition() {
             show(c, &granted(0), &granted(9000));
         }),
         (&["never-compacted"], |c| {
-            show(c, "", "etcd_debugging_mvcc_compact_revision -1\n")
+            show(c, "", "etcd_debugging_mvcc_compact_revision -1\n");
         }),
         (&["never-compacted"], |c| {
             let days_ago = Timestamp::now().as_second() - 2 * 86_400;
@@ -319,7 +319,7 @@ fn each_rule_detects_its_condition() {
             show(c, "", &(last + "etcd_debugging_mvcc_compact_revision 5\n"));
         }),
         (&["few-files"], |c| {
-            show(c, "", "process_open_fds 1000\nprocess_max_fds 1024\n")
+            show(c, "", "process_open_fds 1000\nprocess_max_fds 1024\n");
         }),
         (&["disk-full"], |c| show(c, "", "kv_disk_free_bytes 9000\n")),
         (&["disk-full"], |c| {
@@ -399,10 +399,10 @@ fn fixes_that_delete_data_say_what_is_lost() {
             |c| alarm(c, AlarmType::Corrupt),
         ),
         ("no-space", "deletes all older versions", |c| {
-            alarm(c, AlarmType::Nospace)
+            alarm(c, AlarmType::Nospace);
         }),
         ("nearly-full", "deletes all older versions", |c| {
-            status(c, 0).db_size_in_use = 1900 << 20
+            status(c, 0).db_size_in_use = 1900 << 20;
         }),
     ];
     for (rule, loss, spoil) in cases {

@@ -293,9 +293,9 @@ impl Core {
             of.starts.insert((start, id));
         }
         if (1..self.compacted).contains(&request.start_revision) {
-            self.end_compacted(id, self.compacted)
+            self.end_compacted(id, self.compacted);
         } else {
-            self.place(id)
+            self.place(id);
         }
     }
 
@@ -714,9 +714,9 @@ impl Core {
             let watcher = &self.watchers[served.id];
             let is_wanted = |at: &usize| !events[*at].is_creation();
             if watcher.prev_kv && served.found.iter().any(is_wanted) {
-                self.place(served.id)
+                self.place(served.id);
             } else {
-                others.push(served)
+                others.push(served);
             }
             self.yield_if_due().await;
         }
@@ -812,9 +812,9 @@ impl Core {
             .map(|largest| largest.0);
         for (bytes, id) in held {
             if most.is_some_and(|most| bytes >= most / 2) {
-                self.end_compacted(id, revision + 1)
+                self.end_compacted(id, revision + 1);
             } else {
-                self.place(id)
+                self.place(id);
             }
         }
         if most.is_some() {

@@ -38,9 +38,9 @@ pub(super) fn bisect(range: Range<usize>, before: impl Fn(usize) -> bool) -> usi
     while low < high {
         let middle = low + (high - low) / 2;
         if before(middle) {
-            low = middle + 1
+            low = middle + 1;
         } else {
-            high = middle
+            high = middle;
         }
     }
     low

@@ -97,7 +97,7 @@ impl Entry {
                 self.history = Some(Box::new(History {
                     last: old,
                     older: None,
-                }))
+                }));
             }
         }
     }

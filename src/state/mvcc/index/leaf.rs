@@ -100,9 +100,9 @@ impl Keys {
 
     pub(super) fn push(&mut self, key: &[u8]) {
         if key.len() > INLINE_KEY {
-            self.push_long(key.into())
+            self.push_long(key.into());
         } else {
-            self.push_inline(&[], key)
+            self.push_inline(&[], key);
         }
     }
 
@@ -261,9 +261,9 @@ impl<const N: usize> Leaf<N> {
         change(&mut self.entries[index]);
         let bit = 1 << index;
         if self.entries[index].is_live() {
-            self.live |= bit
+            self.live |= bit;
         } else {
-            self.live &= !bit
+            self.live &= !bit;
         }
     }
 
@@ -290,9 +290,9 @@ impl<const N: usize> Leaf<N> {
         let mut right = self.split_off(cut);
         right.appends = run;
         if index <= cut && cut < N {
-            self.insert_with_room(index, key, entry)
+            self.insert_with_room(index, key, entry);
         } else {
-            right.insert_with_room(index - cut, key, entry)
+            right.insert_with_room(index - cut, key, entry);
         }
         let (mut low, mut high) = (Vec::new(), Vec::new());
         let last = self.key(self.len() - 1, &mut low);

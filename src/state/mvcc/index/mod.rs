@@ -82,12 +82,6 @@ impl Handle {
     pub(crate) fn get(self) -> u64 {
         self.0
     }
-
-    #[inline]
-    #[cfg(test)]
-    pub(crate) fn is_none(self) -> bool {
-        self == Handle::NONE
-    }
 }
 
 /// Every version of every key since the last compaction. A node has up to `N` keys or children.

@@ -555,9 +555,9 @@ impl<const N: usize> Inner<N> {
             let cut = N / 2;
             let (separator, mut right) = self.split_off(cut);
             if index <= cut {
-                self.insert_child(index, &split.separator, split.right)
+                self.insert_child(index, &split.separator, split.right);
             } else {
-                right.insert_child(index - cut, &split.separator, split.right)
+                right.insert_child(index - cut, &split.separator, split.right);
             }
             (separator, right)
         };

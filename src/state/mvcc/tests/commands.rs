@@ -336,9 +336,9 @@ impl Fixture {
             let at = format!("{}.{}", record.at.main, record.at.sub);
             let (key, value) = (text(&record.kv.key), text(&record.kv.value));
             if record.is_tombstone() {
-                writeln!(out, "{at} {key} deleted").expect("a string")
+                writeln!(out, "{at} {key} deleted").expect("a string");
             } else {
-                writeln!(out, "{at} {key}={value}").expect("a string")
+                writeln!(out, "{at} {key}={value}").expect("a string");
             }
         }
         out

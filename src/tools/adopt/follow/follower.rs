@@ -420,9 +420,9 @@ impl Follower {
         while low + 1 < high {
             let middle = low.midpoint(high);
             if self.source.has_compacted(middle).await? {
-                low = middle
+                low = middle;
             } else {
-                high = middle
+                high = middle;
             }
         }
         self.compact(high).await
@@ -432,9 +432,9 @@ impl Follower {
         let records = Vec::new();
         if self.is_kv {
             self.step(Step::Changes(FollowChanges { records, compacted }))
-                .await?
+                .await?;
         } else {
-            replay::compact(&self.target, compacted).await?
+            replay::compact(&self.target, compacted).await?;
         }
         self.compacted = self.compacted.max(compacted);
         self.revision.set(self.revision().max(compacted));

@@ -433,9 +433,9 @@ impl Cluster {
         };
         let mut keys: Vec<_> = (0..count).map(key).map(String::into_bytes).collect();
         if in_order {
-            keys.sort()
+            keys.sort();
         } else {
-            random.shuffle(&mut keys)
+            random.shuffle(&mut keys);
         }
         keys
     }
