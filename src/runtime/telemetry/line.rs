@@ -230,7 +230,7 @@ pub(crate) mod tests {
             (
                 Format::Console,
                 r#""took":"1s""#,
-                "2026-01-02T15:04:05.000000Z\twarn\tserver/mod.rs:12\tslow \"disk\"\t{\"took\":\"1s\"}",
+                "2026-01-02T15:04:05.000000Z\twarn\tserver/lib.rs:12\tslow \"disk\"\t{\"took\":\"1s\"}",
             ),
             (
                 Format::Plain,

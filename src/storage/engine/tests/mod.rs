@@ -471,7 +471,7 @@ fn helper(name: &str, kind: Kind, dir: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--exact", "--ignored", "--nocapture", "--test-threads=1"])
-        .arg(format!("storage::engine::tests::{name}"))
+        .arg(format!("engine::tests::{name}"))
         .env("KV_TEST_ENGINE", kind.name())
         .env("KV_TEST_DIR", dir);
     command
