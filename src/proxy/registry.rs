@@ -66,7 +66,7 @@ impl Registry {
         };
         let id = lease.grant(grant).await?.id;
         let metadata = json!({ "name": self.name }).to_string();
-        let value = json!({"Addr": self.address, "Metadata": metadata, "Op": 0});
+        let value = json!({"Op": 0, "Addr": self.address, "Metadata": metadata});
         let request = PutRequest {
             key: format!("{}/{}", self.prefix, self.address).into(),
             value: value.to_string().into(),

@@ -345,6 +345,13 @@ async fn proxies_register_and_deregister_in_the_member_list() {
             .collect::<Vec<_>>()
     };
     eventually("both", async || known().await == ["one:1", "two:2"]).await;
+    let entry = RangeRequest {
+        key: "proxies/one:1".into(),
+        ..Default::default()
+    };
+    let entry = client.kv().range(entry).await.expect("the entry");
+    let value = String::from_utf8_lossy(&entry.kvs[0].value);
+    assert!(value.starts_with(r#"{"Op":0,"Addr":"one:1","#), "{value}");
     signal("-TERM", two.pid());
     eventually("one alone", async || known().await == ["one:1"]).await;
 }
