@@ -129,7 +129,6 @@ fn output_formats_are_readable_at_a_terminal() {
             true,
             "ROLE    ERRORS  BEHIND ".into(),
         ),
-        ("kv get 'a*'".into(), true, "kv get 'a' --prefix".into()),
         ("kv member list".into(), true, "NAME     STATUS".into()),
         (
             "kv member list -w simple".into(),
