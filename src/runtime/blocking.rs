@@ -18,19 +18,19 @@ pub enum SimScheduler {}
 
 #[cfg(not(any(test, feature = "testing")))]
 impl SimScheduler {
-    pub(crate) fn current() -> Option<SimScheduler> {
+    pub fn current() -> Option<SimScheduler> {
         None
     }
 
-    pub(crate) fn take(&self, _: std::time::Duration, _: impl FnOnce() + Send + 'static) {
+    pub fn take(&self, _: std::time::Duration, _: impl FnOnce() + Send + 'static) {
         match *self {}
     }
 
-    pub(crate) fn is_fast(&self) -> bool {
+    pub fn is_fast(&self) -> bool {
         match *self {}
     }
 
-    pub(crate) fn give(&self) -> bool {
+    pub fn give(&self) -> bool {
         match *self {}
     }
 }

@@ -10,8 +10,8 @@ pub use self::plain::*;
 pub use crate::testing::schedules::{AtomicUsize, Mutex, Notify};
 
 pub(crate) mod plain {
-    pub(crate) use std::sync::atomic::AtomicUsize;
+    pub use std::sync::atomic::AtomicUsize;
 
-    pub(crate) use parking_lot::Mutex;
-    pub(crate) use tokio::sync::Notify;
+    pub use parking_lot::Mutex;
+    pub use tokio::sync::Notify;
 }
