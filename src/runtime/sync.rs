@@ -5,13 +5,7 @@
 //! sequentially consistent: it finds lost wake-ups and races between steps, but no wrong memory ordering.
 
 #[cfg(not(any(test, feature = "testing")))]
-pub use self::plain::*;
+pub use {parking_lot::Mutex, std::sync::atomic::AtomicUsize, tokio::sync::Notify};
+
 #[cfg(any(test, feature = "testing"))]
 pub use crate::testing::schedules::{AtomicUsize, Mutex, Notify};
-
-pub(crate) mod plain {
-    pub use std::sync::atomic::AtomicUsize;
-
-    pub use parking_lot::Mutex;
-    pub use tokio::sync::Notify;
-}

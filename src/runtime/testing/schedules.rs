@@ -3,12 +3,10 @@
 use std::cell::Cell;
 use std::ops::Deref;
 use std::panic;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, atomic};
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
-
-use crate::sync::plain;
 
 /// How many random thread schedules each test runs under. The environment variable `SCHEDULES` overrides this.
 const SCHEDULES: usize = 2000;
@@ -82,13 +80,13 @@ impl<T> Deref for Preempted<T> {
     }
 }
 
-pub type AtomicUsize = Preempted<plain::AtomicUsize>;
-pub type Mutex<T> = Preempted<plain::Mutex<T>>;
-pub type Notify = Preempted<plain::Notify>;
+pub type AtomicUsize = Preempted<atomic::AtomicUsize>;
+pub type Mutex<T> = Preempted<parking_lot::Mutex<T>>;
+pub type Notify = Preempted<tokio::sync::Notify>;
 
 impl AtomicUsize {
     pub const fn new(value: usize) -> Self {
-        Preempted(plain::AtomicUsize::new(value))
+        Preempted(atomic::AtomicUsize::new(value))
     }
 }
 
@@ -98,13 +96,13 @@ impl Notify {
     }
 
     pub const fn const_new() -> Self {
-        Preempted(plain::Notify::const_new())
+        Preempted(tokio::sync::Notify::const_new())
     }
 }
 
 impl<T> Mutex<T> {
     pub fn new(value: T) -> Self {
-        Preempted(plain::Mutex::new(value))
+        Preempted(parking_lot::Mutex::new(value))
     }
 
     pub fn lock(&self) -> MutexGuard<'_, T> {

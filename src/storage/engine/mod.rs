@@ -4,7 +4,6 @@
 
 pub mod memory;
 pub(crate) mod packed;
-pub(crate) mod plain;
 pub(crate) mod redb;
 pub(crate) mod sled;
 pub(crate) mod slot;

@@ -22,10 +22,10 @@ use tempfile::TempDir;
 use super::Kind;
 use super::memory::Memory;
 use super::packed::Packed;
-use super::plain::Plain;
 use crate::buffer;
 use crate::buffer::Tables;
 use crate::testing::faulty::Faulty;
+use crate::testing::plain::Plain;
 use crate::testing::sim_disk::SimDisk;
 
 /// Copies a directory as a killed process would leave it.

@@ -19,9 +19,9 @@ use kv_base::tables::Result;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::survival::{CrashOutcome, Name, Node, Rename, surviving_names};
+use super::plain::Plain;
 use crate::disk::{DirLock, Disk, File, in_use};
 use crate::engine::packed::Packed;
-use crate::engine::plain::Plain;
 use crate::engine::{Kind, OpenEngine};
 
 /// An injected failure other than a power cut.

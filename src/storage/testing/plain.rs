@@ -10,8 +10,8 @@ use bytes::{Buf, BufMut, Bytes};
 use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Result, Table, View, Write};
 use parking_lot::Mutex;
 
-use super::memory::Memory;
 use crate::disk::{Disk, File};
+use crate::engine::memory::Memory;
 
 /// The engine's file is rewritten without obsolete records once it is this many bytes larger than three times the live
 /// data.
