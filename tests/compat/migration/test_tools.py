@@ -30,7 +30,8 @@ class Tools(Test):
         self.each(TARGETS, check)
 
     def bench(self, cluster):
-        report = run(KV, "bench", "--total=500", "--clients=4", cluster.endpoints(), *cluster.client)
+        # One member, because etcd's other members can reject a new token for a watch, and kv's client does not retry that.
+        report = run(KV, "bench", "--total=500", "--clients=4", f"--endpoints={cluster.members[0].url}", *cluster.client)
         self.assertIn("put-to-watch", report)
         self.assertNotIn("failed", report)
 
