@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 
 use parking_lot::Mutex;
 use prometheus::{
-    Encoder, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
-    IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
+    Counter, CounterVec, Encoder, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec,
+    IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
@@ -68,6 +68,10 @@ fn histogram(name: &str, help: &str, buckets: Doubling) -> Histogram {
 
 fn counters(name: &str, help: &str, labels: &[&str]) -> IntCounterVec {
     register(IntCounterVec::new(Opts::new(name, help), labels))
+}
+
+fn real_counters(name: &str, help: &str, labels: &[&str]) -> CounterVec {
+    register(CounterVec::new(Opts::new(name, help), labels))
 }
 
 fn gauges(name: &str, help: &str, labels: &[&str]) -> IntGaugeVec {
@@ -247,23 +251,45 @@ table! {
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if not in the day before the start");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
-    CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client, by its address", &["client"]);
+    CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client", CLIENT);
+    CLIENT_REJECTED: IntCounterVec = counters("kv_client_rejected_total", "Calls and watches that were rejected for lack of memory", CLIENT);
+    CLIENT_WORK: CounterVec = real_counters("kv_client_work_seconds_total", "Time that threads have worked for each client", CLIENT);
+    CLIENT_WAIT: CounterVec = real_counters("kv_client_wait_seconds_total", "Time that the calls of each client have waited for their turn", CLIENT);
+    CLIENT_MEMORY: IntGaugeVec = gauges("kv_client_memory_bytes", "Memory that each client holds", CLIENT);
     MEMORY_LIMIT: IntGauge = gauge("kv_memory_limit_bytes", "The memory limit of this process");
     BUDGETS: GaugeVec = reals("kv_budget_used_bytes", "Memory used for clients, by what it is for", &["budget"]);
 }
 
-/// Maximum number of clients with their own label value. Further clients are counted as `others`.
+const CLIENT: &[&str] = &["client", "priority"];
+
+/// This many addresses have their own label value, and as many users and certificates. Further clients are `others`.
 const MAX_CLIENTS: usize = 100;
 
-/// Returns the call counter for a client, identified by its address without the port.
-pub fn calls_of(address: &str) -> IntCounter {
-    // The client hosts that have their own label value in the call counter. All connections share this set.
-    static KNOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let mut known = KNOWN.lock();
-    let is_known = known.contains(host) || known.len() < MAX_CLIENTS && known.insert(host.into());
-    let name = if is_known { host } else { "others" };
-    CLIENT_CALLS.with_label_values(&[name])
+/// The metrics of one client with one priority.
+pub struct ClientMetrics {
+    pub calls: IntCounter,
+    pub rejected: IntCounter,
+    pub work_seconds: Counter,
+    pub wait_seconds: Counter,
+    pub memory: IntGauge,
+}
+
+impl ClientMetrics {
+    pub fn of(client: &str, is_address: bool, priority: &str) -> ClientMetrics {
+        // Addresses change often, and must not take the label values of users.
+        static KNOWN: Mutex<[BTreeSet<String>; 2]> = Mutex::new([const { BTreeSet::new() }; 2]);
+        let known = &mut KNOWN.lock()[usize::from(is_address)];
+        let is_known =
+            known.contains(client) || known.len() < MAX_CLIENTS && known.insert(client.into());
+        let labels = [if is_known { client } else { "others" }, priority];
+        ClientMetrics {
+            calls: CLIENT_CALLS.with_label_values(&labels),
+            rejected: CLIENT_REJECTED.with_label_values(&labels),
+            work_seconds: CLIENT_WORK.with_label_values(&labels),
+            wait_seconds: CLIENT_WAIT.with_label_values(&labels),
+            memory: CLIENT_MEMORY.with_label_values(&labels),
+        }
+    }
 }
 
 /// The latency of calls, only with `--metrics=extensive`.

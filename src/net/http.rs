@@ -6,22 +6,23 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use http::{Request, Response};
 use http_body::Body;
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use kv_runtime::task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
+use super::flow::Kind;
 use super::remote::Remote;
 use super::stream::{FIRST_BYTES, Stream};
-use super::timed_writes::TimedWrites;
 use super::tls::Acceptor;
-use super::unread::{Calls, FRAME_OVERHEAD, Reader, RequestBody, Unread};
 use super::{outgoing, tls};
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
@@ -39,10 +40,36 @@ const FRAME_BYTES: u32 = 64 << 10;
 const PENDING_RESETS: usize = 4096;
 /// The default limit on the concurrent HTTP/2 streams of a connection. Each stream uses a few kilobytes of memory.
 const STREAMS: u32 = 1 << 14;
-const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * FRAME_OVERHEAD as u32);
 /// The size limit in bytes for the request line and headers in HTTP/1. It is large, because the v2 API has values in
 /// its URLs.
 const HEAD_BYTES: usize = 128 << 10;
+
+pub type RequestBody = Incoming;
+
+impl Remote {
+    /// Reads a whole request body. Returns `None` if it breaks off, exceeds `most` bytes, or lacks memory.
+    pub async fn read(&self, mut body: RequestBody, most: usize) -> Option<Bytes> {
+        let (mut bytes, mut charge) = (BytesMut::new(), self.account().charge(Kind::Requests));
+        while let Some(frame) = body.frame().await {
+            bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+            if bytes.len() > most || charge.resize(bytes.len()).is_err() {
+                return None;
+            }
+        }
+        Some(charge.attach(bytes.freeze()))
+    }
+}
+
+/// Starts the tasks for the HTTP/2 calls of a connection.
+#[derive(Clone)]
+struct Calls(Arc<Remote>);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        // Box the call first: it has kilobytes, and each combinator would copy it.
+        task::for_hyper(self.0.clone().in_turns(task::boxed(call)));
+    }
+}
 
 /// An HTTP request handler.
 pub trait Service: Send + Sync + 'static {
@@ -71,8 +98,8 @@ pub struct Settings {
     pub http2: bool,
     /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
-    /// True if the listener serves other members or health probes. The first connections of each address then
-    /// never wait for memory, and do not count towards the connections of their address on other listeners.
+    /// True if the listener serves other members or health probes. It then accepts connections even if clients have
+    /// reached the connection limit.
     pub is_essential: bool,
 }
 
@@ -197,14 +224,8 @@ impl<S: Service> Connection<S> {
         let remote = self.remote.clone();
         tokio::select! {
             biased;
-            ended = self.speak(stream, http2) => ended,
-            () = remote.memory.stalled() => {
-                warn!(
-                    remote = remote.address,
-                    "closing a connection: the client does not read its responses, and memory is short"
-                );
-                Ok(())
-            }
+            ended = remote.clone().in_turns(task::boxed(self.speak(stream, http2))) => ended,
+            () = remote.stalled() => Ok(()),
         }
     }
 
@@ -224,33 +245,30 @@ impl<S: Service> Connection<S> {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let unread = http2.then(Arc::<Unread>::default);
-        let (service, remote, counter) = (self.service, self.remote.clone(), unread.clone());
+        let (service, remote) = (self.service, self.remote.clone());
         let handler = service_fn(move |request: Request<Incoming>| {
-            let request = request.map(|body| RequestBody::new(body, counter.clone()));
             let (service, remote) = (service.clone(), remote.clone());
             async move { Ok::<_, std::convert::Infallible>(service.call(request, remote).await) }
         });
         let stopped = self.stop.cancelled();
-        if let Some(unread) = unread {
-            let calls = Calls(unread.clone(), self.remote.turns.clone());
-            let (io, sender) = outgoing::gather(Reader::new(io, self.remote, unread));
+        if http2 {
+            let (io, sender) = outgoing::gather(io);
             let connection = self
                 .settings
-                .http2(calls)
+                .http2(Calls(self.remote))
                 .serve_connection(TokioIo::new(io), handler);
             let mut connection = Box::pin(connection);
             tokio::select! {
-                ended = sender.run(connection.as_mut(), Reader::end_poll) => return Ok(ended??),
+                ended = sender.run(connection.as_mut()) => return Ok(ended??),
                 () = stopped => connection.as_mut().graceful_shutdown(),
             }
-            Ok(sender.run(connection.as_mut(), Reader::end_poll).await??)
+            Ok(sender.run(connection.as_mut()).await??)
         } else {
             // Allow HTTP/1 upgrades, with which connections from other members switch to the peer protocol.
             let connection = self
                 .settings
                 .http1()
-                .serve_connection(TokioIo::new(TimedWrites::new(io)), handler);
+                .serve_connection(TokioIo::new(io), handler);
             let mut connection = Box::pin(connection.with_upgrades());
             tokio::select! {
                 ended = connection.as_mut() => return Ok(ended?),

@@ -1,6 +1,6 @@
 //! Networking for all programs: addresses, TLS, connections, gRPC framing and the memory budget.
 //!
-//! What clients send and receive is charged to the budget ([`memory`]). This crate knows the methods of the API ([`rpc`]),
+//! What clients send and receive is charged to the budget ([`flow`]). This crate knows the methods of the API ([`rpc`]),
 //! but not what they do.
 //!
 //! A [`Url`] is a listen or advertise URL, an [`Address`] is what is dialled, and a [`Stream`] is a connection of any
@@ -8,12 +8,13 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+mod connections;
 mod dial;
 pub mod dns;
+pub mod flow;
 mod hosts;
 mod http;
 mod listen;
-pub mod memory;
 mod outgoing;
 pub mod packet;
 mod permits;
@@ -23,22 +24,18 @@ pub mod rpc;
 mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-mod timed_writes;
 pub mod tls;
-mod turns;
-mod unread;
 mod url;
 
+pub use connections::connection_limit;
 pub use dial::{Dialer, Page};
 pub use dns::lookup_srv;
 #[cfg(feature = "testing")]
 pub use http::serve_stream;
-pub use http::{Service, Settings};
-pub use listen::{Bound, UPGRADED_SHARE, connection_limit, raise_file_limit, serve};
-pub use permits::{Permits, convert};
+pub use http::{RequestBody, Service, Settings};
+pub use listen::{Bound, raise_file_limit, serve};
+pub use permits::Permits;
 pub use pool::Pool;
-pub use remote::{ClientKey, Remote};
+pub use remote::Remote;
 pub use stream::Stream;
-pub use turns::Turns;
-pub use unread::{RECEIVE_TIMEOUT, RequestBody};
 pub use url::{Address, Scheme, Target, Url};

@@ -19,18 +19,14 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::Turns;
+use super::connections::{Slot, Source, connection_limit};
 use super::http::{Connection, PREFACE, Service, Settings};
-use super::memory::{CONNECTIONS, Slot};
 use super::remote::Remote;
 use super::stream::{FIRST_BYTES, Stream};
 use super::url::Url;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
-/// The number of file descriptors that connections must leave for files. A storage engine has about 80 files open, and
-/// an incoming snapshot adds a second engine.
-const RESERVED_FILES: u64 = 300;
 /// The kernel takes no more bytes for a connection while it has this many that it cannot send yet. By default, it takes
 /// 4 MiB. They count against a container's memory, but are not charged.
 /// Bytes in flight are not limited, so a distant client keeps its throughput.
@@ -216,7 +212,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
         settings.tls.clone().filter(|_| bound.is_secure),
         bound.is_plain,
     );
-    let start = |socket: RawSocket, remote: Arc<Remote>, slot: Slot<'static>| {
+    let start = |socket: Accepted, remote: Arc<Remote>| {
         let connection = Connection {
             service: service.clone(),
             settings: settings.clone(),
@@ -225,13 +221,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             is_plain,
             stop: stop.clone(),
         };
-        let run = run.clone();
-        connections.spawn("connection", async move {
-            let admitted = connection.stop.run_until_cancelled(slot.admit()).await;
-            if let Some(slot) = admitted.flatten() {
-                run(connection, Accepted { socket, slot }).await;
-            }
-        });
+        connections.spawn("connection", run.clone()(connection, socket));
     };
     // Report a failed listener at once. Waiting for its connections first would delay the report until `stop`.
     accept(bound.socket, settings.is_essential, &stop, start).await?;
@@ -240,23 +230,9 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 }
 
 /// Serves a connection on the calling thread until it ends.
-pub(super) async fn run<S: Service>(connection: Connection<S>, accepted: Accepted) {
-    let Accepted { socket, mut slot } = accepted;
-    // A connection that wakes itself would run 61 times before tokio checks the other sockets. It has separate turns, so
-    // that its responses do not wait behind its HTTP/2 calls.
-    let turns = Turns::new(&connection.remote.memory);
-    // The connection may wait for the turn of its address. Until then, its buffers are not part of the measured size.
-    let unserved = slot.take_unserved();
-    let serve = |stream| async move {
-        drop(unserved);
-        connection.run(stream).await
-    };
+pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
     let served = match socket.register() {
-        Ok(stream) => tokio::select! {
-            biased;
-            () = slot.evicted() => Ok(()),
-            served = turns.run(boxed(serve(stream))) => served,
-        },
+        Ok(stream) => boxed(connection.run(stream)).await,
         Err(error) => Err(error.into()),
     };
     if let Err(error) = served {
@@ -268,16 +244,16 @@ async fn accept(
     listener: Listener,
     is_essential: bool,
     stop: &CancellationToken,
-    start: impl Fn(RawSocket, Arc<Remote>, Slot<'static>),
+    start: impl Fn(Accepted, Arc<Remote>),
 ) -> io::Result<()> {
-    let max_sockets = connection_limit() - connection_limit() / UPGRADED_SHARE;
+    let limit = connection_limit();
     let acceptor = Acceptor::new(listener)?;
     loop {
         let stream = tokio::select! {
             stream = acceptor.accept() => stream,
             () = stop.cancelled() => return Ok(()),
         };
-        let (stream, remote) = match stream {
+        let (stream, address) = match stream {
             Ok(accepted) => accepted,
             Err(error) if is_transient(&error) => {
                 warn!(error = %os_text(&error), "failed to accept a connection");
@@ -286,8 +262,10 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
-        if let Some(slot) = CONNECTIONS.open(&remote, is_essential, max_sockets) {
-            start(stream, remote, slot);
+        let ip = address.map(|address| address.ip());
+        if let Some(slot) = Slot::open(Source { ip, is_essential }, limit) {
+            let address = address.map_or("@".into(), |address| address.to_string());
+            start(stream, Remote::accepted(address, Some(Arc::new(slot))));
         }
     }
 }
@@ -305,20 +283,6 @@ pub fn raise_file_limit() {
     }
 }
 
-/// 1/32 of the connection limit is reserved for connections that no listener counts, such as those that were upgraded
-/// to the peer protocol. WebSockets are limited to the same number.
-pub const UPGRADED_SHARE: usize = 32;
-
-/// The connection limit if open files are unlimited. It is more than any machine can handle.
-const MAX_CONNECTIONS: usize = 1 << 24;
-
-/// Returns the connection limit: the limit of open files, minus the reserved ones.
-pub fn connection_limit() -> usize {
-    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let limit = limit.saturating_sub(RESERVED_FILES).max(16);
-    usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
-}
-
 /// Returns true unless the listening socket itself is broken. Linux also reports the network errors of a new connection
 /// and the refusals of a firewall through `accept`, so no list of the harmless errors would be complete.
 fn is_transient(error: &io::Error) -> bool {
@@ -327,34 +291,27 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 /// An accepted connection that is not assigned to a thread yet.
-pub(super) struct Accepted {
-    socket: RawSocket,
-    slot: Slot<'static>,
+pub(super) enum Accepted {
+    Tcp(std::net::TcpStream),
+    Unix(std::os::unix::net::UnixStream),
 }
 
 impl Accepted {
     /// Returns true if the client has sent the preface of HTTP/2 over plain TCP.
     pub(crate) fn is_plain_http2(&self) -> bool {
         let mut first = [0; FIRST_BYTES];
-        matches!(&self.socket, RawSocket::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
+        matches!(self, Accepted::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
     }
-}
 
-enum RawSocket {
-    Tcp(std::net::TcpStream),
-    Unix(std::os::unix::net::UnixStream),
-}
-
-impl RawSocket {
     /// Registers the socket with the runtime of the calling thread.
     fn register(self) -> io::Result<Stream> {
         match self {
-            RawSocket::Tcp(socket) => {
+            Accepted::Tcp(socket) => {
                 // A sandbox may not support this option. The connection works without it.
                 let _ = SockRef::from(&socket).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES);
                 Stream::tcp(TcpStream::from_std(socket)?)
             }
-            RawSocket::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
+            Accepted::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
         }
     }
 }
@@ -405,18 +362,18 @@ impl Acceptor {
         })
     }
 
-    async fn accept(&self) -> io::Result<(RawSocket, Arc<Remote>)> {
+    async fn accept(&self) -> io::Result<(Accepted, Option<SocketAddr>)> {
         match self {
             Acceptor::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // Report an IPv4 client by its IPv4 address, not by the IPv4-mapped IPv6 address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-                let socket = RawSocket::Tcp(stream.into_std()?);
-                Ok((socket, Remote::new(address.to_string())))
+                let socket = Accepted::Tcp(stream.into_std()?);
+                Ok((socket, Some(address)))
             }
             Acceptor::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                Ok((RawSocket::Unix(stream.into_std()?), Remote::new("@".into())))
+                Ok((Accepted::Unix(stream.into_std()?), None))
             }
         }
     }
@@ -443,7 +400,7 @@ mod tests {
         let _client = std::net::TcpStream::connect(address).expect("a connection");
         let (socket, _) = listener.accept().expect("a connection");
         socket.set_nonblocking(true).expect("a socket");
-        let Ok(Stream::Tcp(stream)) = &RawSocket::Tcp(socket).register() else {
+        let Ok(Stream::Tcp(stream)) = &Accepted::Tcp(socket).register() else {
             panic!("the socket must be registered");
         };
         stream.writable().await.expect("an open socket");

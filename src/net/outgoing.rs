@@ -21,10 +21,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 use crate::packet::Packet;
-use crate::timed_writes::TimedWrites;
 
 /// How long the acknowledgement of an HTTP/2 PING may wait for other data, so that both are sent in one write.
 const PONG_DELAY: Duration = Duration::from_millis(10);
+
+/// A connection yields after reading this many bytes, so that its calls take what has arrived. The HTTP/2 library closes
+/// a connection with too many unread frames.
+const READ_BYTES: usize = 64 << 10;
 
 /// The size of an HTTP/2 PING acknowledgement in bytes: a frame header, and 8 bytes of payload.
 const PONG_BYTES: usize = 17;
@@ -44,7 +47,9 @@ pub(crate) struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 pub(crate) struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
 
 struct Buffered<IO> {
-    io: TimedWrites<IO>,
+    io: IO,
+    /// The bytes that the current poll of the connection has read.
+    read: usize,
     packet: Packet,
     /// The timer for a delayed PING acknowledgement.
     pong_timer: Pin<Box<Sleep>>,
@@ -53,7 +58,8 @@ struct Buffered<IO> {
 
 pub(crate) fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
     let gathered = Arc::new(Mutex::new(Buffered {
-        io: TimedWrites::new(io),
+        io,
+        read: 0,
         packet: Packet::new(),
         pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
         is_delaying_pong: false,
@@ -62,16 +68,15 @@ pub(crate) fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
 }
 
 impl<IO: AsyncWrite + Unpin> Sender<IO> {
-    /// Runs a connection until it ends, or sending fails. Calls `end_poll` after each poll, with true if the socket is
-    /// full.
+    /// Runs a connection until it ends, or sending fails.
     pub(crate) async fn run<T>(
         &self,
         mut connection: Pin<&mut impl Future<Output = T>>,
-        end_poll: fn(&mut IO, bool, &mut Context<'_>) -> io::Result<()>,
     ) -> io::Result<T> {
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
             let mut gathered = self.0.lock();
+            gathered.read = 0;
             match polled {
                 Poll::Ready(ended) => {
                     // The connection has ended. If an error ended it, data may still be buffered: try once to send
@@ -79,16 +84,10 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
                     let _ = gathered.poll_send(cx);
                     Poll::Ready(Ok(ended))
                 }
-                Poll::Pending => {
-                    if let Poll::Ready(Err(error)) = gathered.poll_finish(cx) {
-                        return Poll::Ready(Err(error));
-                    }
-                    let is_full = gathered.io.is_full();
-                    match end_poll(&mut gathered.io.io, is_full, cx) {
-                        Ok(()) => Poll::Pending,
-                        Err(error) => Poll::Ready(Err(error)),
-                    }
-                }
+                Poll::Pending => match gathered.poll_finish(cx) {
+                    Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
+                    Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+                },
             }
         })
         .await
@@ -153,7 +152,14 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.lock().io).poll_read(cx, buffer)
+        let (mut gathered, before) = (self.0.lock(), buffer.filled().len());
+        if gathered.read >= READ_BYTES {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        ready!(Pin::new(&mut gathered.io).poll_read(cx, buffer))?;
+        gathered.read += buffer.filled().len() - before;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -165,14 +171,9 @@ mod tests {
 
     use super::*;
     use crate::packet::FULL_BYTES;
-    use crate::timed_writes::WRITE_TIMEOUT;
 
     const ONE: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 1];
     const TWO: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 2, 2, 2, 2, 2, 2, 2];
-
-    fn ignore(_: &mut DuplexStream, _: bool, _: &mut Context<'_>) -> io::Result<()> {
-        Ok(())
-    }
 
     /// Returns what the peer receives with one read.
     async fn received(peer: &mut DuplexStream) -> Vec<u8> {
@@ -201,7 +202,7 @@ mod tests {
         let connection = pin!(write_parts(stream, parts));
         tokio::select! {
             biased;
-            _ = sender.run(connection, ignore) => unreachable!("the connection never ends"),
+            _ = sender.run(connection) => unreachable!("the connection never ends"),
             bytes = received(&mut far) => bytes,
         }
     }
@@ -241,7 +242,7 @@ mod tests {
             stream.shutdown().await.expect("an open stream");
         });
         let mut all = Vec::new();
-        let (ended, read) = tokio::join!(sender.run(connection, ignore), far.read_to_end(&mut all));
+        let (ended, read) = tokio::join!(sender.run(connection), far.read_to_end(&mut all));
         ended.expect("an open stream");
         read.expect("a complete snapshot");
         assert!(all == expected, "{} bytes of {}", all.len(), expected.len());
@@ -252,35 +253,8 @@ mod tests {
         let (near, far) = tokio::io::duplex(1000);
         let (stream, sender) = gather(near);
         drop(far);
-        let ended = sender
-            .run(pin!(write_parts(stream, &[&[b"lost"]])), ignore)
-            .await;
+        let ended = sender.run(pin!(write_parts(stream, &[&[b"lost"]]))).await;
         assert!(ended.is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn client_that_reads_nothing_is_disconnected() {
-        const LARGE: &[u8] = &[7; 5000];
-        let (near, mut far) = tokio::io::duplex(1000);
-        let (stream, sender) = gather(near);
-        let start = Instant::now();
-        // A slow client that keeps reading is not disconnected.
-        let reading = async {
-            for _ in 0..4 {
-                tokio::time::sleep(WRITE_TIMEOUT / 2).await;
-                let read = far.read_exact(&mut [0; 500]).await;
-                read.expect("an open stream");
-            }
-            std::future::pending::<()>().await;
-        };
-        let connection = pin!(write_parts(stream, &[&[LARGE]]));
-        let ended = tokio::select! {
-            ended = sender.run(connection, ignore) => ended,
-            () = reading => unreachable!("the connection never ends"),
-        };
-        let error = ended.expect_err("the client has stopped reading");
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(start.elapsed() >= 3 * WRITE_TIMEOUT);
     }
 
     #[tokio::test]
@@ -288,10 +262,7 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, sender) = gather(near);
         let connection = async move { stream.write_all(&ONE).await };
-        let ended = sender
-            .run(pin!(connection), ignore)
-            .await
-            .expect("an open stream");
+        let ended = sender.run(pin!(connection)).await.expect("an open stream");
         ended.expect("buffer space");
         assert_eq!(received(&mut far).await, ONE);
     }

@@ -22,9 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::http::{Connection, Failure};
 use super::listen::Accepted;
-use super::memory::{HEADERS_BYTES, Kind};
-use super::unread::RequestBody;
-use super::{Bound, Remote, Service, Settings, Turns, listen};
+use super::{Bound, Remote, RequestBody, Service, Settings, listen};
 
 /// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
 /// Kubernetes gives a probe one second by default.
@@ -115,8 +113,6 @@ struct Fallback<S> {
     service: Arc<S>,
     thread: Handle,
     close: CancellationToken,
-    /// The turns of the calls on `thread`. The client can keep sending them until the connection is abandoned.
-    turns: Arc<Turns>,
 }
 
 impl<S> Fallback<S> {
@@ -127,7 +123,6 @@ impl<S> Fallback<S> {
                 service: connection.service,
                 thread: thread.clone(),
                 close: close.clone(),
-                turns: Turns::new(&connection.remote.memory),
             }),
             stop: close,
             settings: connection.settings,
@@ -150,23 +145,19 @@ impl<S: Service> Service for Fallback<S> {
             return self.service.call(request, remote).await.map(Either::Left);
         }
         self.close.cancel();
-        let (service, turns) = (self.service.clone(), self.turns.clone());
-        // The service charges the request only once the thread runs. Until then, this gives the connection its weight.
-        let mut waiting = remote.memory.charge(Kind::Requests);
-        waiting.set(HEADERS_BYTES);
+        let (service, client) = (self.service.clone(), remote.clone());
         let call = async move {
-            drop(waiting);
-            let response = service.call(request, remote).await;
+            let response = service.call(request, remote.clone()).await;
             response.map(|body| {
                 if body.is_end_stream() {
                     Either::Left(body)
                 } else {
-                    Either::Right(pipe(body, turns))
+                    Either::Right(pipe(body, remote))
                 }
             })
         };
         ENTRANCE
-            .run_on(&self.thread, self.turns.clone().run(Box::pin(call)))
+            .run_on(&self.thread, client.in_turns(Box::pin(call)))
             .await
     }
 }
@@ -180,7 +171,7 @@ type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failu
 /// response does its work when it is polled, so that work then stays on this thread.
 fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(
     body: B,
-    turns: Arc<Turns>,
+    remote: Arc<Remote>,
 ) -> Piped<B> {
     let (frames, received) = mpsc::channel(QUEUED_FRAMES);
     let forward = Box::pin(async move {
@@ -196,7 +187,7 @@ fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(
             capacity.send(frame);
         }
     });
-    task::detach("response body", turns.run(forward));
+    task::detach("response body", remote.in_turns(forward));
     StreamBody::new(ReceiverStream::new(received))
 }
 

@@ -1,119 +1,145 @@
 //! The client at the other end of a connection.
 
-use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, LazyLock};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use kv_base::metrics;
-use prometheus::IntCounter;
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tracing::warn;
 
-use super::Turns;
-use super::memory::{Account, BUDGET};
+use crate::connections::Slot;
+use crate::flow::{Account, BUDGET, Flow, Identity, Priority, Progress};
 
-#[derive(Clone)]
 pub struct Remote {
     pub address: String,
     /// The address without its port. Empty for a Unix socket.
     pub ip: String,
-    pub client: ClientKey,
     /// Whether the connection is encrypted.
     pub is_secure: bool,
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
     pub common_name: Option<String>,
-    /// The metric that counts the requests from this client's address.
-    pub calls: IntCounter,
-    pub memory: Arc<Account>,
-    pub turns: Arc<Turns>,
-}
-
-/// Key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
-/// whole /64. All clients without an IP address share one key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClientKey(Option<IpAddr>);
-
-impl ClientKey {
-    /// Some limits apply to groups of clients, so that they need no map. Two clients rarely share a group.
-    pub const GROUPS: usize = 1024;
-
-    pub(super) fn new(ip: Option<IpAddr>) -> ClientKey {
-        ClientKey(ip.map(|ip| match ip.to_canonical() {
-            IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64))),
-            ip => ip,
-        }))
-    }
-
-    /// Returns a number below [`ClientKey::GROUPS`]. The addresses of one /22 never share a group. The groups of others
-    /// are random, so that a client cannot choose the group of another.
-    pub(super) fn group(self) -> usize {
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-        const GROUPS: u64 = ClientKey::GROUPS as u64;
-        let number = match self.0 {
-            Some(IpAddr::V4(ip)) => ip.to_bits().into(),
-            Some(IpAddr::V6(ip)) => (ip.to_bits() >> 64) as u64,
-            None => return 0,
-        };
-        (HASHER.hash_one(number / GROUPS).wrapping_add(number) % GROUPS) as usize
-    }
+    /// The identity of calls without a user.
+    identity: Identity,
+    /// The account of the last call.
+    pub(crate) current: ArcSwap<Account>,
+    accounts: Mutex<BTreeMap<(Identity, Priority), Arc<Account>>>,
+    progress: Arc<Progress>,
+    /// Counts the connection as open, also after an upgrade to another protocol.
+    slot: Option<Arc<Slot>>,
 }
 
 impl Remote {
     pub fn new(address: String) -> Arc<Remote> {
+        Remote::accepted(address, None)
+    }
+
+    pub(crate) fn accepted(address: String, slot: Option<Arc<Slot>>) -> Arc<Remote> {
+        Remote::build(address, false, None, slot)
+    }
+
+    /// Returns the same client after its TLS handshake.
+    pub fn secure(&self, common_name: Option<String>) -> Arc<Remote> {
+        Remote::build(self.address.clone(), true, common_name, self.slot.clone())
+    }
+
+    fn build(
+        address: String,
+        is_secure: bool,
+        common_name: Option<String>,
+        slot: Option<Arc<Slot>>,
+    ) -> Arc<Remote> {
         let ip = address
             .parse()
-            .map(|socket: SocketAddr| socket.ip().to_canonical());
-        let client = ClientKey::new(ip.as_ref().ok().copied());
-        let memory = Arc::new(Account::of(client, &BUDGET));
+            .map(|socket: SocketAddr| socket.ip().to_canonical().to_string());
+        let identity = match common_name.clone().filter(|name| !name.is_empty()) {
+            Some(name) => Identity::Certificate(name),
+            None => Identity::Address(ip.clone().unwrap_or_else(|_| address.clone())),
+        };
+        let (key, progress) = (
+            (identity.clone(), Priority::Normal),
+            Arc::<Progress>::default(),
+        );
+        let flow = Flow::of(identity.clone(), Priority::Normal, &BUDGET);
+        let account = Arc::new(Account::new(flow, progress.clone()));
         Arc::new(Remote {
-            ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            calls: metrics::calls_of(&address),
             address,
-            client,
-            is_secure: false,
-            common_name: None,
-            turns: Turns::new(&memory),
-            memory,
+            ip: ip.unwrap_or_default(),
+            is_secure,
+            common_name,
+            identity,
+            current: ArcSwap::new(account.clone()),
+            accounts: Mutex::new(BTreeMap::from([(key, account)])),
+            progress,
+            slot,
         })
     }
 
-    /// Returns the same client after its TLS handshake. It keeps its account, by which its connection is ranked.
-    pub fn secure(&self, common_name: Option<String>) -> Arc<Remote> {
-        Arc::new(Remote {
-            is_secure: true,
-            common_name,
-            ..self.clone()
-        })
+    /// Returns the account of the connection's last call. It pays for all work whose call is not known yet, such as
+    /// reading the socket.
+    pub fn account(&self) -> Arc<Account> {
+        self.current.load_full()
+    }
+
+    /// Returns the account for a call of a verified `user`, or of no user if that is empty.
+    pub fn enter(&self, user: &str, priority: Priority) -> Arc<Account> {
+        let last = self.account();
+        let is_same = match last.flow().identity() {
+            Identity::User(name) => name == user,
+            _ => user.is_empty(),
+        };
+        if is_same && last.flow().priority() == priority {
+            return last;
+        }
+        let identity = match user {
+            "" => self.identity.clone(),
+            name => Identity::User(name.into()),
+        };
+        let mut accounts = self.accounts.lock();
+        let account = accounts.entry((identity.clone(), priority));
+        let account = account.or_insert_with(|| {
+            let flow = Flow::of(identity, priority, &BUDGET);
+            Arc::new(Account::new(flow, self.progress.clone()))
+        });
+        self.current.store(account.clone());
+        account.clone()
+    }
+
+    /// Returns once the connection has to be closed, because its client does not read the memory that others lack.
+    pub async fn stalled(&self) {
+        let flows_hold = || {
+            let accounts = self.accounts.lock();
+            let held = accounts.values().map(|account| account.held_by_flow());
+            held.max().unwrap_or(0)
+        };
+        self.account().stalled(flows_hold).await;
+        warn!(
+            remote = self.address,
+            client = %self.account().flow().identity(),
+            "closing a connection: the client does not read its responses, and others wait for their memory; check this client, or raise --memory-limit"
+        );
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::client_key;
 
     #[test]
-    fn a_client_is_an_ipv4_address_or_an_ipv6_prefix() {
+    fn a_call_belongs_to_its_user_or_else_its_certificate_or_else_its_address() {
+        let plain = Remote::new("[::ffff:10.0.0.1]:7".into());
         let cases = [
-            ("10.0.0.1:1", "10.0.0.1:2", true),
-            ("10.0.0.1:1", "10.0.0.2:1", false),
-            ("10.0.0.1:1", "[::ffff:10.0.0.1]:1", true),
-            ("[1:2:3:4::1]:1", "[1:2:3:4:5::]:1", true),
-            ("[1:2:3:4::1]:1", "[1:2:3:5::1]:1", false),
-            ("@", "127.0.0.1:1", false),
+            (plain.secure(Some("ci".into())), "alice", "user:alice"),
+            (plain.secure(Some("ci".into())), "", "cert:ci"),
+            (plain.secure(Some(String::new())), "", "10.0.0.1"),
+            (Remote::new("@".into()), "", "@"),
         ];
-        for (one, other, is_same) in cases {
-            assert_eq!(
-                client_key(one) == client_key(other),
-                is_same,
-                "{one} and {other}"
-            );
+        for (remote, user, identity) in cases {
+            let first = remote.enter(user, Priority::Low);
+            remote.enter("bob", Priority::Low);
+            let again = remote.enter(user, Priority::Low);
+            assert!(Arc::ptr_eq(&first, &again) && Arc::ptr_eq(&first, &remote.account()));
+            assert_eq!(first.flow().identity().to_string(), identity);
         }
-    }
-
-    #[test]
-    fn addresses_of_a_small_network_have_different_groups() {
-        let group =
-            |host: u32| client_key(&format!("10.0.{}.{}:1", host / 256, host % 256)).group();
-        let groups: std::collections::BTreeSet<_> = (0..1024).map(group).collect();
-        assert_eq!(groups.len(), ClientKey::GROUPS);
     }
 }

@@ -4,14 +4,13 @@ use std::io;
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use rustix::event::{PollFd, PollFlags, Timespec};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, Interest, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio_rustls::TlsStream;
 
@@ -107,25 +106,6 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
-    /// Resets a connection with unsent bytes. The kernel would keep them for minutes, outside of all limits.
-    fn drop(&mut self) {
-        if let Stream::Tcp(stream) = self
-            && has_unsent(stream)
-        {
-            // Ignore an error: the socket is closed in any case.
-            let _ = SockRef::from(&*stream).set_linger(Some(Duration::ZERO));
-        }
-    }
-}
-
-/// Returns true if the kernel has bytes that it could not send yet. From then on, the socket is writable only without any.
-fn has_unsent(stream: &TcpStream) -> bool {
-    let mut sockets = [PollFd::new(stream, PollFlags::OUT)];
-    SockRef::from(stream).set_tcp_notsent_lowat(1).is_ok()
-        && rustix::event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
-}
-
 /// Tries the `addresses` in order, but only those with the same IP version as `from`. An attempt that is slow continues
 /// beside the next ones, because its address may drop all packets.
 async fn connect_any(
@@ -198,22 +178,6 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Wait until the kernel has sent everything, so that the connection still counts against the limits meanwhile.
-        if let Stream::Tcp(stream) = &*self {
-            let check = || {
-                if has_unsent(stream) {
-                    Err(io::ErrorKind::WouldBlock.into())
-                } else {
-                    Ok(())
-                }
-            };
-            loop {
-                ready!(stream.poll_write_ready(cx))?;
-                if stream.try_io(Interest::WRITABLE, check).is_ok() {
-                    break;
-                }
-            }
-        }
         each!(self, io => Pin::new(io).poll_shutdown(cx))
     }
 

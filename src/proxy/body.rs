@@ -15,7 +15,7 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{Detailed, Unlisted};
 use kv_client::{Forwarded, Meter, Relayed, ResponseBody};
 use kv_net::Remote;
-use kv_net::memory::{Charge, Kind};
+use kv_net::flow::{Charge, Kind};
 use kv_net::rpc::message::{PREFIX, pack};
 use kv_net::rpc::{Encoding, Method, head};
 use kv_runtime::task;
@@ -152,7 +152,7 @@ pub(crate) async fn relay(
     let (head, mut body) = answer.into_parts();
     let (mut frames, mut trailers) = (Vec::new(), None);
     let (mut received, mut size) = (0, 0);
-    let mut charge = urgent(remote);
+    let mut charge = remote.account().charge(Kind::Responses);
     while let Some(frame) = body.frame().await {
         let frame = frame?;
         // The first frame of the response starts with the gRPC prefix, which has the length of the message.
@@ -205,19 +205,11 @@ pub(crate) async fn relay(
     Ok(Response::from_parts(head, body))
 }
 
-/// Returns a memory charge for a response from the cluster. Unlike other charges, it does not wait for the client to
-/// read earlier responses: waiting would block a connection to the cluster that all clients share.
-fn urgent(remote: &Remote) -> Charge {
-    let mut charge = remote.memory.charge(Kind::Responses);
-    charge.set_urgent();
-    charge
-}
-
 /// Charges a response that the proxy decodes, while it arrives and until the result is dropped.
 pub(crate) fn meter(method: Method, remote: &Remote) -> Meter {
     /// The response exists as received, as decoded, where short keys take six times as much, and as encoded again.
     const COPIES: usize = 8;
-    let state = Mutex::new((urgent(remote), 0));
+    let state = Mutex::new((remote.account().charge(Kind::Responses), 0));
     Arc::new(move |bytes| {
         let (charge, received) = &mut *state.lock();
         *received += bytes;
@@ -290,10 +282,10 @@ pub(crate) async fn reply(
     encoding: Encoding,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
-    let mut charge = urgent(remote);
+    let mut charge = remote.account().charge(Kind::Responses);
     reserve(method, &mut charge, response.message().len())?;
     let (frame, _) = pack(response, encoding, charge).await?;
-    let frames = vec![remote.memory.unsent(frame)];
+    let frames = vec![remote.account().unsent(frame)];
     let trailers = trailers_for(&Status::ok(""));
     Ok(head::reply(encoding).map(|()| Body::Messages(frames.into_iter(), Some(trailers))))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request};
 use kv_client::Client;
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_net::rpc::{Encoding, Inbound};
 use kv_net::{Remote, RequestBody};
 use tonic::Status;
@@ -68,6 +68,6 @@ pub(crate) fn messages(
     Ok((
         Caller::of(&head.headers),
         requests,
-        remote.memory.open_call(0)?,
+        remote.account().open_call(0)?,
     ))
 }

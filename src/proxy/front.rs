@@ -11,7 +11,7 @@ use kv_api::etcdserverpb::RangeRequest;
 use kv_api::txn;
 use kv_cli::headers;
 use kv_client::Client;
-use kv_net::memory::Kind;
+use kv_net::flow::Kind;
 use kv_net::rpc::{Encoding, Method, head, message};
 use kv_net::{Permits, Remote, RequestBody, Service, keyed_methods, keyless_methods};
 use tokio_util::sync::CancellationToken;
@@ -86,10 +86,10 @@ impl Front {
         }
         // Read the body first, so that a request that never ends holds no permit.
         let (head, body) = request.into_parts();
-        let Some(body) = body.read(self.max_send, remote).await else {
+        let Some(body) = remote.read(body, self.max_send).await else {
             return pages::unreadable();
         };
-        let _permit = self.logins.acquire(&remote.memory).await;
+        let _permit = self.logins.acquire(&remote.account()).await;
         self.pages
             .forward(Request::from_parts(head, Full::new(body)))
             .await
@@ -137,12 +137,11 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (head, mut body) = request.into_parts();
-        remote.memory.caught_up().await;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
         // Drop the request body now. While the body exists, the client's connection counts this call as having unread
         // data.
         drop(body);
-        let _request = remote.memory.open_call(frame.len())?;
+        let _request = remote.account().open_call(frame.len())?;
         let (length, limit) = (frame.len() - message::PREFIX, self.max_send);
         if length > limit {
             return Err(Detailed::TooLargeToSend { length, limit }.into());
@@ -169,7 +168,7 @@ impl Front {
         match method {
             Method::Range => self.range(head.headers, frame, remote).await,
             Method::Authenticate => {
-                let _permit = self.logins.acquire(&remote.memory).await;
+                let _permit = self.logins.acquire(&remote.account()).await;
                 let answer = self.client.relay(method, head.headers, frame);
                 body::relay(method, answer.await?, self.max_receive, remote).await
             }
@@ -239,7 +238,7 @@ impl Front {
             Encoding::Gzip => message.len(),
         };
         let _decoded = remote
-            .memory
+            .account()
             .try_charge(Kind::Requests, unpacked + decoded)?;
         let client = Caller::of(headers).client(client);
         let client = client.with_meter(body::meter(method, remote));
@@ -263,7 +262,7 @@ async fn linearizable(frame: Bytes, headers: &HeaderMap, remote: &Remote) -> Res
     let encoded = message::write(&request)?;
     drop(request);
     let bytes = encoded.message().len();
-    let charge = remote.memory.try_charge(Kind::Requests, bytes)?;
+    let charge = remote.account().try_charge(Kind::Requests, bytes)?;
     Ok(message::pack(encoded, encoding, charge).await?.0)
 }
 

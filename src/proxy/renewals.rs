@@ -16,7 +16,7 @@ use http::Response;
 use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kv_client::Client;
-use kv_net::memory::{Charge, Kind};
+use kv_net::flow::{Charge, Kind};
 use kv_net::rpc::{Encoding, message, renewals};
 use kv_runtime::task;
 use parking_lot::Mutex;
@@ -89,7 +89,7 @@ impl Renewals {
         stop: CancellationToken,
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
-        let (renewals, turns) = (self.clone(), requests.remote.turns.clone());
+        let (renewals, remote) = (self.clone(), requests.remote.clone());
         // The task that answers the renewals ends with the client's stream, or when the proxy stops.
         let answering = task::boxed(async move {
             let ended = tokio::select! {
@@ -100,7 +100,7 @@ impl Renewals {
                 let _ = sender.send(Err(status)).await;
             }
         });
-        task::detach("proxied renewals", turns.run(answering));
+        task::detach("proxied renewals", remote.in_turns(answering));
         body::stream(pieces, open)
     }
 
@@ -120,7 +120,7 @@ impl Renewals {
             let frame = message::encode(&wait(answer).await?, Encoding::Identity)?;
             let _ = answers.send(Ok(body::piece(frame))).await;
         }
-        let charge = requests.remote.memory.charge(Kind::Requests);
+        let charge = requests.remote.account().charge(Kind::Requests);
         let ids = stream::try_unfold(requests, |mut requests| async move {
             let request = requests.message::<LeaseKeepAliveRequest>().await;
             request.map(|request| Some((request?.id, requests)))

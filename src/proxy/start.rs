@@ -146,9 +146,8 @@ async fn discover(
 /// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
-    kv_net::memory::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
-    let _memory = task::spawn("memory", kv_net::memory::enforce(|_| 0));
-    let _guard = task::spawn("memory guard", kv_net::memory::guard());
+    kv_net::flow::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
+    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };

@@ -101,19 +101,6 @@ pub fn installed(root: &Path) -> Option<u64> {
     limits.into_iter().min()
 }
 
-/// Returns the bytes of socket buffers in the process's cgroup, if they count against a limit of that cgroup.
-pub fn socket_bytes(root: &Path) -> Option<usize> {
-    let groups = read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let read = |file| read_to_string(root.join("sys/fs/cgroup").join(group).join(file)).ok();
-    read("memory.max")?.trim().parse::<u64>().ok()?;
-    let statistics = read("memory.stat")?;
-    let bytes = statistics
-        .lines()
-        .find_map(|line| line.strip_prefix("sock "))?;
-    bytes.parse().ok()
-}
-
 /// Reads a size from a file in `/proc`, and converts it from KiB to bytes.
 fn field(text: &str, name: &str) -> Option<u64> {
     let kib = text.split_once(name)?.1.split_whitespace().next()?;
@@ -166,10 +153,6 @@ mod tests {
         // In a container, the root of the cgroup mount is the container's own cgroup.
         let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(write(version_1, "4000\n"), Some(4000));
-        write("sys/fs/cgroup/a/b/memory.stat", "anon 1\nsock 70\n");
-        assert_eq!(socket_bytes(root), None);
-        write("sys/fs/cgroup/a/b/memory.max", "9000\n");
-        assert_eq!(socket_bytes(root), Some(70));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | main | proposals, apply, the watch hub, background tasks | |
 //! | `consensus` | openraft, and the connections to other members | take the store's lock |
-//! | `monitor` | accepts clients; serves the metrics addresses; handles signals; detects stalls; closes connections near the memory limit | wait for the store's lock or a disk |
+//! | `monitor` | accepts clients; serves the metrics addresses; handles signals; detects stalls | wait for the store's lock or a disk |
 //! | `clients-1` … | client connections. With `--threads=1`, the main thread serves them | |
 //!
 //! Simulations and most unit tests run all of this on one runtime: see [`Threads::current`].
@@ -34,8 +34,6 @@ pub struct Threads {
     pub main: Handle,
     pub consensus: Handle,
     pub monitor: Handle,
-    /// Serves no connection, so that none can delay the measurements of the process's size.
-    pub memory: Handle,
     /// The threads that serve client connections. Never empty.
     pub connections: Arc<[Handle]>,
 }
@@ -61,7 +59,6 @@ impl Threads {
             main,
             consensus: start(CONSENSUS.into())?,
             monitor,
-            memory: start("memory".into())?,
             connections: connections.into(),
         })
     }
@@ -73,7 +70,6 @@ impl Threads {
             main: current.clone(),
             consensus: current.clone(),
             monitor: current.clone(),
-            memory: current.clone(),
             connections: Arc::new([current]),
         }
     }

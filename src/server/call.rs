@@ -10,7 +10,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_net::Remote;
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind, Priority};
 use kv_net::rpc::{Access, Method, head};
 use kv_state::auth::{Caller, EVERY_REVISION, Who, tokens};
 use kv_state::machine::{Command, Machine, Reply};
@@ -56,7 +56,7 @@ impl Call {
             credentials: Credentials::new(headers, Some(remote)),
             who: Who::Anonymous,
             deadline,
-            memory: remote.memory.charge(Kind::Responses),
+            memory: remote.account().charge(Kind::Responses),
         }
     }
 
@@ -68,13 +68,22 @@ impl Call {
             credentials: self.credentials.clone(),
             who: self.who.clone(),
             deadline: self.deadline,
-            memory: self.remote.memory.charge(Kind::Responses),
+            memory: self.account().charge(Kind::Responses),
         }
+    }
+
+    /// The account of this call's flow.
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        self.memory.account()
     }
 
     /// Identifies the user, and checks the permission that the method requires.
     pub(crate) async fn authorize(&mut self, method: Method) -> Result<(), Error> {
         self.who = self.member.authorize(method, &self.credentials).await?;
+        if self.memory.bytes() == 0 {
+            let account = self.remote.enter(self.who.name(), Priority::Normal);
+            self.memory = account.charge(Kind::Responses);
+        }
         Ok(())
     }
 
@@ -174,7 +183,7 @@ impl Credentials {
 
     /// The header with the token, and the account of the connection.
     pub(crate) fn header(&self) -> Option<(&HeaderValue, Arc<Account>)> {
-        Some((self.token.as_ref()?, self.remote.as_ref()?.memory.clone()))
+        Some((self.token.as_ref()?, self.remote.as_ref()?.account()))
     }
 
     /// The size of the token in bytes.
@@ -294,16 +303,6 @@ impl Member {
 
     /// Verifies credentials, and returns their user.
     pub(crate) async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
-        let who = self.verify(credentials).await?;
-        if who != Who::Anonymous
-            && let Some(remote) = &credentials.remote
-        {
-            remote.memory.note_user();
-        }
-        Ok(who)
-    }
-
-    async fn verify(&self, credentials: &Credentials) -> Result<Who, Error> {
         if !self.needs_user(credentials) {
             return Ok(Who::Anonymous);
         }
@@ -321,9 +320,9 @@ impl Member {
                 } else {
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
                     let shared = credentials.clone();
-                    let client = credentials.remote.as_ref().map(|remote| &remote.memory);
-                    let client = client.unwrap_or(&self.node.limits().memory);
-                    jwt.run(client, move |jwt| jwt.bearer(shared.token()?, now))
+                    let client = credentials.remote.as_ref().map(|remote| remote.account());
+                    let client = client.unwrap_or_default();
+                    jwt.run(&client, move |jwt| jwt.bearer(shared.token()?, now))
                         .await
                 }
             }

@@ -8,16 +8,14 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_base::{Fault, metrics};
-use kv_net::Permits;
-use kv_net::memory::Account;
+use kv_net::flow::{Account, Workers};
 use kv_net::rpc::Method;
 use kv_raft::{Identity, Node};
-use kv_runtime::blocking::{Permit, blocking};
 use kv_runtime::task::Tracker;
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
 use kv_state::mvcc::{HashKv, HashScan, Store};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -27,10 +25,6 @@ use super::hub::Hub;
 use super::logins::Logins;
 use super::tls::Tls;
 use super::traces::Traces;
-
-/// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
-/// CPU time.
-pub(crate) const MAX_CONCURRENT_HASHES: usize = 2;
 
 pub(crate) struct Member {
     pub(crate) config: Config,
@@ -59,10 +53,8 @@ pub(crate) struct Member {
     pub(crate) postponed: AtomicI64,
     /// Revision of the last compaction whose records are all deleted.
     pub(crate) reclaimed: watch::Receiver<i64>,
-    /// Permits to compute a hash for a request on the peer port.
-    pub(crate) peer_hashes: Arc<Semaphore>,
-    /// One permit to measure the database. Any user can request the size, and must not occupy all blocking threads.
-    pub(crate) size_checks: Permits,
+    /// The workers that read the whole store in steps, or measure it: for hashes, snapshots and sizes.
+    pub(crate) scans: Workers,
 }
 
 impl Member {
@@ -115,9 +107,9 @@ impl Member {
     pub(crate) async fn hash_kv(
         &self,
         revision: i64,
-        permit: &Permit,
+        client: &Arc<Account>,
     ) -> Result<(HashKv, i64), Error> {
-        self.hash_from(permit, |store| {
+        self.hash_from(client, |store| {
             HashScan::start(store, revision).map_err(Error::from)
         })
         .await
@@ -126,14 +118,14 @@ impl Member {
     /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision
     /// 0.
     pub(crate) async fn hash_newest(&self) -> Result<(HashKv, i64), Fault> {
-        self.hash_from(&None, |store| Ok(HashScan::newest(store)))
+        self.hash_from(&Arc::default(), |store| Ok(HashScan::newest(store)))
             .await
     }
 
     /// Computes a hash page by page. Also returns the store's revision at the start of the scan.
     async fn hash_from<E: From<Fault>>(
         &self,
-        permit: &Permit,
+        client: &Arc<Account>,
         start: impl Fn(&Store) -> Result<HashScan, E>,
     ) -> Result<(HashKv, i64), E> {
         let timer = metrics::HASH_REV_DURATION.start_timer();
@@ -145,7 +137,9 @@ impl Member {
         };
         let (mut scan, mut current) = begin()?;
         let hash = loop {
-            let (next, fed) = hash_page(&self.node, scan, permit.clone()).await?;
+            let node = self.node.clone();
+            let page = self.scans.run(client, move || hash_page(&node, scan));
+            let (next, fed) = page.await?;
             scan = next;
             match fed {
                 Ok(Some(hash)) => break hash,
@@ -153,7 +147,6 @@ impl Member {
                 // A snapshot replaced the data: restart the scan.
                 Err(_) => (scan, current) = begin()?,
             }
-            tokio::task::yield_now().await;
         };
         self.node.record_answered_hash(hash);
         timer.observe_duration();
@@ -161,11 +154,9 @@ impl Member {
     }
 
     /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
-    pub(crate) async fn sizes(&self, client: &Account) -> Result<(u64, u64), Error> {
+    pub(crate) async fn sizes(&self, client: &Arc<Account>) -> Result<(u64, u64), Error> {
         let tables = self.node.tables().clone();
-        let permit = self.size_checks.acquire_shared(client).await;
-        let (sizes, _) = blocking(move || (tables.size(), permit)).await;
-        let (disk, live) = sizes?;
+        let (disk, live) = self.scans.run(client, move || tables.size()).await?;
         Ok((self.allocated(disk.max(live)), live))
     }
 
@@ -229,18 +220,12 @@ impl Member {
     }
 }
 
-/// Reads and hashes one page of history on a blocking thread. That thread keeps `permit` if the call is cancelled.
-pub(super) async fn hash_page(
+/// Reads and hashes one page of history. Blocks.
+pub(super) fn hash_page(
     node: &Node,
     mut scan: HashScan,
-    permit: Permit,
 ) -> Result<(HashScan, Result<Option<HashKv>, ApiError>), Fault> {
-    let node = node.clone();
-    let hashed = blocking(move || {
-        let _permit = permit;
-        scan.read(&**node.tables())?;
-        let hash = node.query_local(|machine| scan.feed(&machine.store));
-        Ok((scan, hash))
-    });
-    hashed.await
+    scan.read(&**node.tables())?;
+    let hash = node.query_local(|machine| scan.feed(&machine.store));
+    Ok((scan, hash))
 }

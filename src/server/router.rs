@@ -5,21 +5,17 @@ use std::sync::Arc;
 use ::http::{Request, Response};
 use kv_cli::terminal::Terminal;
 use kv_cli::{headers, terminal};
-use kv_net::memory::HEADERS_BYTES;
 use kv_net::{Remote, RequestBody, Settings, Url};
 use kv_runtime::telemetry;
 
 use super::body::Body;
-use super::call::Credentials;
 use super::config::Config;
 use super::grpc::Grpc;
 use super::http;
 use super::http::Http;
-use super::member::Member;
 
 /// The services of one client address.
 pub(crate) struct Router {
-    pub(crate) member: Arc<Member>,
     pub(crate) grpc: Option<Arc<Grpc>>,
     pub(crate) http: Option<Arc<Http>>,
 }
@@ -33,18 +29,7 @@ impl kv_net::Service for Router {
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
-        remote.calls.inc();
-        if remote.memory.needs_user()
-            && !self.is_probe(&request)
-            && let Ok(_charge) = remote.memory.open_call(HEADERS_BYTES)
-        {
-            // The call identifies its user only after it has received the request, which may need that user's memory.
-            let credentials = Credentials::new(request.headers(), Some(&remote));
-            // The call's own deadline does not apply yet, so do not wait for a leader.
-            let limit = self.member.node.timing().heartbeat;
-            let identified = self.member.identify(&credentials);
-            let _ = Box::pin(tokio::time::timeout(limit, identified)).await;
-        }
+        remote.account().flow().note_call();
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2
             && (!remote.is_secure || is_grpc(&request));

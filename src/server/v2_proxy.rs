@@ -130,7 +130,7 @@ pub(crate) async fn run(
         let serve = kv_net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);
     }
-    let _memory = task::spawn("memory", kv_net::memory::enforce(|_| 0));
+    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0));
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {
@@ -293,7 +293,7 @@ impl Proxy {
         }
         let (mut head, body) = request.into_parts();
         // Buffer the body, because it may have to be sent to another member.
-        let Some(body) = body.read(MAX_FORM_BYTES, remote).await else {
+        let Some(body) = remote.read(body, MAX_FORM_BYTES).await else {
             return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "failed to read request body",

@@ -130,7 +130,12 @@ impl Watch {
 fn grpc_and_http_calls_are_counted_per_client() {
     let dir = TempDir::new("callers");
     let server = Server::start(dir.path(), &[]);
-    let calls = || metric(&server, r#"kv_client_calls_total{client="127.0.0.1"}"#);
+    let calls = || {
+        metric(
+            &server,
+            r#"kv_client_calls_total{client="127.0.0.1",priority="normal"}"#,
+        )
+    };
     let before = calls();
     let question = "POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: 12\r\n\r\n{\"key\":\"YQ\"}";
     http(&server, question);

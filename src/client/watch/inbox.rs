@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_api::etcdserverpb::WatchResponse;
 use kv_api::mvccpb::Event;
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use crate::Result;
@@ -55,7 +55,6 @@ impl Output {
         let (mut bytes, mut charge) = (response.as_ref().map_or(0, size), None);
         if let (LARGE_BYTES.., Some(account)) = (bytes, &self.memory) {
             let mut reserved = account.charge(Kind::Responses);
-            reserved.set_urgent();
             match reserved.resize(bytes) {
                 Ok(()) => charge = Some(reserved.unsent(bytes)),
                 Err(error) => (response, bytes) = (Err(error.into()), 0),

@@ -5,15 +5,12 @@
 
 use std::io;
 use std::io::{Read, Write};
-use std::pin::Pin;
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use futures_util::FutureExt;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use hyper::body::Body;
@@ -21,14 +18,13 @@ use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
 use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::txn;
 use kv_api::txn::has_more_fields_than;
-use kv_runtime::task::{Boxed, boxed, spawn};
+use kv_runtime::task::{Boxed, boxed};
 use prost::{DecodeError, Message};
-use tokio::time::Sleep;
 use tonic::{Code, Status};
 
 use super::head::{ENCODING, excerpt};
-use crate::memory::{Account, Charge, Kind, call_bytes};
-use crate::{Permits, RECEIVE_TIMEOUT, Remote};
+use crate::Remote;
+use crate::flow::{Charge, Kind, call_bytes, convert};
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
@@ -40,22 +36,9 @@ pub const BUFFERED_FRAME_BYTES: usize = 512;
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// Compressed messages of this size or larger are decompressed on a blocking thread. Decompressing that much input is
-/// slow even if the output is small.
-const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
-
 /// A message that decompresses to at most this many bytes is decompressed on its connection's thread, because that is
 /// fast. A larger one moves to a blocking thread.
 const SHORT_BYTES: usize = 4 << 10;
-
-/// Permits to decompress large messages. More threads would take CPU time from the main thread.
-static UNPACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
-
-/// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
-static PACKING: LazyLock<Permits> = LazyLock::new(|| Permits::new(4));
-
-/// Permits for [`run_inline`]. Even a short message can take 3 ms, so together they delay another task by 50 ms.
-static INLINE: LazyLock<Permits> = LazyLock::new(|| Permits::new(16));
 
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,37 +84,14 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    // Usually the message has already arrived. If not, wait for it with a timeout, because a client may open thousands
-    // of idle calls.
-    let first = match next_data(body).now_or_never() {
-        Some(first) => first,
-        None => Box::pin(begin(body, remote)).await,
-    };
-    let first = first?.unwrap_or_default();
+    let first = next_data(body).await?.unwrap_or_default();
     if let Some(end) = frame_end(&first, limit)? {
         return Ok(first.slice(..end));
     }
     // Box the future that waits for more frames, so that it does not enlarge the future of a request that arrives in
     // one frame.
-    let rest = Box::pin(tokio::time::timeout(
-        RECEIVE_TIMEOUT,
-        gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
-    ));
-    rest.await
-        .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
-}
-
-/// Waits for the first bytes of a request message, with a timeout. Meanwhile, the memory of the open call is charged to
-/// its connection's budget.
-async fn begin<B>(body: &mut B, remote: &Remote) -> Result<Option<Bytes>, Status>
-where
-    B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let _open = remote.memory.open_call(0)?;
-    tokio::time::timeout(RECEIVE_TIMEOUT, next_data(body))
-        .await
-        .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
+    let charge = remote.account().charge(Kind::Requests);
+    Box::pin(gather(body, &first, limit, charge)).await
 }
 
 /// Assembles a message that arrives in several frames.
@@ -177,8 +137,6 @@ pub struct Inbound<B> {
     /// The memory charge for the received bytes that are not decoded yet. It includes complete messages, because a
     /// stream may stop reading them.
     charge: Charge,
-    /// The deadline for the rest of an incomplete message.
-    until: Option<Pin<Box<Sleep>>>,
     /// The decompression of a received message, while it is in progress.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
 }
@@ -195,8 +153,7 @@ where
             limit,
             remote: remote.clone(),
             gathered: BytesMut::new(),
-            charge: remote.memory.charge(Kind::Requests),
-            until: None,
+            charge: remote.account().charge(Kind::Requests),
             unpacking: None,
         }
     }
@@ -212,7 +169,6 @@ where
             if let Some(end) = frame_end(&self.gathered, self.limit)? {
                 // Thousands of messages may have arrived at once, so yield to other tasks.
                 tokio::task::coop::consume_budget().await;
-                self.until = None;
                 let frame = self.take(end);
                 if self.encoding == Encoding::Gzip {
                     self.unpacking = Some(unpack_compressed(frame, self.limit, &self.remote));
@@ -221,27 +177,13 @@ where
                 let message = unpack(frame, self.encoding, self.limit)?;
                 return decode(&message).map(Some);
             }
-            match self.more().await? {
+            match next_data(&mut self.body).await? {
                 Some(data) => self.gathered.extend_from_slice(&data),
                 None if self.gathered.is_empty() => return Ok(None),
                 None => return Err(cut_short(self.gathered.len())),
             }
             let bytes = self.buffered().max(self.charge.bytes());
             self.charge.resize(bytes)?;
-        }
-    }
-
-    /// Waits for more bytes. The rest of an incomplete message has a deadline.
-    async fn more(&mut self) -> Result<Option<Bytes>, Status> {
-        if self.gathered.is_empty() {
-            return next_data(&mut self.body).await;
-        }
-        let timeout = || Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT));
-        let until = self.until.get_or_insert_with(timeout);
-        tokio::select! {
-            biased;
-            data = next_data(&mut self.body) => data,
-            () = until => Err(Unlisted::RequestUnfinished.into()),
         }
     }
 
@@ -297,14 +239,7 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
     frame.advance(PREFIX);
     match (format, encoding) {
         (0, _) => Ok(frame),
-        (1, Encoding::Gzip) => {
-            let mut inflater = Inflater::new(frame, limit);
-            loop {
-                if let Some(message) = inflater.step()? {
-                    return Ok(message);
-                }
-            }
-        }
+        (1, Encoding::Gzip) => inflate(&frame, limit),
         (1, Encoding::Identity) => Err(Unlisted::WronglyCompressed.into()),
         _ => Err(Detailed::UnknownPayloadFormat { format }.into()),
     }
@@ -317,124 +252,36 @@ pub fn unpack_compressed(
     limit: usize,
     remote: &Remote,
 ) -> Boxed<Result<Bytes, Status>> {
-    if frame[0] != 1 {
-        return boxed(std::future::ready(unpack(frame, Encoding::Gzip, limit)));
+    if frame.len() <= SHORT_BYTES || frame[0] != 1 {
+        match unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES)) {
+            Err(status) if status.code() == Code::ResourceExhausted => {}
+            short => return boxed(std::future::ready(short)),
+        }
     }
-    let mut charge = remote.memory.charge(Kind::Requests);
-    // Decompress in a separate task. A stream may stop polling this future, which would then hold a decompression
-    // permit without using it.
-    let unpacked = spawn("decompress", async move {
-        if frame.len() < LARGE_COMPRESSED_BYTES {
-            let short = || unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
-            let short = run_inline(charge.account(), short).await;
-            if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
-                return short.map(|message| (message, charge));
-            }
-        }
-        charge.resize(frame.len())?;
-        let mut inflater = None;
-        loop {
-            let data = frame.slice(PREFIX..);
-            let step = UNPACKING.run(charge.account(), move || {
-                let mut inflater = inflater.unwrap_or_else(|| Inflater::new(data, limit));
-                (inflater.run(), inflater)
-            });
-            let (message, rest) = step.await;
-            if let Some(message) = message? {
-                charge.resize(message.len())?;
-                return Ok::<_, Status>((message, charge));
-            }
-            charge.resize(frame.len() + INFLATER_BYTES + rest.message.len())?;
-            inflater = Some(rest);
-        }
-    });
+    let client = remote.account();
     boxed(async move {
-        let unpacked = unpacked.await;
-        let (message, _charge) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;
-        Ok(message)
+        let mut charge = client.try_charge(Kind::Requests, frame.len())?;
+        let inflate = move || {
+            let message = unpack(frame, Encoding::Gzip, limit)?;
+            charge.resize(message.len())?;
+            Ok(charge.attach(message))
+        };
+        convert(&client, true, inflate).await
     })
 }
 
-/// Compresses or decompresses a short message on the connection's thread, after the other ready tasks. Thousands of
-/// calls can become ready at once, and would otherwise block the thread for seconds.
-async fn run_inline<T>(account: &Account, work: impl FnOnce() -> T) -> T {
-    let _permit = INLINE.acquire(account).await;
-    // Yield with the permit, so that the other calls move from the run queue to the semaphore.
-    tokio::task::yield_now().await;
-    work()
-}
-
-/// The compressed bytes of one step. They can take 25 ms, because each empty block of 10 bits rebuilds the tables.
-const STEP_BYTES: usize = 8 << 10;
-/// After this time, a decompression passes its permit on.
-const STEPS_TIME: Duration = Duration::from_millis(10);
-/// The memory in bytes that the state of a decompression takes.
-const INFLATER_BYTES: usize = 80 << 10;
-
-/// Decompresses a message in steps.
-struct Inflater {
-    decoder: GzDecoder<Input>,
-    message: Vec<u8>,
-    limit: usize,
-}
-
-/// Compressed bytes, of which the current step may read `allowed`.
-struct Input {
-    data: Bytes,
-    allowed: usize,
-}
-
-impl Read for Input {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.allowed == 0 {
-            return Err(io::ErrorKind::WouldBlock.into());
-        }
-        let length = buffer.len().min(self.allowed).min(self.data.len());
-        self.data.copy_to_slice(&mut buffer[..length]);
-        self.allowed -= length;
-        Ok(length)
-    }
-}
-
-impl Inflater {
-    fn new(data: Bytes, limit: usize) -> Inflater {
-        Inflater {
-            decoder: GzDecoder::new(Input { data, allowed: 0 }),
-            message: Vec::new(),
-            limit,
-        }
-    }
-
-    /// Runs steps for about [`STEPS_TIME`].
-    fn run(&mut self) -> Result<Option<Bytes>, Status> {
-        let start = Instant::now();
-        loop {
-            match self.step()? {
-                None if start.elapsed() < STEPS_TIME => {}
-                message => return Ok(message),
-            }
-        }
-    }
-
-    /// Returns the message once it is complete.
-    fn step(&mut self) -> Result<Option<Bytes>, Status> {
-        let limit = self.limit;
-        self.decoder.get_mut().allowed = STEP_BYTES;
-        let left = ((limit - self.message.len()) as u64).saturating_add(1);
-        let read = (&mut self.decoder)
-            .take(left)
-            .read_to_end(&mut self.message);
-        let reason = match read.map_err(|error| error.kind()) {
-            _ if self.message.len() > limit => {
-                return Err(Detailed::DecompressedTooLarge { limit }.into());
-            }
-            Ok(_) => return Ok(Some(std::mem::take(&mut self.message).into())),
-            Err(io::ErrorKind::WouldBlock) => return Ok(None),
-            Err(io::ErrorKind::UnexpectedEof) => "unexpected EOF",
-            Err(_) => "gzip: invalid header",
-        };
-        Err(Detailed::BadCompression { reason }.into())
-    }
+fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
+    let mut message = Vec::new();
+    let read = GzDecoder::new(compressed)
+        .take((limit as u64).saturating_add(1))
+        .read_to_end(&mut message);
+    let reason = match read.map_err(|error| error.kind()) {
+        _ if message.len() > limit => return Err(Detailed::DecompressedTooLarge { limit }.into()),
+        Ok(_) => return Ok(message.into()),
+        Err(io::ErrorKind::UnexpectedEof) => "unexpected EOF",
+        Err(_) => "gzip: invalid header",
+    };
+    Err(Detailed::BadCompression { reason }.into())
 }
 
 /// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
@@ -509,13 +356,12 @@ pub async fn pack(
     if encoding == Encoding::Identity {
         return Ok((seal(encoded, encoding)?, charge));
     }
-    if encoded.message().len() < LARGE_BYTES {
-        let frame = run_inline(charge.account(), move || seal(encoded, encoding)).await?;
-        return Ok((frame, charge));
-    }
-    let client = charge.account().clone();
+    let (client, is_long) = (
+        charge.account().clone(),
+        encoded.message().len() >= LARGE_BYTES,
+    );
     let compress = move || seal(encoded, encoding).map(|frame| (frame, charge));
-    PACKING.run(&client, compress).await
+    convert(&client, is_long, compress).await
 }
 
 /// Turns an encoded message into a frame: compresses it if needed, and adds the prefix.
@@ -556,14 +402,13 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicUsize;
-    use std::sync::atomic::Ordering::SeqCst;
+    use std::time::Duration;
 
-    use futures_util::{StreamExt, stream};
+    use futures_util::{FutureExt, stream};
     use http_body::Frame;
     use http_body_util::StreamBody;
     use kv_api::etcdserverpb::PutRequest;
-    use kv_runtime::blocking::{SimScheduler, blocking};
+    use kv_runtime::blocking::SimScheduler;
 
     use super::*;
 
@@ -590,16 +435,6 @@ mod tests {
             .block_on(receive(&mut body, encoding, LIMIT, &remote()))
             .map(|message| message.to_vec())
             .map_err(|status| format!("{:?}: {}", status.code(), status.message()))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn request_without_a_message_times_out() {
-        let silence = stream::pending::<Result<Frame<Bytes>, io::Error>>();
-        let mut body = StreamBody::new(silence);
-        let remote = remote();
-        let received = receive(&mut body, Encoding::Identity, LIMIT, &remote);
-        let refused = received.await.expect_err("no message arrived");
-        assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
     }
 
     #[test]
@@ -715,7 +550,6 @@ mod tests {
                 "the message must not be decompressed inline"
             );
         }
-        // Earlier decompressions get their permits first, although their callers no longer wait.
         while let Some(mut inbound) = streams.pop() {
             for want in [Some(put(100_000)), None] {
                 let message = inbound.message::<PutRequest>().await;
@@ -761,18 +595,8 @@ mod tests {
         for unread in (0..50).rev() {
             let message = inbound.message::<PutRequest>().await;
             assert_eq!(message.expect("no error"), Some(put(900)));
-            assert_eq!(remote.memory.used(Kind::Requests) > 40_000, unread > 0);
+            assert_eq!(remote.account().used(Kind::Requests) > 40_000, unread > 0);
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_incomplete_message_times_out() {
-        let begun = Ok::<_, io::Error>(Frame::data(Bytes::from_static(&[0, 0])));
-        let silence = StreamBody::new(stream::iter([begun]).chain(stream::pending()));
-        let mut inbound = Inbound::new(silence, Encoding::Identity, LIMIT, &remote());
-        let message = inbound.message::<PutRequest>().await;
-        let refused = message.expect_err("half a prefix");
-        assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
     }
 
     #[tokio::test]
@@ -785,7 +609,7 @@ mod tests {
             bytes: [&[0; PREFIX][..], &bytes[..length]].concat(),
             start: PREFIX,
         };
-        let charge = || remote().memory.charge(Kind::Responses);
+        let charge = || remote().account().charge(Kind::Responses);
         // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
         SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
@@ -802,59 +626,6 @@ mod tests {
         assert!(received.as_mut().now_or_never().is_none());
         assert_eq!(received.await.expect("a message"), bytes);
         SimScheduler::set(None);
-    }
-
-    #[tokio::test]
-    async fn flood_of_short_gzip_messages_does_not_delay_other_tasks() {
-        for is_request in [true, false] {
-            let finished = Arc::new(AtomicUsize::new(0));
-            let start = |_| {
-                let (remote, finished) = (remote(), finished.clone());
-                tokio::spawn(async move {
-                    if is_request {
-                        let frame = encode(&put(1), Encoding::Gzip).expect("a frame");
-                        let unpacked = unpack_compressed(frame, LIMIT, &remote).await;
-                        unpacked.expect("a message");
-                    } else {
-                        let encoded = write(&put(1)).expect("a message");
-                        let charge = remote.memory.charge(Kind::Responses);
-                        let packed = pack(encoded, Encoding::Gzip, charge).await;
-                        packed.expect("a frame");
-                    }
-                    finished.fetch_add(1, SeqCst);
-                })
-            };
-            let flood: Vec<_> = (0..200).map(start).collect();
-            let other = tokio::spawn(async move { finished.load(SeqCst) });
-            assert!(other.await.expect("no panic") < 50);
-            for call in flood {
-                call.await.expect("no panic");
-            }
-        }
-    }
-
-    #[test]
-    fn a_cancelled_compression_stays_charged_until_it_ends() {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
-        runtime.block_on(async {
-            let (release, released) = std::sync::mpsc::channel::<()>();
-            let _busy = tokio::task::spawn_blocking(move || released.recv());
-            // Use an address of its own, so that other tests do not hold its permits.
-            let account = Remote::new("10.0.1.1:1".into()).memory.clone();
-            let mut charge = account.charge(Kind::Responses);
-            charge.set(LARGE_BYTES);
-            let encoded = write(&put(LARGE_BYTES)).expect("a message");
-            assert!(
-                pack(encoded, Encoding::Gzip, charge)
-                    .now_or_never()
-                    .is_none()
-            );
-            assert_eq!(account.used(Kind::Responses), LARGE_BYTES);
-            drop(release);
-            blocking(|| ()).await;
-            assert_eq!(account.used(Kind::Responses), 0);
-        });
     }
 
     /// Returns the expected error. The compressed frame may itself exceed the limit, which gives another error.
@@ -897,31 +668,6 @@ mod tests {
             let text =
                 format!("grpc: trying to send message larger than max ({length} vs. 2147483647)");
             assert_eq!(status.message(), text);
-        }
-    }
-
-    #[test]
-    fn empty_blocks_are_decompressed_in_steps() {
-        let header = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
-        let blocks = [2, 8, 0x20, 0x80, 0].repeat(STEP_BYTES / 4);
-        let data = [&header[..], &blocks, &[3, 0], &[0; 8]].concat();
-        let mut inflater = Inflater::new(data.into(), 100);
-        assert_eq!(inflater.step().expect("valid"), None);
-        assert_eq!(inflater.step().expect("valid"), Some(Bytes::new()));
-    }
-
-    #[test]
-    fn message_survives_a_step_that_ends_anywhere_in_its_last_bytes() {
-        let mut random = fastrand::Rng::with_seed(1);
-        for length in STEP_BYTES - 40..STEP_BYTES {
-            let message = Vec::from_iter(std::iter::repeat_with(|| random.u8(..)).take(length));
-            let mut encoder = GzEncoder::new(vec![1, 0, 0, 0, 0], Compression::fast());
-            encoder.write_all(&message).expect("in memory");
-            let frame = encoder.finish().expect("in memory");
-            assert_eq!(
-                unpack(frame.into(), Encoding::Gzip, length).expect("valid"),
-                message
-            );
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::memory::{Charge, Kind};
+use crate::flow::{Charge, Kind};
 
 /// The memory charge grows in steps of this many bytes. The first step is part of the charge for the call.
 const STEP_BYTES: usize = 4 << 10;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 
-use crate::memory::{Account, Charge, Kind};
+use crate::flow::{Account, Charge, Kind};
 
 /// The estimated bytes of memory for a watcher, without its key range.
 const WATCH_BYTES: usize = 1024;

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -112,7 +111,7 @@ impl Acceptor {
         deadline: Instant,
     ) -> Option<Accepted> {
         let (from, mut server_name) = (client.address.as_str(), String::new());
-        let accepted = self.try_accept(stream, client, &mut server_name);
+        let accepted = self.try_accept(stream, &mut server_name);
         let error = match threads::until(deadline, accepted).await {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
@@ -170,22 +169,17 @@ impl Acceptor {
     async fn try_accept(
         self: &Arc<Acceptor>,
         stream: Stream,
-        client: &Remote,
         server_name: &mut String,
     ) -> io::Result<Accepted> {
         let remote = stream.remote();
         let own = self.clone();
-        let is_signed = Arc::new(AtomicBool::new(false));
-        let signed = is_signed.clone();
         let handshake = async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
             let sni = hello.client_hello().server_name().map(str::to_string);
             let config = own.loaded.get().config.clone();
-            signed.store(true, Ordering::Relaxed);
             Ok((sni, hello.into_stream(config).await))
         };
-        let steps = threads::in_steps(self.endpoint, client.memory.clone(), is_signed, handshake);
-        let (sni, stream) = threads::run(steps).await?;
+        let (sni, stream) = threads::run(handshake).await?;
         *server_name = sni.unwrap_or_default();
         let stream = stream?;
         let session = stream.get_ref().1;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
 use kv_api::mvccpb::Event;
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use prost::Message;
 
 /// Bytes of events to keep for slow readers. The newest batch may be larger, if the budget has memory for it.
@@ -109,7 +109,7 @@ impl RecentEvents {
 
     /// Call this only when all readers have read all events.
     pub(crate) fn clear_if_memory_is_short(&mut self) {
-        if !self.charge.account().has_capacity(Kind::Events) {
+        if self.charge.account().room(Kind::Events) == 0 {
             self.clear();
         }
     }
@@ -118,8 +118,8 @@ impl RecentEvents {
         let account = self.charge.account();
         match self.batches.len() {
             0 => false,
-            1 => account.is_exhausted(Kind::Events),
-            _ => self.bytes > KEPT_BYTES || !account.has_capacity(Kind::Events),
+            1 => account.room(Kind::Events) == 0,
+            _ => self.bytes > KEPT_BYTES || account.room(Kind::Events) == 0,
         }
     }
 
@@ -229,6 +229,6 @@ mod tests {
         buffers
             .iter_mut()
             .for_each(RecentEvents::clear_if_memory_is_short);
-        assert!(account.has_capacity(Kind::Events));
+        assert!(account.room(Kind::Events) > 0);
     }
 }

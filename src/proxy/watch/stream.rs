@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::Response;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchRequest;
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_runtime::task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -52,7 +52,7 @@ pub(crate) fn call(
         }
         std::future::pending().await
     };
-    let turns = requests.remote.turns.clone();
+    let remote = requests.remote.clone();
     let stream = Stream {
         watchers: Watchers::new(hub, caller, requests.remote.clone(), notifier.clone()),
         notifier,
@@ -65,7 +65,7 @@ pub(crate) fn call(
     // The serving task ends with the client's watch stream, or when the proxy stops.
     task::detach(
         "proxied watch",
-        turns.run(task::boxed(stream.run(stop, leaderless))),
+        remote.in_turns(task::boxed(stream.run(stop, leaderless))),
     );
     body::stream(pieces, open)
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Buf;
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 use crate::body::Piece;
@@ -33,7 +33,7 @@ impl Unread {
     pub(crate) fn is_full(&self) -> bool {
         self.pieces.len() >= MAX_UNREAD
             || self.charge.bytes() >= MAX_UNREAD_BYTES as usize
-            || self.charge.account().is_exhausted(Kind::Events)
+            || self.charge.account().room(Kind::Events) == 0
     }
 
     /// The size of the next response, in bytes.

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_api::kvpb;
 use kv_base::Fault;
-use kv_net::memory::BUDGET;
+use kv_net::flow::BUDGET;
 use kv_state::machine::{Command, command};
 use kv_storage::wal::{Done, Position, Recovered, Wal};
 use openraft::entry::{RaftEntry, RaftPayload};

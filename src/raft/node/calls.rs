@@ -11,8 +11,7 @@ use kv_api::error::{ApiError, Error, Succeeded, Unlisted};
 use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use kv_api::kvpb::{Proposal, V2Action};
 use kv_base::metrics;
-use kv_net::Turns;
-use kv_net::memory::{Account, BUDGET, Charge, Kind};
+use kv_net::flow::{Account, BUDGET, Charge, Kind};
 use kv_runtime::blocking::Permit;
 use kv_runtime::process_memory;
 use kv_state::auth::Caller;
@@ -361,7 +360,7 @@ impl Node {
             let mut answer = pin!(inner.removed.run_until_cancelled(answer));
             match admitted {
                 // Other connections may wait for its permits. The limits of a log entry bound the calls that it wakes.
-                Some(_) => Turns::exempt(answer.as_mut()).await?.ok(),
+                Some(_) => answer.as_mut().await?.ok(),
                 None => answer.await?.ok(),
             }
         });

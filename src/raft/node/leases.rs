@@ -11,7 +11,7 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb;
 use kv_api::kvpb::LeaseCheckpointRequest;
 use kv_base::{Uptime, metrics};
-use kv_net::memory::{Account, CONNECTIONS, Charge};
+use kv_net::flow::{Account, Charge};
 use kv_state::auth::{Caller, Who};
 use kv_state::lease::{LeaseId, Renewal};
 use kv_state::machine::Command;
@@ -24,9 +24,6 @@ use crate::role::Route;
 
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
-
-/// The longest time without a new check for expired leases. It exceeds the time for which a member holds its clients.
-const MAX_SCAN_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
@@ -264,13 +261,6 @@ impl Node {
         let now = self.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);
-        }
-        // Renewals wait while a member does not read from its clients. That counts as a pause of the leader.
-        if (CONNECTIONS.are_held() || self.peers().hold_clients())
-            && let Some(last) = machine.lessor.last_scan()
-            && now < last + MAX_SCAN_DELAY
-        {
-            return last;
         }
         machine.lessor.scan(now, self.timing().election);
         now

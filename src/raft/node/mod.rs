@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use kv_api::kvpb::Introduction;
 use kv_base::Fault;
-use kv_net::memory::BUDGET;
+use kv_net::flow::BUDGET;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
@@ -461,7 +461,7 @@ impl Node {
 
     /// Returns true while large proposals are pending.
     pub(crate) fn has_long_proposals(&self) -> bool {
-        self.0.limits.memory.used(kv_net::memory::Kind::Proposals) > 0
+        self.0.limits.memory.used(kv_net::flow::Kind::Requests) > 0
     }
 
     /// Queues a proposal without any checks.

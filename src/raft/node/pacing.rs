@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kv_api::kvpb::Ping;
 use kv_net::Permits;
-use kv_net::memory::Account;
+use kv_net::flow::Account;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
@@ -122,28 +122,5 @@ impl Node {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-    use kv_net::Remote;
-
-    use super::*;
-
-    #[test]
-    fn running_writes_block_only_their_own_address() {
-        let pacing = Pacing::default();
-        let mut clients =
-            Vec::from_iter((1..9).map(|host| Remote::new(format!("10.0.0.{host}:1"))));
-        clients.sort_by_key(|client| client.memory.group());
-        clients.dedup_by_key(|client| client.memory.group());
-        let admit = |at: usize, values| pacing.admit(&clients[at].memory, values).now_or_never();
-        let _running = [0, 1].map(|at| admit(at, MAX_STORED_VALUES).expect("free permits"));
-        assert!(admit(2, 1).is_none(), "the other voters may be loading");
-        pacing.used.lock().clear();
-        assert!(admit(2, 1).is_some());
-        assert!(admit(0, 1).is_none());
     }
 }

@@ -4,7 +4,6 @@
 //! its expected size after each step, and before it loads each value. If the memory budget is exhausted, the read frees
 //! its memory, waits, and restarts.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -14,8 +13,9 @@ use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::etcdserverpb::{
     LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
-use kv_net::memory::{Account, BUDGET, Charge, Kind, SMALL_BYTES};
-use kv_net::{Permits, Turns, convert};
+use kv_net::Permits;
+use kv_net::flow::convert;
+use kv_net::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES};
 use kv_runtime::blocking::Permit;
 use kv_state::auth::Who;
 use kv_state::lease::LeaseId;
@@ -159,7 +159,6 @@ impl RangeStream {
     ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
         tokio::task::yield_now().await;
         self.memory.wait(self.most).await?;
-        self.memory.set_urgent();
         while self.node.machine().step_stream(&mut self.chunks)? {
             tokio::task::yield_now().await;
         }
@@ -245,7 +244,7 @@ impl Node {
             let client = Some(&**memory.account());
             let values = self.machine().compared_values(who, request)?;
             let values = if heavy.is_some() {
-                Turns::exempt(pin!(self.load_values(None, values, &heavy))).await
+                self.load_values(None, values, &heavy).await
             } else if self.tables().is_slow_read(values.missing()) {
                 self.load_values(client, values, &heavy).await
             } else {
@@ -255,7 +254,7 @@ impl Node {
             let begun = self.machine().store.read_txn(request, values);
             if heavy.is_some() {
                 // Yield, so that the runtime checks its timers before the next heavy transaction starts.
-                Turns::exempt(pin!(tokio::task::yield_now())).await;
+                tokio::task::yield_now().await;
             }
             drop(heavy);
             let Some((mut response, scans)) = begun? else {
@@ -288,7 +287,7 @@ impl Node {
         }
         let longest = self.0.max_request_bytes;
         let mut chunks = self.machine().range_stream(who, request, longest)?;
-        let most = chunks.limit(BUDGET.share(Kind::Responses) / STREAM_FRACTION);
+        let most = chunks.limit((BUDGET.capacity() / 2) / STREAM_FRACTION);
         Ok(RangeStream {
             node: self.clone(),
             chunks,
@@ -302,7 +301,7 @@ impl Node {
         &self,
         response: &mut LeaseTimeToLiveResponse,
         memory: &mut Charge,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), Error> {
         let (id, mut bytes) = (LeaseId(response.id), 0);
         loop {
             memory.account().next_step().await;
@@ -349,9 +348,7 @@ impl Node {
         let permit = self.acquire_in_time(permits, client).await?;
         // A value of any size can be compared and kept. Beyond `MAX_BYTES`, the store rejects the transaction.
         let most = (BUDGET.limit() / VALUES_FRACTION).max(2 * self.0.max_request_bytes);
-        if most < values::MAX_BYTES
-            && Turns::exempt(pin!(self.values_exceed(request, most, None))).await?
-        {
+        if most < values::MAX_BYTES && self.values_exceed(request, most, None).await? {
             return Err(ApiError::TooManyOps);
         }
         Ok(permit)
@@ -384,7 +381,7 @@ impl Node {
             return Ok(());
         }
         let is_large = self.values_exceed(request, LIGHT_VALUE_BYTES, None);
-        if Turns::exempt(pin!(is_large)).await? {
+        if is_large.await? {
             Err(ApiError::TooManyRequests)
         } else {
             Ok(())
@@ -511,7 +508,6 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
         let read = async {
-            memory.set_urgent();
             let keys = scans.iter().map(|scan| scan.max_keys());
             let keys: usize = keys.map(|keys| keys.unwrap_or(LONG_REPLY_KEYS)).sum();
             if keys.max(scans.len()) >= LONG_REPLY_KEYS {
@@ -521,7 +517,7 @@ impl Node {
                     let store = &self.machine().store;
                     extrapolate(store.live_bytes() as usize, store.records() as usize, keys)
                 };
-                let most = BUDGET.share(Kind::Responses) / 2;
+                let most = (BUDGET.capacity() / 2) / 2;
                 memory.wait(response_memory(keys, bytes).min(most)).await?;
             }
             self.read_ranges(scans, MAX_REPLY_BYTES, memory).await

@@ -14,7 +14,6 @@ use kv_api::kvpb::{
     Ping, Pong, Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_base::{Fault, metrics};
-use kv_net::memory::CONNECTIONS;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
@@ -185,7 +184,6 @@ impl Node {
             disk_room: self.free_space().deletion_room(),
             slow: self.is_slow() || self.lags(),
             damaged: self.tables().damage().is_some(),
-            holds_clients: CONNECTIONS.are_held(),
             load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
             loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }

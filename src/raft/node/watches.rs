@@ -21,8 +21,8 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb;
 use kv_base::Uptime;
-use kv_net::memory::Account;
-use kv_net::{Permits, Turns};
+use kv_net::Permits;
+use kv_net::flow::Account;
 use parking_lot::Mutex;
 
 use super::Node;
@@ -166,7 +166,7 @@ impl Node {
         let (shortly, start) = (self.timing().heartbeat / 2, self.clock().uptime());
         let asked = self.ask_applied_before(at, shortly);
         let asked = pin!(tokio::time::timeout(self.timing().election, asked));
-        let applied = Turns::exempt(asked).await.ok().and_then(Result::ok);
+        let applied = asked.await.ok().and_then(Result::ok);
         let waited = start..self.clock().uptime();
         starts.keep(LeaderAnswer::new(at, shortly, waited, applied));
         applied.unwrap_or_default()

@@ -77,7 +77,6 @@ struct Peer {
     /// True if the peer reports that its disk hangs, or that it is far behind with applying entries.
     is_slow: bool,
     is_damaged: bool,
-    holds_clients: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
     /// The [start number](crate::start::starts) of the process that last responded at the peer's address; 0 if
@@ -105,7 +104,6 @@ impl Peers {
         peer.disk_room = Some(pong.disk_room);
         peer.is_slow = pong.slow;
         peer.is_damaged = pong.damaged;
-        peer.holds_clients = pong.holds_clients;
         peer.has_reported_removal = false;
         peer.process = pong.process;
         peer.applied = pong.applied.unwrap_or_default();
@@ -193,14 +191,6 @@ impl Peers {
 
     pub(super) fn is_damaged(&self, id: u64) -> bool {
         self.is(id, |peer| peer.is_damaged)
-    }
-
-    /// Returns true if an active member does not read from its clients at the moment.
-    pub(super) fn hold_clients(&self) -> bool {
-        let known = self.known.lock();
-        known
-            .values()
-            .any(|peer| peer.holds_clients && peer.active_since.is_some())
     }
 
     /// The bytes that deletions can still write to the member's disks. `None` if it has never responded.

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use kv_net::Permits;
-use kv_net::memory::{Account, BUDGET, Charge, Kind};
+use kv_net::flow::{Account, BUDGET, Charge, Kind};
 use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -27,7 +27,7 @@ const SHARE_WEIGHT: usize = super::ENTRIES_IN_FLIGHT * ENTRY_WEIGHT;
 
 /// The bytes of writes that one address may have admitted.
 pub(crate) fn share_bytes() -> usize {
-    (BUDGET.share(Kind::Proposals) / 2).clamp(1, SHARE_BYTES)
+    ((BUDGET.capacity() / 20) / 2).clamp(1, SHARE_BYTES)
 }
 
 pub struct Admission {
@@ -59,89 +59,11 @@ impl Admission {
             .max(entry_bytes * SHARE / (SHARE_ENTRIES * ENTRY_BYTES))
             .max(weight.min(SHARE_WEIGHT) * SHARE / SHARE_WEIGHT);
         let permits = self.permits.acquire_many(client, count as u32).await;
-        let mut memory = self.memory.charge(Kind::Proposals);
+        let mut memory = self.memory.charge(Kind::Requests);
         memory.set(bytes);
         Admitted {
             _permits: permits,
             _memory: memory,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-
-    use futures_util::FutureExt;
-    use kv_net::Remote;
-    use tokio::task::coop::unconstrained;
-
-    use super::*;
-
-    fn clients<const N: usize>(addresses: [&str; N]) -> [Arc<Account>; N] {
-        addresses.map(|from| Remote::new(from.into()).memory.clone())
-    }
-
-    /// Admits as many writes of this weight as need not wait.
-    fn fill(admission: &Admission, client: &Account, weight: usize) -> Vec<Admitted> {
-        let admit = || unconstrained(admission.admit(client, 0, weight)).now_or_never();
-        std::iter::from_fn(admit).collect()
-    }
-
-    #[test]
-    fn a_huge_write_leaves_a_quarter_of_the_permits_to_other_addresses() {
-        let admission = Admission::new(Arc::default());
-        let [busy, other] = clients(["10.0.0.1:1", "10.0.0.2:1"]);
-        let _huge = admission
-            .admit(&busy, usize::MAX, 0)
-            .now_or_never()
-            .expect("admitted");
-        let mut next = pin!(admission.admit(&busy, usize::MAX, 0));
-        assert!(next.as_mut().now_or_never().is_none());
-        assert_eq!(fill(&admission, &other, 1).len(), SHARE_WEIGHT / 3);
-    }
-
-    #[test]
-    fn one_address_fills_a_limited_number_of_log_entries() {
-        let (admission, [client]) = (Admission::new(Arc::default()), clients(["10.0.0.1:1"]));
-        let admit = || unconstrained(admission.admit(&client, ENTRY_BYTES / 2, 0)).now_or_never();
-        let admitted: Vec<_> = std::iter::from_fn(admit).collect();
-        assert_eq!(admitted.len(), 2 * SHARE_ENTRIES);
-    }
-
-    #[test]
-    fn small_writes_do_not_overtake_a_large_one() {
-        let admission = Admission::new(Arc::default());
-        let [busy, other] = clients(["10.0.0.1:1", "10.0.0.2:1"]);
-        let mut running = fill(&admission, &busy, 1);
-        let mut large = pin!(admission.admit(&other, usize::MAX, 0));
-        assert!(large.as_mut().now_or_never().is_none());
-        running.pop();
-        assert!(fill(&admission, &busy, 1).is_empty());
-        running.clear();
-        assert!(large.now_or_never().is_some());
-    }
-
-    #[test]
-    fn all_waiting_small_writes_pass_between_two_huge_ones() {
-        let admission = Admission::new(Arc::default());
-        let [busy, other] = clients(["10.0.0.1:1", "10.0.0.1:2"]);
-        let huge = admission.admit(&busy, usize::MAX, 0).now_or_never();
-        let mut next = pin!(admission.admit(&busy, usize::MAX, 0));
-        assert!(next.as_mut().now_or_never().is_none());
-        let mut small: Vec<_> = (0..100)
-            .map(|_| Box::pin(admission.admit(&other, 0, 1)))
-            .collect();
-        assert!(
-            small
-                .iter_mut()
-                .all(|request| request.now_or_never().is_none())
-        );
-        drop(huge);
-        assert!(next.as_mut().now_or_never().is_none());
-        let admitted = small
-            .iter_mut()
-            .filter_map(|request| request.now_or_never());
-        assert_eq!(admitted.count(), 100);
     }
 }

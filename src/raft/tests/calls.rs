@@ -481,7 +481,7 @@ async fn other_tasks_run_while_many_ranges_are_read() {
         };
         let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
         let scans = (0..ranges).map(start).collect();
-        let mut memory = node.limits().memory.charge(memory::Kind::Responses);
+        let mut memory = node.limits().memory.charge(flow::Kind::Responses);
         node.read_ranges(scans, most_bytes, &mut memory).await
     };
     assert!(read(10, usize::MAX).now_or_never().is_some());
@@ -506,7 +506,7 @@ async fn few_reads_of_a_connection_run_before_another_task() {
     };
     let read = async || {
         let scan = RangeScan::start(&node.machine().store, &range).expect("readable");
-        let mut memory = node.limits().memory.charge(memory::Kind::Responses);
+        let mut memory = node.limits().memory.charge(flow::Kind::Responses);
         node.read_ranges(vec![scan], usize::MAX, &mut memory).await
     };
     let mut reads: Vec<_> = (0..READS).map(|_| Box::pin(read())).collect();
@@ -536,9 +536,9 @@ async fn only_long_responses_to_writes_wait_for_memory() {
         put_at(&node, &format!("{number:03}"), "v").await;
     }
     let [client, other] = kv_net::testing::accounts(1 << 20);
-    let mut others = other.charge(memory::Kind::Responses);
+    let mut others = other.charge(flow::Kind::Responses);
     others.set(1 << 20);
-    let unread = client.charge(memory::Kind::Responses).unsent(64 << 10);
+    let unread = client.charge(flow::Kind::Responses).unsent(64 << 10);
     let (node, client) = (&node, &client);
     let delete = |key: &str, range_end: &str| {
         let delete = Command::DeleteRange(DeleteRangeRequest {
@@ -547,7 +547,7 @@ async fn only_long_responses_to_writes_wait_for_memory() {
             prev_kv: true,
         });
         Box::pin(async move {
-            let mut memory = client.charge(memory::Kind::Responses);
+            let mut memory = client.charge(flow::Kind::Responses);
             node.propose_for(delete, Caller::default(), &mut memory)
                 .await
         })
@@ -717,7 +717,7 @@ async fn large_deletions_and_revocations_are_charged_until_they_are_applied() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
         let mut deletion = propose(command);
         assert!((&mut deletion).now_or_never().is_none());
-        assert!(node.limits().memory.used(memory::Kind::Proposals) > 100 * 512);
+        assert!(node.limits().memory.used(flow::Kind::Requests) > 100 * 512);
         deletion.await.expect("deleted");
     }
     node.shutdown().await;
@@ -737,7 +737,7 @@ async fn transactions_are_charged_with_their_decoded_size_until_they_are_applied
     });
     let mut proposed = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut proposed).now_or_never().is_none());
-    let charged = node.limits().memory.used(memory::Kind::Proposals);
+    let charged = node.limits().memory.used(flow::Kind::Requests);
     assert!(charged > 1000 * size_of::<RequestOp>());
     proposed.await.expect("applied");
     node.shutdown().await;
@@ -823,10 +823,10 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
             success,
             ..Default::default()
         });
-        let mut memory = client.charge(memory::Kind::Responses);
+        let mut memory = client.charge(flow::Kind::Responses);
         node.propose_for(txn, Caller::default(), &mut memory).await
     };
-    let others = kv_net::testing::fill(&client, memory::Kind::Requests, 1 << 10);
+    let others = kv_net::testing::fill(&client, flow::Kind::Requests, 1 << 10);
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
@@ -851,8 +851,8 @@ async fn a_light_transaction_is_rejected_if_its_values_grow_while_it_waits() {
     let mut waiting = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut waiting).now_or_never().is_none());
     let mut memory = kv_net::Remote::new("10.0.0.2:1".into())
-        .memory
-        .charge(memory::Kind::Responses);
+        .account()
+        .charge(flow::Kind::Responses);
     let grown = node.propose_for(
         put("k", &"v".repeat(200 << 10)),
         Caller::default(),
@@ -931,44 +931,5 @@ async fn permitted_renewal_from_a_member_with_older_roles_is_accepted() {
     let (older, who) = (node.machine().auth.epoch() - 1, Caller::default().who);
     let renewed = node.renew_for(LeaseId(7), Some(older), &who, &node.limits().memory);
     assert_eq!(renewed.await.expect("it is permitted"), 600);
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn lease_does_not_expire_while_a_member_holds_its_clients() {
-    let (scratch, clock) = (Scratch::new(), Arc::new(ManualClock::default()));
-    let (mut environment, _) = environment();
-    environment.clock = clock.clone();
-    let mut options = scratch.options(Kind::Memory);
-    options.timing = Default::default();
-    let node = Node::start(options, environment)
-        .await
-        .expect("the member starts");
-    until("the member leads", || node.is_leader()).await;
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 2 });
-    node.propose(grant, Caller::default())
-        .await
-        .expect("granted");
-    let expires_within = |scans, holds_clients| {
-        let pong = kvpb::Pong {
-            holds_clients,
-            ..Default::default()
-        };
-        node.peers().answered(9, &pong, node.clock().uptime());
-        (0..scans).any(|_| {
-            clock.advance(Duration::from_millis(250));
-            let now = node.scan_leases();
-            !node
-                .machine()
-                .lessor
-                .expired_if(now, 1, |_| true)
-                .is_empty()
-        })
-    };
-    assert!(!expires_within(6, false));
-    assert!(!expires_within(6, true));
-    assert!(!expires_within(2, false), "the renewal has time to arrive");
-    assert_eq!(node.renew(LeaseId(7)).await.expect("renewed"), 2);
-    assert!(expires_within(24, true), "the delay is limited");
     node.shutdown().await;
 }

@@ -36,7 +36,7 @@ use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
 use kv_base::Fault;
 use kv_base::tables::{Batch as Writes, Table};
-use kv_net::{Url, memory};
+use kv_net::{Url, flow};
 use kv_runtime::clock::RealClock;
 use kv_runtime::supervisor::{Group, Supervisor};
 use kv_runtime::testing::wait::{holds_within, inject_delay_async, retry, until};

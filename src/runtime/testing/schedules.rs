@@ -101,7 +101,7 @@ impl Notify {
 }
 
 impl<T> Mutex<T> {
-    pub fn new(value: T) -> Self {
+    pub const fn new(value: T) -> Self {
         Preempted(parking_lot::Mutex::new(value))
     }
 

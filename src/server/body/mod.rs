@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
-use kv_net::memory::{Account, Kind, SMALL_BYTES};
+use kv_net::flow::{Account, Kind, SMALL_BYTES};
 use kv_net::rpc::head;
 use tonic::Status;
 

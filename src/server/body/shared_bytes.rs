@@ -3,7 +3,7 @@
 use std::vec;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.

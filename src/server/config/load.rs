@@ -6,7 +6,7 @@ use std::path::Path;
 
 use kv_base::{Fault, os_text};
 use kv_cli::voice::Voice;
-use kv_net::memory;
+use kv_net::flow;
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::raw;
 use tracing::{info, warn};
@@ -87,7 +87,7 @@ pub(crate) fn configure(
 
 /// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.
 fn complete(checked: Config) -> Result<Configured, Fault> {
-    let limit = memory::set_limit(checked.memory_limit);
+    let limit = flow::set_limit(checked.memory_limit);
     let config = Config {
         cache_bytes: checked.cache_bytes.min(limit / 4),
         ..checked

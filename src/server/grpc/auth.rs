@@ -74,7 +74,7 @@ async fn hash(call: &Call, password: String) -> Result<String, Error> {
         .member
         .logins
         .passwords
-        .hash(&call.remote.memory, password)
+        .hash(call.account(), password)
         .await?;
     Ok(BASE64_STANDARD.encode(hash))
 }
@@ -185,12 +185,12 @@ pub(crate) async fn authenticate(
             .node
             .query(|machine| machine.auth.secret(&name))
             .await??;
-        let (revision, client) = (secret.revision, &call.remote.memory);
+        let (revision, client) = (secret.revision, call.account());
         if !member
             .logins
             .passwords
             .check(client, password.clone(), secret)
-            .await?
+            .await
         {
             warn!("user-name" = name, "invalid authentication request");
             return Err(ApiError::AuthFailed.into());
@@ -201,7 +201,6 @@ pub(crate) async fn authenticate(
             token => break token?,
         }
     };
-    call.remote.memory.note_user();
     let header = Some(member.header());
     Ok(AuthenticateResponse { header, token })
 }
@@ -211,7 +210,7 @@ async fn issue_token(call: &Call, name: String, revision: u64) -> Result<String,
     match &call.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (now, client) = (node.clock().wall_ms(), &call.remote.memory);
+            let (now, client) = (node.clock().wall_ms(), call.account());
             jwt.run(client, move |jwt| jwt.sign(&name, revision, now))
                 .await
         }

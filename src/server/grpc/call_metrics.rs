@@ -17,7 +17,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_base::{metrics, text};
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_net::rpc::{Method, Shape, head};
 use parking_lot::RwLock;
 use prometheus::{Histogram, IntCounter};

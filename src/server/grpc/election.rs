@@ -91,7 +91,7 @@ fn leader_response(found: RangeResponse) -> LeaderResponse {
 #[cfg(test)]
 mod tests {
     use futures_util::StreamExt;
-    use kv_net::memory::Kind;
+    use kv_net::flow::Kind;
     use kv_runtime::testing::wait::until;
 
     use super::*;
@@ -102,7 +102,7 @@ mod tests {
         single_member::with_member("observer", async |node, _| {
             let server = single_member::server(node);
             let call = single_member::call(&server);
-            let account = call.remote.memory.clone();
+            let account = call.account().clone();
             single_member::put(node, b"e/1", 1).await;
             let request = LeaderRequest { name: "e".into() };
             let mut leaders = Box::pin(observe(call, request));

@@ -8,10 +8,11 @@ use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
 use kv_api::txn::decoded_bytes;
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
+use kv_net::flow::convert;
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
-use kv_net::{convert, keyless_methods, stream_methods};
+use kv_net::{keyless_methods, stream_methods};
 use kv_state::machine::Command;
 use kv_state::mvcc;
 use kv_state::mvcc::Found;
@@ -55,7 +56,7 @@ pub(crate) async fn range(call: &mut Call, request: RangeRequest) -> Result<Enco
     let found = read(call, &request).await?;
     let (header, count) = (call.member.header_at(found.revision()), found.count());
     let encode = move || found.into_encoded(&header);
-    let response = convert(&call.remote.memory, call.memory.is_large(), encode).await;
+    let response = convert(call.account(), call.memory.is_large(), encode).await;
     log_stats(call, Method::Range, start, || Sizes {
         requests: 0,
         request_bytes: request.encoded_len(),
@@ -90,7 +91,7 @@ pub(crate) async fn range_stream(
         let found = read(&mut call, &request).await?;
         let header = call.member.header_at(found.revision());
         let encode = move || found.into_chunk(&header);
-        let whole = convert(&call.remote.memory, call.memory.is_large(), encode).await;
+        let whole = convert(call.account(), call.memory.is_large(), encode).await;
         return Ok(stream::iter([Ok((whole, call.memory))]).left_stream());
     }
     let member = call.member;
@@ -220,7 +221,7 @@ mod tests {
     use futures_util::FutureExt;
     use kv_base::tables::{Table, View};
     use kv_net::Remote;
-    use kv_net::memory::Kind;
+    use kv_net::flow::Kind;
     use kv_net::testing::accounts;
     use kv_raft::testing::Held;
     use kv_runtime::testing::wait::until;
@@ -271,7 +272,7 @@ mod tests {
                 taken.push(limits.loads.acquire(&limits.memory).await);
             }
             for command in [Command::Put(put), Command::Txn(txn)] {
-                let mut memory = remote.memory.charge(Kind::Responses);
+                let mut memory = remote.account().charge(Kind::Responses);
                 let mut pending =
                     Box::pin(node.propose_for(command, Caller::default(), &mut memory));
                 // While the engine blocks reads, even a single value needs a permit.
@@ -343,10 +344,10 @@ mod tests {
             let _held = node
                 .limits()
                 .writes
-                .admit(&busy.memory, usize::MAX, 0)
+                .admit(&busy.account(), usize::MAX, 0)
                 .await;
             let propose = async |remote: &Remote, command| {
-                let mut memory = remote.memory.charge(Kind::Responses);
+                let mut memory = remote.account().charge(Kind::Responses);
                 node.propose_for(command, Caller::default(), &mut memory)
                     .await
             };

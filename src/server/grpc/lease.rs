@@ -6,9 +6,8 @@ use futures_util::{FutureExt, stream};
 use http_body_util::BodyExt;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
-use kv_net::memory::Kind;
+use kv_net::flow::{Kind, convert};
 use kv_net::rpc::{Inbound, renewals};
-use kv_runtime::blocking::blocking_if;
 use kv_runtime::task::{boxed, spawn};
 use kv_state::auth::{Access, Who};
 use kv_state::lease::LeaseId;
@@ -29,9 +28,6 @@ const MAX_RENEWALS: usize = 64;
 
 /// With this many leases or more, sort the list on a blocking thread: it takes a millisecond.
 const LISTED_INLINE: usize = 10_000;
-
-/// Maximum number of lease lists that are built at once, even for cancelled calls. Each list copies all lease IDs.
-pub(crate) const MAX_LISTS: usize = 2;
 
 /// Memory per lease while a lease list is built and encoded.
 const LISTED_BYTES: usize = 32;
@@ -102,16 +98,12 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
     }
     // A list that is sorted on this thread takes about as long as a step of a range read.
     memory.account().next_step().await;
-    let lists = &member.services.lease_lists;
-    let permit = lists.acquire_shared(memory.account()).await;
     let (leases, revision) = member
         .node
         .query_local(|machine| (machine.lease_leases(who), machine.store.revision()));
     let leases = leases?;
-    let (ids, _) = blocking_if(leases.len() >= LISTED_INLINE, move || {
-        (leases.ids(), permit)
-    })
-    .await;
+    let is_long = leases.len() >= LISTED_INLINE;
+    let ids = convert(memory.account(), is_long, move || leases.ids()).await;
     Ok(LeaseLeasesResponse {
         header: Some(member.header_at(revision)),
         leases: ids.iter().map(|id| LeaseStatus { id: id.0 }).collect(),
@@ -120,7 +112,7 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
-    let (account, turns) = (call.remote.memory.clone(), call.remote.turns.clone());
+    let (account, remote) = (call.account().clone(), call.remote.clone());
     let renewals = Arc::new(Renewals {
         call,
         who: OnceLock::new(),
@@ -131,7 +123,7 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
         request.map(|request| Some((request?.id, requests)))
     });
     let renew = move |id, charge| {
-        let (renewals, turns) = (renewals.clone(), turns.clone());
+        let (renewals, remote) = (renewals.clone(), remote.clone());
         let mut renewal = boxed(async move {
             let _charge = charge;
             renewals.renew(LeaseId(id)).await.map_err(Status::from)
@@ -142,7 +134,7 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
             }
             // Wait in a separate task, because this stream is not polled while its client does not read. The renewal
             // would then keep its slot in a queue that all clients share, such as that of linearizable reads.
-            let response = spawn("lease renewal", turns.run(renewal)).await;
+            let response = spawn("lease renewal", remote.in_turns(renewal)).await;
             response.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
         }
     };
@@ -180,7 +172,7 @@ impl Renewals {
                 .await?;
             match member
                 .node
-                .renew_for(id, Some(epoch), &who, &self.call.remote.memory)
+                .renew_for(id, Some(epoch), &who, self.call.account())
                 .await
             {
                 // The leader's newer users and roles deny it. Catch up, to find the reason.
@@ -224,7 +216,7 @@ mod tests {
         single_member::with_member("lease-unread-renewal", async |node, _| {
             let server = single_member::server(node);
             let call = single_member::call(&server);
-            let account = call.remote.memory.clone();
+            let account = call.account().clone();
             let frame = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
             let requests = Inbound::new(body, Encoding::Identity, 1024, &call.remote);
@@ -249,9 +241,9 @@ mod tests {
             let body = Received::new(Full::new(request.expect("a frame")), Method::LeaseKeepAlive);
             let requests = Inbound::new(body, Encoding::Identity, 100, &remote);
             let unread = keep_alive(call, requests).frame().await;
-            assert!(remote.memory.used(Kind::Responses) > message::BUFFERED_FRAME_BYTES);
+            assert!(remote.account().used(Kind::Responses) > message::BUFFERED_FRAME_BYTES);
             drop(unread);
-            assert_eq!(remote.memory.used(Kind::Responses), 0);
+            assert_eq!(remote.account().used(Kind::Responses), 0);
         })
         .await;
     }

@@ -28,7 +28,7 @@ use kv_api::etcdserverpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::concurrency;
 use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::message;
 use kv_raft::response_memory;
 use kv_runtime::task;
@@ -153,7 +153,7 @@ pub(crate) async fn acquire(
     value: Vec<u8>,
 ) -> Result<Acquired, Status> {
     let bytes = NAME_COPIES * name.len() + 2 * value.len();
-    let charge = call.remote.memory.open_call(bytes)?;
+    let charge = call.account().open_call(bytes)?;
     let client = LocalClient::new(call);
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
@@ -186,7 +186,7 @@ pub(crate) async fn acquire(
             stop.run_until_cancelled(attempt.retry(delete)).await;
         }
     });
-    let lock = call.remote.turns.clone().run(lock);
+    let lock = call.remote.clone().in_turns(lock);
     call.member.streams.spawn("lock", lock);
     acquired
         .await
@@ -411,7 +411,7 @@ impl LocalClient {
     /// Like [`LocalClient::new`], for a call that takes events only as fast as its client reads them.
     pub(crate) fn streaming(call: &Call) -> LocalClient {
         LocalClient {
-            events: Some(call.remote.memory.clone()),
+            events: Some(call.account().clone()),
             ..LocalClient::new(call)
         }
     }
@@ -473,7 +473,7 @@ impl Calls for LocalClient {
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
-        let (member, account) = (&self.call.member, self.call.remote.memory.clone());
+        let (member, account) = (&self.call.member, self.call.account().clone());
         let (requests, responses) = member
             .hub
             .open(self.events.clone(), account.clone())
@@ -613,7 +613,7 @@ mod tests {
         single_member::with_member("lock-memory", async |node, _| {
             let server = single_member::server(node);
             let (call, name) = (single_member::call(&server), vec![b'n'; 10_000]);
-            let used = |kind| call.remote.memory.used(kind);
+            let used = |kind| call.account().used(kind);
             single_member::put(node, &concurrency::key(&name, 1), 1 << 20).await;
             tokio::select! {
                 _ = acquire(&call, name, 0, Vec::new()) => panic!("the lock is held"),
@@ -633,7 +633,7 @@ mod tests {
             single_member::put(node, b"n/1", 1 << 20).await;
             let taken = QueueEntry::take(LocalClient::new(&call), 0, b"n", b"").await;
             let (_, line) = taken.expect("queued");
-            assert!(call.remote.memory.used(Kind::Responses) >= 1 << 20);
+            assert!(call.account().used(Kind::Responses) >= 1 << 20);
             assert!(line.first.is_some());
         })
         .await;

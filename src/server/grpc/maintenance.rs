@@ -2,7 +2,6 @@
 //!
 //! Its other methods are in `snapshot.rs` and `downgrade.rs`. The only method of the Adopt service is here as well.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -13,7 +12,6 @@ use kv_api::kvpb::{FollowRequest, FollowResponse};
 use kv_base::release::VERSION;
 use kv_base::tables::{Budget, Table, View};
 use kv_base::{disk_space, metrics, tables, text};
-use kv_runtime::blocking::{Permit, blocking};
 use kv_state::machine::Command;
 use kv_storage::buffer::Tables;
 use tracing::info;
@@ -27,20 +25,16 @@ const HASH_PAGE: Budget = Budget {
     bytes: 1 << 20,
 };
 
-/// At most this many calls wait for the storage engine on a blocking thread. A defragmentation can take minutes, and
-/// applying a log entry may need a free blocking thread meanwhile.
-pub(crate) const MAX_ENGINE_WAITS: usize = 8;
-
-/// Runs `work`, which waits for the storage engine, on a blocking thread. A cancelled call keeps its permit until
-/// `work` ends.
+/// Runs `work`, which waits for the storage engine, on a blocking thread.
 pub(crate) async fn wait_for_engine(
     call: &Call,
     work: fn(&Tables) -> tables::Result<()>,
 ) -> Result<(), Error> {
-    let (member, client) = (&call.member, &call.remote.memory);
-    let permit = member.services.engine_waits.acquire_shared(client).await;
-    let tables = member.node.tables().clone();
-    let (done, _) = blocking(move || (work(&tables), permit)).await;
+    let (workers, tables) = (
+        &call.member.services.engine_waits,
+        call.member.node.tables().clone(),
+    );
+    let done = workers.run(call.account(), move || work(&tables)).await;
     done.map_err(Error::from)
 }
 
@@ -85,7 +79,7 @@ pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<Alar
 pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
     let node = &call.member.node;
     let status = node.status();
-    let (db_size, live) = call.member.sizes(&call.remote.memory).await?;
+    let (db_size, live) = call.member.sizes(call.account()).await?;
     let mut response =
         node.query_local(|machine| machine.status(status.id, status.leader, &node.alarms()));
     response
@@ -112,7 +106,7 @@ pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<Defr
         wait_for_compaction(call, compacted).await?;
     }
     let dir = member.config.data_dir.display().to_string();
-    let (before, in_use) = member.sizes(&call.remote.memory).await?;
+    let (before, in_use) = member.sizes(call.account()).await?;
     info!(
         path = dir,
         "current-db-size-bytes" = before,
@@ -123,7 +117,7 @@ pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<Defr
     wait_for_engine(call, Tables::compact).await?;
     node.measure_size().await.map_err(Error::from)?;
     member.allocated.store(0, Ordering::Relaxed);
-    let (after, in_use) = member.sizes(&call.remote.memory).await?;
+    let (after, in_use) = member.sizes(call.account()).await?;
     info!(
         path = dir,
         "current-db-size-bytes-diff" = after as i64 - before as i64,
@@ -148,7 +142,6 @@ pub(crate) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
         (Table::V2, b"v2"),
     ];
     let member = &call.member;
-    let permit = hash_permit(call).await?;
     let _timer = metrics::HASH_DURATION.start_timer();
     let pin = member.node.query_local(|machine| machine.store.pin(0));
     let mut hash = 0;
@@ -156,10 +149,9 @@ pub(crate) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
         hash = crc32c::crc32c_append(hash, name);
         let mut next = Some(Vec::new());
         while let Some(from) = next {
-            // The thread keeps the permit if the call is cancelled.
-            let (tables, permit) = (member.node.tables().clone(), permit.clone());
-            let read = move || (hash_page(&*tables, table, &from, hash), permit);
-            let (hashed, _) = blocking(read).await;
+            let tables = member.node.tables().clone();
+            let read = move || hash_page(&*tables, table, &from, hash);
+            let hashed = member.scans.run(call.account(), read).await;
             pin.check()?;
             (hash, next) = hashed.map_err(Error::from)?;
         }
@@ -183,17 +175,11 @@ fn hash_page(
     Ok((hash, HASH_PAGE.next_after(&page)))
 }
 
-/// Waits for a permit to compute a hash. Then checks the root role again, because the user may have lost it.
-async fn hash_permit(call: &Call) -> Result<Permit> {
-    let (node, hashes) = (&call.member.node, &call.member.services.hashes);
-    let permit = hashes.acquire_shared(&call.remote.memory).await;
-    node.query_local(|machine| machine.auth.check_root(&call.who))?;
-    Ok(Some(Arc::new(permit)))
-}
-
 pub(crate) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse> {
-    let permit = hash_permit(call).await?;
-    let (hash, current) = call.member.hash_kv(request.revision, &permit).await?;
+    let (hash, current) = call
+        .member
+        .hash_kv(request.revision, call.account())
+        .await?;
     Ok(HashKvResponse {
         header: Some(call.member.header_at(current)),
         hash: hash.hash,
@@ -244,12 +230,10 @@ pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<Fo
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use kv_base::tables::{Batch, Engine};
     use kv_storage::engine::memory::Memory;
 
     use super::*;
-    use crate::testing::single_member;
 
     #[test]
     fn a_table_is_hashed_page_by_page() {
@@ -276,46 +260,5 @@ mod tests {
             let all: Vec<u8> = all.flatten().copied().collect();
             assert_eq!((hash, pages), (crc32c::crc32c(&all), want));
         }
-    }
-
-    #[tokio::test]
-    async fn cancelled_calls_that_wait_for_the_engine_occupy_few_threads() {
-        static ENGINE: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-        fn work(_: &Tables) -> tables::Result<()> {
-            drop(ENGINE.lock());
-            Ok(())
-        }
-        single_member::with_member("engine-waits", async |node, _| {
-            let server = single_member::server(node);
-            let call = single_member::call(&server);
-            {
-                let _busy = ENGINE.lock();
-                for _ in 0..2 * MAX_ENGINE_WAITS {
-                    assert!(wait_for_engine(&call, work).now_or_never().is_none());
-                }
-                assert_eq!(server.member.services.engine_waits.available_permits(), 0);
-            }
-            wait_for_engine(&call, work).await.expect("done");
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn hash_does_not_wait_for_all_hashes_of_another_connection() {
-        single_member::with_member("hash-waits", async |node, _| {
-            let server = single_member::server(node);
-            let (busy, other) = (single_member::call(&server), single_member::call(&server));
-            let _kept = hash_permit(&busy).await.expect("a permit");
-            let held = hash_permit(&busy).await.expect("a permit");
-            let mut calls = [&busy, &busy, &other].map(|remote| Box::pin(hash_permit(remote)));
-            for pending in &mut calls {
-                assert!(pending.as_mut().now_or_never().is_none());
-            }
-            drop(held);
-            let [first, _second, last] = calls;
-            assert!(first.now_or_never().is_some());
-            assert!(last.now_or_never().is_some());
-        })
-        .await;
     }
 }

@@ -30,9 +30,10 @@ use kv_api::Answer;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::follow::decoded_bytes;
-use kv_net::memory::{Charge, Kind, SMALL_BYTES, call_bytes};
+use kv_net::flow::convert;
+use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes};
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
-use kv_net::{Permits, Remote, RequestBody, convert, keyless_methods, stream_methods};
+use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
 use kv_raft::Node;
 use kv_state::machine::follow;
 use parking_lot::Mutex;
@@ -41,7 +42,7 @@ use tonic::{Code, Status};
 
 use super::body::{Body, Unary};
 use super::call::Call;
-use super::member::{MAX_CONCURRENT_HASHES, Member};
+use super::member::Member;
 use crate::body::shared_bytes::Data;
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
@@ -66,12 +67,8 @@ use expect_reply;
 /// The state that services keep between calls.
 pub(crate) struct Services {
     lease_ids: Ids,
-    lease_lists: Permits,
-    snapshot_steps: Permits,
-    /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
-    hashes: Permits,
-    /// Permits for [`maintenance::wait_for_engine`].
-    engine_waits: Permits,
+    /// The workers of [`maintenance::wait_for_engine`]. A defragmentation can occupy one for minutes.
+    engine_waits: Workers,
     /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
     lock_keys: Mutex<lock_queue::Keys>,
 }
@@ -80,10 +77,7 @@ impl Services {
     pub(crate) fn new(node: &Node) -> Services {
         Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
-            lease_lists: Permits::new(lease::MAX_LISTS),
-            snapshot_steps: Permits::new(snapshot::MAX_STEPS),
-            hashes: Permits::new(MAX_CONCURRENT_HASHES),
-            engine_waits: Permits::new(maintenance::MAX_ENGINE_WAITS),
+            engine_waits: Workers::new(4),
             lock_keys: Mutex::default(),
         }
     }
@@ -141,7 +135,6 @@ impl Grpc {
         let (encoding, deadline) = (Encoding::of(&headers), call.deadline);
         drop(headers);
         let answered = pin!(async {
-            remote.memory.caught_up().await;
             let (encoding, mut limit) = (encoding?, self.0.config.max_receive_bytes());
             // A compressed step gets no extra size: 34 KB could expand to a message that takes 0.1 s to scan.
             if method == Method::Follow && encoding == Encoding::Identity {
@@ -155,7 +148,7 @@ impl Grpc {
             // until it is decoded.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
             if is_lock {
-                let undecoded = remote.memory.try_charge(Kind::Requests, message.len())?;
+                let undecoded = remote.account().try_charge(Kind::Requests, message.len())?;
                 message = undecoded.attach(message);
             } else {
                 let decoded = check_size(&call, method, &message)?;
@@ -206,7 +199,7 @@ impl Grpc {
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
             }
-            Ok(remote.memory.open_call(call.credentials.bytes())?)
+            Ok(remote.account().open_call(call.credentials.bytes())?)
         };
         let charge = admit().inspect_err(|status| metrics.end(status.code()))?;
         Ok((metrics, call, charge))
@@ -264,7 +257,7 @@ async fn run(call: &mut Call, method: Method, message: Bytes) -> Result<Encoded>
             let mut response = $service(call, decode(message)?).await?;
             fill_header(call, &mut response);
             let encode = move || message::write(&response);
-            convert(&call.remote.memory, call.memory.is_large(), encode).await
+            convert(call.account(), call.memory.is_large(), encode).await
         }};
         ($service:path) => {{
             let response = Box::pin($service(call, decode(message)?)).await?;
@@ -356,7 +349,6 @@ fn fill_header(call: &Call, response: &mut impl Answer) {
 
 /// Charges the memory of a large response that its service has not reserved, such as a list of users.
 fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
-    charge.set_urgent();
     charge.reserve(bytes, bytes).map_err(|error| {
         if method.writes_keys() {
             Unlisted::ResponseTooLarge.into()

@@ -31,14 +31,8 @@ const CHUNK_BYTES: usize = 32 << 10;
 const BUFFER_BYTES: usize = 4 << 20;
 /// Bytes of the memory budget that are reserved for each lease in a snapshot, in addition to `BUFFER_BYTES`.
 const LEASE_BYTES: usize = 32;
-/// A snapshot is cancelled if its client reads nothing for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// How many times per `IDLE_TIMEOUT` the server checks that the client still reads the snapshot.
-const IDLE_CHECKS: u32 = 10;
-
-/// Maximum number of snapshots that are read at once, even for cancelled calls. Each takes a thread, and its first step
-/// copies all leases.
-pub(crate) const MAX_STEPS: usize = 2;
+/// How often a running snapshot is checked for delaying a compaction.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Waits until the memory for sending a snapshot is reserved.
 pub(crate) async fn reserve(call: &mut Call) -> Result<()> {
@@ -136,41 +130,22 @@ async fn read<T: Send + 'static>(
     export: &Arc<Mutex<Export>>,
     step: fn(&mut Export, &dyn View) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (member, remote) = (call.member.clone(), call.remote.clone());
-    let export = export.clone();
-    // Wait in a separate task, because the stream is not polled while its client does not read.
-    let read = spawn("snapshot step", async move {
-        let permit = member.services.snapshot_steps.acquire(&remote.memory).await;
-        blocking(move || {
-            let _permit = permit;
-            step(&mut export.lock(), &**member.node.tables())
-        })
-        .await
-    });
-    read.await.map_err(|_| ApiError::Stopped)?
+    let (tables, export) = (call.member.node.tables().clone(), export.clone());
+    let read = move || step(&mut export.lock(), &*tables);
+    call.member.scans.run(call.account(), read).await
 }
 
-/// Ends `export` if the client stops reading, or if a compaction `is_urgent`. An open export prevents compaction from
-/// deleting records.
+/// Ends `export` once a compaction `is_urgent`. An open export prevents compaction from deleting records.
 async fn give_up_slow(export: Arc<Mutex<Export>>, is_urgent: impl Fn() -> bool) {
-    let (mut left, mut checks) = (None, 0);
-    while checks < IDLE_CHECKS {
-        tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
         if is_urgent() {
-            warn!(
-                "canceling a slow snapshot for a client: it delays a compaction, and the database is near its quota"
-            );
             break;
         }
-        // If the snapshot export is locked, another thread is reading it for the client, so the client has not stalled.
-        let now = export.try_lock().and_then(|export| export.remaining());
-        checks = if now.is_some() && now == left {
-            checks + 1
-        } else {
-            0
-        };
-        left = now;
     }
+    warn!(
+        "canceling a slow snapshot for a client: it delays a compaction, and the database is near its quota"
+    );
     // A step that waits for the disk may hold the lock.
     blocking(move || export.lock().give_up()).await;
 }
@@ -234,31 +209,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_unread_snapshot_times_out() {
-        assert!(time_until_cancelled(false).await >= IDLE_TIMEOUT);
-    }
-
-    #[tokio::test(start_paused = true)]
     async fn an_urgent_compaction_cancels_a_snapshot_at_the_next_check() {
-        assert!(time_until_cancelled(true).await < IDLE_TIMEOUT / 2);
-    }
-
-    async fn time_until_cancelled(is_urgent: bool) -> Duration {
-        let start = tokio::time::Instant::now();
         let tables = Memory::new();
         let machine = Machine::restore(&tables, &Default::default()).expect("no tables");
         let mut export = Export::begin(&machine);
         while !export.measure(&tables).expect("readable") {}
         assert!(export.next(&tables).expect("its header").is_some());
         let export = Arc::new(Mutex::new(export));
-        give_up_slow(export.clone(), || is_urgent).await;
+        give_up_slow(export.clone(), || true).await;
         let status = Status::from(
             export
                 .lock()
                 .next(&tables)
-                .expect_err("the idle export was cancelled"),
+                .expect_err("the export was cancelled"),
         );
         assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status}");
-        start.elapsed()
     }
 }

@@ -11,7 +11,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Unlisted};
-use kv_net::memory::{Charge, Kind, call_bytes};
+use kv_net::flow::{Charge, Kind, call_bytes};
 use kv_net::rpc::{Encoding, Inbound, Method, Shape, head, message};
 use kv_net::{Remote, keyed_methods, keyless_methods};
 use tonic::Status;
@@ -128,7 +128,7 @@ async fn open(
         snapshot::reserve(&mut call).await?;
         call.authorize(method).await?;
     }
-    let account = call.remote.memory.clone();
+    let account = call.account().clone();
     let charged = move |encoded: Result<Encoded>| {
         let (encoded, mut charge) = (encoded?, account.charge(Kind::Responses));
         charge.set(encoded.message().len());

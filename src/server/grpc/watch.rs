@@ -16,7 +16,7 @@ use kv_api::error::Error;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kv_base::metrics;
-use kv_net::memory::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::{Inbound, reduce_filters, request_bytes};
 use kv_raft::{Arrival, Node};
 use kv_runtime::task;
@@ -49,20 +49,20 @@ const SMALL_REQUEST_BYTES: usize = 4 << 10;
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
-    let (member, account) = (call.member.clone(), call.remote.memory.clone());
+    let (member, account) = (call.member.clone(), call.account().clone());
     let opened = member.node.arrival();
     let (requests, responses) = member
         .hub
         .open(Some(account.clone()), account.clone())
         .await?;
-    let turns = call.remote.turns.clone();
+    let remote = call.remote.clone();
     let watching = Watching {
         call,
         requests,
         ticker: None,
     };
     let arrivals = Arrivals::new(inbound, &member.node, opened);
-    let follow = turns.run(task::boxed(watching.follow(arrivals)));
+    let follow = remote.in_turns(task::boxed(watching.follow(arrivals)));
     member.streams.spawn("watch", follow);
     Ok(Sent(responses, account).boxed_unsync())
 }
@@ -158,7 +158,7 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
-                let client = &self.call.remote.memory;
+                let client = self.call.account();
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
@@ -233,11 +233,11 @@ impl Arrivals {
     }
 
     fn has_capacity(&self) -> bool {
-        let memory = &self.inbound.remote.memory;
+        let memory = &self.inbound.remote.account();
         !self.has_ended
             && self.ahead.len() < REQUESTS_AHEAD
             && self.ahead_bytes < AHEAD_BYTES
-            && (self.ahead.is_empty() || memory.has_capacity(Kind::Requests))
+            && (self.ahead.is_empty() || memory.room(Kind::Requests) > 0)
     }
 
     /// Queues a request. A large request for which there is no memory ends the stream. A small one is always accepted,
@@ -250,8 +250,8 @@ impl Arrivals {
             reduce_filters(create);
             bytes = request_bytes(create);
         }
-        let mut charge = self.inbound.remote.memory.charge(Kind::Requests);
-        if bytes < SMALL_REQUEST_BYTES && !charge.account().lacks_user() {
+        let mut charge = self.inbound.remote.account().charge(Kind::Requests);
+        if bytes < SMALL_REQUEST_BYTES {
             charge.set(size_of::<Arrived>() + bytes);
         } else if let Err(error) = charge.resize(size_of::<Arrived>() + bytes) {
             message = Err(error.into());
@@ -406,8 +406,7 @@ mod tests {
         };
         let sent = message::encode(&request, Encoding::Identity).expect("a frame");
         let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
-        let mut remote = Remote::new("127.0.0.1:1".into());
-        Arc::get_mut(&mut remote).expect("not shared").memory = memory.clone();
+        let remote = kv_net::testing::remote(memory);
         let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
         Arrivals::new(inbound, node, node.arrival())
     }

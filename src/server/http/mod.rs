@@ -16,7 +16,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Versi
 use hyper::ext::ReasonPhrase;
 use kv_api::error::ApiError;
 use kv_base::release::VERSION;
-use kv_net::memory::{Account, Charge, Kind, SMALL_BYTES};
+use kv_net::flow::{Account, Charge, Kind, SMALL_BYTES};
 use kv_net::{Remote, RequestBody, Service};
 
 use self::checks::Root;
@@ -55,7 +55,7 @@ impl Service for Http {
     type Body = Body;
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        remote.calls.inc();
+        remote.account().flow().note_call();
         self.answer(request, remote).await
     }
 }
@@ -103,7 +103,7 @@ impl Http {
         };
         let has_cors = is_client && refusal.is_none();
         // Health checks and metrics are charged too. They fit into the bytes that each connection always gets.
-        let mut response = match remote.memory.open_call(head_bytes(&request)) {
+        let mut response = match remote.account().open_call(head_bytes(&request)) {
             Err(error) => overloaded(&request, error),
             Ok(call) => {
                 let response = match refusal {
@@ -182,10 +182,10 @@ impl Http {
             None => request.uri().path().to_string(),
         };
         if let Cow::Owned(clean) = clean_path(&path) {
-            return moved(&request, &clean, &remote.memory);
+            return moved(&request, &clean, &remote.account());
         }
         if path == "/v3" && self.gateway.is_some() {
-            return moved(&request, "/v3/", &remote.memory);
+            return moved(&request, "/v3/", &remote.account());
         }
         if self.surface == Surface::Peer {
             return peer::serve(self.member.clone(), request, remote, path).await;
@@ -194,7 +194,6 @@ impl Http {
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
             return gateway::serve(gateway, path, request, remote).await;
         }
-        remote.memory.caught_up().await;
         let answer = match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
                 let request = v2::read_request(request, &remote).await;
@@ -206,7 +205,7 @@ impl Http {
             surface => self.route_client(&request, &path, surface).await,
         };
         // The size of the metrics is known only now. A connection without unread responses always gets them.
-        let memory = &remote.memory;
+        let memory = &remote.account();
         if path == "/metrics"
             && memory.used(Kind::Responses) > 0
             && memory.try_charge(Kind::Responses, METRICS_BYTES).is_err()

@@ -122,7 +122,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
             error(StatusCode::PRECONDITION_FAILED, OTHER_CLUSTER),
         );
     }
-    let Some(body) = request.into_body().read(MAX_BODY, remote).await else {
+    let Some(body) = remote.read(request.into_body(), MAX_BODY).await else {
         return error(StatusCode::BAD_REQUEST, "error reading body");
     };
     let revision = serde_json::from_slice::<Value>(&body)
@@ -131,8 +131,7 @@ async fn hash(member: &Member, request: Request<RequestBody>, remote: &Remote) -
     let Some(Some(revision)) = revision else {
         return error(StatusCode::BAD_REQUEST, "error unmarshalling request");
     };
-    let permit = member.peer_hashes.clone().acquire_owned().await;
-    match member.hash_kv(revision, &permit.ok().map(Arc::new)).await {
+    match member.hash_kv(revision, &remote.account()).await {
         Ok((hash, current)) => {
             let text = format!(
                 r#"{{"header":{{"revision":{current}}},"hash":{},"compact_revision":{},"hash_revision":{}}}"#,
@@ -299,7 +298,7 @@ fn probe() -> Response<Body> {
 
 /// Serves a lease renewal that another member forwarded.
 async fn lease(member: &Member, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
-    let Some(body) = request.into_body().read(MAX_BODY, remote).await else {
+    let Some(body) = remote.read(request.into_body(), MAX_BODY).await else {
         return error(
             StatusCode::PAYLOAD_TOO_LARGE,
             "error reading body: http: request body too large",

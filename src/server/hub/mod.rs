@@ -26,7 +26,7 @@ use kv_api::KeyRange;
 use kv_api::error::{ApiError, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kv_base::Fault;
-use kv_net::memory::{Account, BUDGET, Charge, Kind};
+use kv_net::flow::{Account, BUDGET, Charge, Kind};
 use kv_net::rpc::request_bytes;
 use kv_raft::{Change, Node, Slice, Tail};
 use kv_runtime::blocking::blocking_if;
@@ -207,7 +207,7 @@ impl Requests {
     ) -> Result<(), Status> {
         // Even a rejection takes memory. HTTP/2 moves it to its send buffer, so the outbox alone does not stop a client
         // that does not read.
-        let is_full = || self.outbox.is_exhausted() || self.outbox.has_unread_rejections();
+        let is_full = || self.outbox.is_exhausted();
         while is_full() && !self.ended.is_cancelled() {
             tokio::time::sleep(outbox::RETRY_INTERVAL).await;
         }
@@ -525,7 +525,7 @@ impl HubTask {
         let available = if lacks_memory {
             0
         } else {
-            BUDGET.available(Kind::Events)
+            BUDGET.capacity() / 10
         };
         let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use kv_base::metrics;
-use kv_net::memory::{Account, Charge, Kind, SMALL_BYTES};
+use kv_net::flow::{Account, Charge, Kind, SMALL_BYTES};
 use kv_runtime::sync::{Mutex, Notify};
 use tokio::time::Instant;
 use tonic::Status;
@@ -182,7 +182,10 @@ impl Outbox {
     }
 
     pub(crate) fn client(&self) -> Client {
-        (self.events.group(), Arc::as_ptr(&self.events).addr())
+        (
+            std::ptr::from_ref(self.events.flow()).addr(),
+            Arc::as_ptr(&self.events).addr(),
+        )
     }
 
     pub(crate) fn push(&self, frame: Frame) {
@@ -205,7 +208,7 @@ impl Outbox {
 
     /// Returns true if the client may use more of the budget for events.
     pub(crate) fn has_memory(&self) -> bool {
-        self.events.has_capacity(Kind::Events) || self.events.is_crowded_out(Kind::Events)
+        self.events.room(Kind::Events) > 0
     }
 
     /// Returns the events from `encode` if they may be queued. A client that is short of memory gets only a single
@@ -222,10 +225,7 @@ impl Outbox {
     pub(crate) fn admit_small(&self, encode: impl FnOnce() -> Events) -> Option<Events> {
         let events = self.has_capacity().then(encode)?;
         // One large event must not block a client that reads, as long as its address holds little memory.
-        let last = events
-            .as_slice()
-            .last()
-            .filter(|_| self.events.is_light_address(Kind::Events));
+        let last = events.as_slice().last();
         let is_small = events.bytes() - last.map_or(0, |event| event.len()) < SMALL_RESPONSE_BYTES;
         self.queue.lock().needs_memory = !is_small;
         is_small.then_some(events)
@@ -233,13 +233,7 @@ impl Outbox {
 
     /// Returns true if the budget for events is used up, and the client has unread ones.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.events.is_exhausted(Kind::Events) && !self.events.is_crowded_out(Kind::Events)
-    }
-
-    /// Returns true if a client without a login has many unread responses. These are only rejections, and must not take
-    /// the budget for the events of other clients.
-    pub(crate) fn has_unread_rejections(&self) -> bool {
-        self.events.lacks_user() && self.events.used(Kind::Events) > LIGHT_BYTES
+        self.events.room(Kind::Events) == 0
     }
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
@@ -492,21 +486,5 @@ mod tests {
                 [0, 1, 2, 3]
             );
         });
-    }
-
-    #[test]
-    fn only_the_last_event_of_a_small_response_may_be_large() {
-        let client = Arc::new(Account::of(
-            kv_net::testing::client_key("10.0.0.1:1"),
-            &kv_net::memory::BUDGET,
-        ));
-        let outbox = Outbox::new(1, Arc::default(), Some(client));
-        let large = bytes::Bytes::from(vec![0; SMALL_RESPONSE_BYTES]);
-        let admits = |count| {
-            outbox
-                .admit_small(|| Events::new(vec![large.clone(); count]))
-                .is_some()
-        };
-        assert_eq!([1, 2].map(admits), [true, false]);
     }
 }

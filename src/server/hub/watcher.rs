@@ -9,7 +9,7 @@ use kv_api::KeyRange;
 use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_base::metrics;
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_state::auth::Who;
 use kv_state::mvcc::{Event, EventType};
 

@@ -11,9 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use kv_api::error::{Error, Unlisted};
-use kv_net::Permits;
-use kv_net::memory::Account;
-use kv_runtime::blocking::blocking;
+use kv_net::flow::{Account, convert};
 use kv_state::auth::{Identity, Who};
 use parking_lot::Mutex;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -27,16 +25,11 @@ use crate::config::JwtOptions;
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
 
-/// Maximum number of signatures that are created or verified at once. Any client can send tokens, and must not occupy
-/// the blocking threads that load values.
-const MAX_SIGNATURES: usize = 4;
-
 pub(crate) struct Jwt {
     keys: Keys,
     ttl: Duration,
     /// The cache of tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
-    permits: Permits,
 }
 
 /// The contents of the key files. They are wiped when dropped.
@@ -114,23 +107,17 @@ impl Jwt {
             keys,
             ttl,
             seen: Mutex::default(),
-            permits: Permits::new(MAX_SIGNATURES),
         })
     }
 
-    /// Runs `work`, which creates or verifies a signature, on a blocking thread. The work counts against the limit on
-    /// concurrent signatures until it ends, even if the call is cancelled.
+    /// Runs `work`, which creates or verifies a signature, on a blocking thread.
     pub(crate) async fn run<T: Send + 'static>(
         self: &Arc<Jwt>,
-        client: &Account,
+        client: &Arc<Account>,
         work: impl FnOnce(&Jwt) -> T + Send + 'static,
     ) -> T {
-        let (jwt, permit) = (self.clone(), self.permits.acquire_shared(client).await);
-        blocking(move || {
-            let _permit = permit;
-            work(&jwt)
-        })
-        .await
+        let jwt = self.clone();
+        convert(client, true, move || work(&jwt)).await
     }
 
     /// Creates a token for a user at an auth revision.
@@ -198,7 +185,6 @@ impl Jwt {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use kv_runtime::testing::seed::test_seed;
     use serde_json::Value;
 
@@ -239,23 +225,6 @@ mod tests {
             let (other, _) = other.rsplit_once('.').expect("three parts");
             assert_eq!(jwt.bearer(&format!("{other}.{signature}"), NOW_MS), None);
         }
-    }
-
-    #[tokio::test]
-    async fn a_cancelled_verification_keeps_its_permit_until_it_ends() {
-        let jwt = Arc::new(jwt("HS256", "secret", "").expect("a key"));
-        let client = Account::default();
-        let start = |_| {
-            let (finish, finished) = std::sync::mpsc::channel::<()>();
-            let work = jwt.run(&client, move |_| finished.recv());
-            assert!(work.now_or_never().is_none());
-            finish
-        };
-        let running: Vec<_> = (0..MAX_SIGNATURES).map(start).collect();
-        assert_eq!(jwt.permits.available_permits(), 0);
-        drop(running);
-        let user = jwt.run(&client, |jwt| jwt.bearer("invalid", NOW_MS));
-        assert_eq!(user.await, None);
     }
 
     #[test]

@@ -123,9 +123,8 @@ impl kv_net::Service for Probes {
     type Body = Body;
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        remote.calls.inc();
-        remote.memory.caught_up().await;
+        remote.account().flow().note_call();
         let page = pages(None, &request, request.uri().path()).await;
-        page.map(|body| body.charged(&remote.memory))
+        page.map(|body| body.charged(&remote.account()))
     }
 }

@@ -20,8 +20,8 @@ use futures_util::FutureExt;
 use kv_base::Fault;
 use kv_base::release::VERSION;
 use kv_net::dns::resolve;
-use kv_net::memory::BUDGET;
-use kv_net::{Bound, Dialer, Settings, Url, memory};
+use kv_net::flow::BUDGET;
+use kv_net::{Bound, Dialer, Settings, Url};
 use kv_raft::repair::{Joining, Receive};
 use kv_raft::{Connect, Fatal, Node};
 use kv_runtime::blocking::blocking;
@@ -70,8 +70,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 pub(crate) async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
     let Configured { config, is_proxy } = configured;
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
-    // The startup already accepts connections, and can take minutes.
-    let _guard = task::spawn_on("memory guard", &threads.memory, memory::guard());
     if is_proxy {
         return v2_proxy::run(&config, None, &mut signals).await;
     }

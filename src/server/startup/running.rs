@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_base::Fault;
-use kv_net::{Bound, Permits, Settings, Url};
+use kv_net::flow::Workers;
+use kv_net::{Bound, Settings, Url};
 use kv_raft::Node;
 use kv_runtime::supervisor::{Group, Tasks};
 use kv_runtime::systemd::notify_init;
 use kv_runtime::task::Tracker;
 use kv_runtime::telemetry::raw;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::repair;
@@ -22,7 +23,7 @@ use crate::grpc::{Grpc, Services};
 use crate::http::{Http, Surface};
 use crate::hub::{Hub, HubTask};
 use crate::logins::Logins;
-use crate::member::{MAX_CONCURRENT_HASHES, Member};
+use crate::member::Member;
 use crate::router::{Router, greet, settings};
 use crate::tasks::compactor::ReclaimLimits;
 use crate::tasks::{compactor, corruption, leases, monitor, quorum, version};
@@ -89,8 +90,7 @@ impl Running {
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
             postponed: Default::default(),
-            peer_hashes: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
-            size_checks: Permits::new(1),
+            scans: Workers::new(2),
             reclaimed: finished,
         });
         let running = Running {
@@ -222,7 +222,6 @@ impl Running {
         let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
         let router = |grpc: bool, http: bool| {
             Arc::new(Router {
-                member: self.member.clone(),
                 grpc: grpc.then(|| calls.clone()),
                 http: http.then(|| pages.clone()),
             })

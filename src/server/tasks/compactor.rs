@@ -367,7 +367,8 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
         return Ok(None);
     };
     loop {
-        let (next, fed) = match hash_page(node, scan, None).await {
+        let shared = node.clone();
+        let (next, fed) = match blocking(move || hash_page(&shared, scan)).await {
             // The hash cannot be computed if a record is damaged. Continue the compaction without a hash.
             Err(fault) if fault.is_damage() => return Ok(None),
             page => page?,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::text;
-use kv_net::memory::BUDGET;
+use kv_net::flow::BUDGET;
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{LeaseExpireRequest, V2ExpireRequest};
 use kv_base::{Uptime, metrics};
-use kv_net::memory;
+use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::process_memory;
 use kv_state::lease::{LeaseId, Lessor};
@@ -71,7 +71,7 @@ fn term(member: &Member) -> Option<u64> {
 }
 
 fn is_large(deletion_bytes: usize) -> bool {
-    deletion_bytes > LARGE_BYTES.min(memory::BUDGET.limit() / 32)
+    deletion_bytes > LARGE_BYTES.min(flow::BUDGET.limit() / 32)
 }
 
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
@@ -189,7 +189,7 @@ mod tests {
         LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
     };
     use kv_api::kvpb::{LeaseCheckpointRequest, Renewal, V2Request};
-    use kv_net::memory::Kind;
+    use kv_net::flow::Kind;
     use kv_state::auth::{Caller, Who};
 
     use super::*;

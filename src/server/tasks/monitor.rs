@@ -8,7 +8,7 @@ use kv_api::error::Error;
 use kv_api::kvpb::{Attributes, ClusterMemberAttrSetRequest};
 use kv_base::release::VERSION;
 use kv_base::{Uptime, metrics, text};
-use kv_net::memory;
+use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
@@ -141,7 +141,7 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
             node.evict_idle_history(Uptime(before));
             let (expiry, promotion) = node
                 .query_local(|machine| (machine.expiry_bytes(), machine.lessor.promotion_bytes()));
-            let limit = memory::BUDGET.limit();
+            let limit = flow::BUDGET.limit();
             let (expiry, index) = (
                 expiry.min(limit / 5),
                 node.tables().index_bytes().min(limit / 5 * 2),
@@ -153,19 +153,8 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
             tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
         }
     };
-    let follow_auth = async {
-        let mut changes = node.auth();
-        loop {
-            memory::BUDGET.set_needs_users(node.query_local(|machine| machine.auth.is_enabled()));
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
-    };
-    stop.run_until_cancelled(async {
-        tokio::join!(memory::enforce(limit_cache), follow_auth, reserve)
-    })
-    .await;
+    stop.run_until_cancelled(async { tokio::join!(flow::enforce(limit_cache), reserve) })
+        .await;
 }
 
 /// Defragments the storage at startup if that frees at least the configured threshold.

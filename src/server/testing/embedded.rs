@@ -38,7 +38,6 @@ impl Embedded {
         };
         let running = Running::new(config, node, security, Vec::new(), Vec::new());
         let router = Arc::new(Router {
-            member: running.member.clone(),
             grpc: Some(Arc::new(Grpc::new(running.member.clone()))),
             http: None,
         });

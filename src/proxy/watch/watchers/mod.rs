@@ -10,7 +10,7 @@ use kv_api::error::{ApiError, DUPLICATE_WATCH, Detailed, reason};
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use kv_net::Remote;
-use kv_net::memory::Charge;
+use kv_net::flow::Charge;
 use kv_net::rpc::{WatchIds, charge_watch, reduce_filters};
 use tonic::Status;
 
@@ -120,7 +120,7 @@ impl Watchers {
         notifier: Arc<Notifier>,
     ) -> Watchers {
         Watchers {
-            unread: Unread::new(&remote.memory),
+            unread: Unread::new(&remote.account()),
             hub,
             caller,
             remote,
@@ -186,7 +186,7 @@ impl Watchers {
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
             reduce_filters(create);
         }
-        let own = &self.remote.memory;
+        let own = &self.remote.account();
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => match charge_watch(own, &request) {
                 Some(charge) => {
@@ -218,7 +218,7 @@ impl Watchers {
     fn start_dedicated(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
         let own = self.own.get_or_insert_with(|| {
             let (mut output, responses) = kv_client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
-            output.charge_to(&self.remote.memory);
+            output.charge_to(&self.remote.account());
             let (watch, ticket) = self.hub.dedicated_stream(&self.caller);
             Dedicated {
                 watch,

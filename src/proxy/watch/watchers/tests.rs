@@ -149,7 +149,7 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
         watchers.request(RequestUnion::CreateRequest(request));
     };
     create(&mut watchers);
-    let own = watchers.remote.memory.clone();
+    let own = watchers.remote.account();
     let request = WatchCreateRequest::default();
     let taken: Vec<_> = std::iter::from_fn(|| charge_watch(&own, &request)).collect();
     create(&mut watchers);
@@ -172,12 +172,10 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
 
 #[tokio::test]
 async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
-    use kv_net::memory::Kind;
+    use kv_net::flow::Kind;
     let mut watchers = empty_watchers().await;
-    let mut remote = Remote::new("127.0.0.1:1".into());
     let [memory] = kv_net::testing::accounts(1 << 20);
-    Arc::get_mut(&mut remote).expect("not shared").memory = memory.clone();
-    watchers.remote = remote;
+    watchers.remote = kv_net::testing::remote(&memory);
     for (key_bytes, filters) in [(1, 100_000), (100_000, 0)] {
         watchers.request(RequestUnion::CreateRequest(WatchCreateRequest {
             key: vec![7; key_bytes],

@@ -10,7 +10,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::Unlisted;
-use kv_net::memory::{Charge, Kind};
+use kv_net::flow::{Charge, Kind};
 use tonic::Status;
 
 use crate::body::Body;

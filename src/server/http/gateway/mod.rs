@@ -9,7 +9,6 @@ mod stream;
 mod values;
 mod websocket;
 
-use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,15 +19,15 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{Detailed, Unlisted};
 use kv_api::json;
 use kv_api::json::{Escape, MessageDescriptor};
-use kv_net::memory::{Account, Kind};
+use kv_net::flow::convert;
+use kv_net::flow::{Account, Kind};
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::{Encoding, Shape, message, paths};
-use kv_net::{RECEIVE_TIMEOUT, Remote, RequestBody, convert};
+use kv_net::{Remote, RequestBody};
 use tonic::{Code, Status};
 
 use self::chunks::Chunks;
 use self::values::Values;
-use self::websocket::Slots;
 use super::{JSON, answer};
 use crate::body::Body;
 use crate::grpc::Grpc;
@@ -41,13 +40,9 @@ pub(crate) type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Requests and v2 responses with this many bytes or more are converted on a blocking thread.
 pub(crate) const LARGE_BYTES: usize = 128 << 10;
 
-/// Maximum number of WebSockets that are open at the same time.
-const MAX_SOCKETS: usize = 4096;
-
 pub(crate) struct Gateway {
     member: Arc<Member>,
     grpc: Arc<Grpc>,
-    sockets: Slots,
 }
 
 /// Answers a request whose path begins with `/v3/`.
@@ -66,13 +61,7 @@ pub(crate) async fn serve(
 
 impl Gateway {
     pub(crate) fn new(member: Arc<Member>, grpc: Arc<Grpc>) -> Gateway {
-        Gateway {
-            member,
-            grpc,
-            sockets: Slots::new(
-                MAX_SOCKETS.min(kv_net::connection_limit() / kv_net::UPGRADED_SHARE),
-            ),
-        }
+        Gateway { member, grpc }
     }
 
     /// Calls the method at `path`. The request's own URI is ignored.
@@ -104,7 +93,7 @@ impl Gateway {
             metadata::timeout(&parts.headers)?,
         );
         drop(parts);
-        let charge = remote.memory.charge(Kind::Requests);
+        let charge = remote.account().charge(Kind::Requests);
         let mut values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
             // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
@@ -125,13 +114,6 @@ impl Gateway {
         let chunks = Chunks::new(Box::new(pieces), source, Kind::Responses);
         Ok(reply(chunks.body().await?))
     }
-}
-
-/// Waits for data from the client, with the timeout for incomplete requests.
-async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    tokio::time::timeout(RECEIVE_TIMEOUT, sent)
-        .await
-        .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
 
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.

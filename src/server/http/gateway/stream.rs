@@ -18,7 +18,7 @@ use kv_api::error::Unlisted;
 use kv_api::json;
 use kv_api::json::{Escape, MessageDescriptor};
 use kv_net::Remote;
-use kv_net::memory::{Account, Kind, SMALL_BYTES};
+use kv_net::flow::{Account, Kind, SMALL_BYTES};
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::{Method, Shape};
@@ -67,7 +67,7 @@ pub(crate) async fn call(
             } else {
                 Kind::Responses
             };
-            respond(lines(answers, &route.gives, remote.memory.clone(), kind)).await
+            respond(lines(answers, &route.gives, remote.account(), kind)).await
         }
         Err(status) => refuse(&status),
     })
@@ -107,7 +107,6 @@ async fn next_line(
     let (bytes, mut source) = (message.remaining(), account.charge(kind));
     // Services reserve no memory for short responses, but a stream can have thousands of unread renewals.
     if kind == Kind::Responses && bytes < SMALL_BYTES {
-        source.set_urgent();
         source.wait(BUFFERED_FRAME_BYTES + bytes).await?;
     }
     let start = std::iter::once(Some("{\"result\":".to_string()));
@@ -244,7 +243,6 @@ impl Answers {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
 
     use futures_util::FutureExt;
     use kv_api::etcdserverpb::SnapshotResponse;
@@ -288,18 +286,5 @@ mod tests {
         assert!(lines.next().now_or_never().is_none());
         drop(unread);
         assert!(lines.next().await.is_some_and(|line| line.is_ok()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn cancelling_a_json_stream_does_not_count_as_reading() {
-        let [account] = accounts(1 << 20);
-        let _unread = account.charge(Kind::Responses).unsent(2 << 20);
-        let mut stalled = pin!(account.stalled());
-        assert!(stalled.as_mut().now_or_never().is_none());
-        let first = snapshot(&[2 << 20], &account).next().await;
-        drop(first.expect("a chunk").expect("well formed"));
-        // This is enough time for one check, but not for two.
-        let stalled = tokio::time::timeout(Duration::from_secs(7), stalled);
-        assert!(stalled.await.is_ok());
     }
 }

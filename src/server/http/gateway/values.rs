@@ -9,10 +9,10 @@ use bytes::{Bytes, BytesMut};
 use http_body::Body;
 use kv_api::error::Detailed;
 use kv_api::json::Extent;
-use kv_net::memory::{Account, Charge};
+use kv_net::flow::{Account, Charge};
 use tonic::Status;
 
-use super::{Input, within};
+use super::Input;
 
 /// A JSON request may be this many times larger than the size limit for protobuf messages. Base64 adds a third, and
 /// short fields grow several times in JSON.
@@ -58,10 +58,9 @@ impl Values {
         self.charge.account()
     }
 
-    /// Waits for the first value, with a timeout.
+    /// Waits for the first value.
     pub(crate) async fn first(&mut self) -> Result<Option<Bytes>, Status> {
-        let first = poll_fn(|cx| self.poll_next(cx));
-        within(async { first.await.transpose() }).await
+        poll_fn(|cx| self.poll_next(cx)).await.transpose()
     }
 
     /// Reads the body to its end. Only then does hyper notice that an HTTP/1 client has disconnected, and cancel its call.
@@ -150,7 +149,7 @@ mod tests {
     use futures_util::{FutureExt, stream};
     use http_body::Frame;
     use http_body_util::{BodyExt, StreamBody};
-    use kv_net::memory::Kind;
+    use kv_net::flow::Kind;
     use kv_net::testing::accounts;
 
     use super::*;

@@ -15,9 +15,8 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use kv_net::memory::{CONNECTIONS, Kind};
+use kv_net::flow::Kind;
 use kv_net::{Remote, RequestBody};
-use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -26,7 +25,6 @@ use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::error;
@@ -45,7 +43,7 @@ const QUEUED_MESSAGES: usize = 4;
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Size in bytes of each WebSocket's read buffer. The library's default of 128 KiB would cost 512 MiB with
-/// `MAX_SOCKETS` open sockets.
+/// 4096 open sockets.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
 /// WebSocket messages of more than this many bytes are sent in fragments. A slow client then does not look stalled, and
@@ -54,60 +52,6 @@ const FRAGMENT_BYTES: usize = 128 << 10;
 
 /// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
 const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
-
-/// A client can open this many WebSockets at once, before their users are verified.
-const FEW_SOCKETS: usize = 8;
-
-/// Limits the number of open WebSockets.
-pub(crate) struct Slots {
-    limit: usize,
-    /// The WebSockets, oldest first. A WebSocket is open while its task holds a second reference.
-    open: Mutex<Vec<Arc<Slot>>>,
-}
-
-struct Slot {
-    remote: Arc<Remote>,
-    /// Cancelled when the slot is given to another WebSocket.
-    taken: CancellationToken,
-}
-
-impl Slots {
-    pub(crate) fn new(limit: usize) -> Slots {
-        let open = Mutex::default();
-        Slots { limit, open }
-    }
-
-    /// A client must leave a quarter as many slots free as it holds, so that it cannot lock out other clients. If there
-    /// is no slot, it takes the oldest one whose client `is_anonymous`, first among its own if it has many.
-    fn acquire(
-        &self,
-        remote: &Arc<Remote>,
-        is_anonymous: impl Fn(&Remote) -> bool,
-    ) -> Option<Arc<Slot>> {
-        let mut open = self.open.lock();
-        open.retain(|slot| Arc::strong_count(slot) > 1);
-        let is_own = |slot: &Slot| slot.remote.client == remote.client;
-        let own = open.iter().filter(|slot| is_own(slot)).count();
-        if open.len() + own.div_ceil(4) >= self.limit {
-            let oldest = |own: bool| {
-                open.iter()
-                    .position(|slot| is_own(slot) == own && is_anonymous(&slot.remote))
-            };
-            let unverified = open
-                .iter()
-                .filter(|slot| is_own(slot) && is_anonymous(&slot.remote));
-            let has_many = unverified.count() > FEW_SOCKETS;
-            let taken = oldest(has_many).or_else(|| oldest(!has_many))?;
-            open.remove(taken).taken.cancel();
-        }
-        let slot = Arc::new(Slot {
-            remote: remote.clone(),
-            taken: CancellationToken::new(),
-        });
-        open.push(slot.clone());
-        Some(slot)
-    }
-}
 
 /// Returns true if the request asks for an upgrade to a WebSocket.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
@@ -141,15 +85,6 @@ pub(crate) fn accept(
             "websocket: request origin not allowed",
         );
     }
-    let Some(slot) = gateway
-        .sockets
-        .acquire(&remote, |holder| holder.memory.lacks_user())
-    else {
-        return error(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "too many open WebSockets; close some or try again later",
-        );
-    };
     let upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, _) = request.into_parts();
     let token = token(&parts.headers);
@@ -168,9 +103,7 @@ pub(crate) fn accept(
         };
         tokio::select! {
             () = serve => {}
-            () = remote.memory.stalled() => {}
-            () = CONNECTIONS.evicted(&remote, MAX_MESSAGE_BYTES) => {}
-            () = slot.taken.cancelled() => {}
+            () = remote.stalled() => {}
             () = stop.cancelled() => {}
         }
     });
@@ -245,12 +178,11 @@ async fn serve(
             _ => CloseCode::Normal,
         }
     };
-    // Run them in separate turns: the call is exempt while it waits for a permit, but reading must never be.
     let code = {
         let (reading, answer) = (pin!(read(input, sender, remote)), pin!(answer));
         tokio::select! {
-            code = remote.turns.clone().run(reading) => code,
-            code = remote.turns.clone().run(answer) => code,
+            code = remote.clone().in_turns(reading) => code,
+            code = remote.clone().in_turns(answer) => code,
         }
     };
     let reason = "".into();
@@ -319,7 +251,7 @@ async fn read(
         }
         let mut payload = Vec::from(message.into_data());
         payload.push(b'\n');
-        let Ok(charge) = remote.memory.try_charge(Kind::Requests, payload.len()) else {
+        let Ok(charge) = remote.account().try_charge(Kind::Requests, payload.len()) else {
             return CloseCode::Size;
         };
         let waiting = charge.attach(payload.into());
@@ -390,29 +322,5 @@ mod tests {
             let token = token(&headers);
             assert_eq!(token.as_ref().and_then(|value| value.to_str().ok()), want);
         }
-    }
-
-    #[test]
-    fn one_address_cannot_take_all_websockets() {
-        let [one, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|address| Remote::new(address.into()));
-        let slots = Slots::new(100);
-        let acquire = |remote| slots.acquire(remote, |_| false);
-        let held: Vec<_> = std::iter::from_fn(|| acquire(&one)).collect();
-        assert_eq!(held.len(), 80);
-        assert!(acquire(&other).is_some());
-        drop(held);
-        assert!(acquire(&one).is_some());
-    }
-
-    #[test]
-    fn new_websocket_replaces_the_oldest_one_without_a_login() {
-        let slots = Slots::new(3);
-        let open = |host: u8| {
-            let remote = Remote::new(format!("10.0.0.{host}:1"));
-            slots.acquire(&remote, |holder| holder.ip != "10.0.0.1")
-        };
-        let opened = [1, 2, 3, 4].map(|host| open(host).expect("a slot"));
-        let closed = opened.each_ref().map(|slot| slot.taken.is_cancelled());
-        assert_eq!(closed, [false, true, false, false]);
     }
 }

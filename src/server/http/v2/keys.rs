@@ -9,9 +9,10 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::{ApiError, Unlisted};
 use kv_api::kvpb::{V2Action, V2Event, V2Request};
-use kv_net::memory::{Account, BUDGET, Charge, Kind, SMALL_BYTES, Weight, call_bytes};
+use kv_net::Remote;
+use kv_net::flow::convert;
+use kv_net::flow::{Account, BUDGET, Charge, Kind, SMALL_BYTES, call_bytes};
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
-use kv_net::{Remote, convert};
 use kv_state::v2;
 use kv_state::v2::page::Listing;
 use kv_state::v2::store::MAX_TTL_SECONDS;
@@ -62,12 +63,12 @@ pub(crate) async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Res
         return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
     let remote = request.extensions().get::<Arc<Remote>>();
-    let account = remote.expect("`route` has added it").memory.clone();
+    let account = remote.expect("`route` has added it").account();
     match run(member, request, &method, &account).await {
         Ok(response) => response,
         Err(mut refusal) => {
             // The cause of a failed comparison contains the stored value.
-            let mut charge = urgent_charge(&account);
+            let mut charge = account.charge(Kind::Responses);
             if reserve(&mut charge, refusal.cause.len()).is_err() {
                 refusal.cause.clear();
             }
@@ -110,7 +111,12 @@ async fn run(
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     let form = Form::read(&request, account).await?;
-    let (operation, recursive) = parse(method, &path, &form, account.group())?;
+    let (operation, recursive) = parse(
+        method,
+        &path,
+        &form,
+        std::ptr::from_ref(account.flow()).addr(),
+    )?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
     let uses = [
@@ -298,14 +304,12 @@ async fn get(
         account.next_step().await;
     }
     let now_ms = member.node.clock().wall_ms();
-    let (listing, index, tree_bytes) = member.node.query_local(|machine| {
+    let (listing, index) = member.node.query_local(|machine| {
         let listing = machine.v2.get(path, recursive, now_ms);
-        listing.map(|listing| (listing, machine.v2.index(), machine.v2.bytes()))
+        listing.map(|listing| (listing, machine.v2.index()))
     })?;
-    // Until its last chunk, the listing keeps each node of the tree that is replaced.
-    let weight = account.add_weight(tree_bytes);
     let listing = listing.with_values_of_children(reads_children);
-    Ok(match listing_body(listing, weight, account).await {
+    Ok(match listing_body(listing, account).await {
         Ok(body) => respond(member, index, body),
         Err(error) => unavailable(error),
     })
@@ -314,29 +318,31 @@ async fn get(
 /// Returns the body for the listing of a v2 directory, which is serialized while it is sent.
 async fn listing_body(
     listing: Listing,
-    weight: Weight,
     account: &Arc<Account>,
-) -> Result<Body, ApiError> {
+) -> Result<Body, kv_api::error::Error> {
     let (first, listing) = next_chunk(listing, account.charge(Kind::Responses)).await?;
     // Stream the body only if the JSON of the directory listing has more than one chunk. Most listings have one.
     if listing.is_done() {
         return Ok(Body::Text(Some(first)));
     }
-    let state = (listing, weight, account.clone());
-    let rest = stream::try_unfold(state, |(listing, weight, account)| async move {
+    let state = (listing, account.clone());
+    let rest = stream::try_unfold(state, |(listing, account)| async move {
         if listing.is_done() {
             return Ok(None);
         }
         // A fast client would otherwise keep this thread busy for the whole listing.
         account.next_step().await;
-        let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
-        Ok::<_, Status>(Some((chunk, (listing, weight, account))))
+        let (chunk, listing) = next_chunk(listing, account.charge(Kind::Responses)).await?;
+        Ok::<_, Status>(Some((chunk, (listing, account))))
     });
     Ok(streamed(first, Box::pin(rest)))
 }
 
 /// Waits for memory, then serializes the next chunk.
-async fn next_chunk(mut listing: Listing, mut charge: Charge) -> Result<(Data, Listing), ApiError> {
+async fn next_chunk(
+    mut listing: Listing,
+    mut charge: Charge,
+) -> Result<(Data, Listing), kv_api::error::Error> {
     let bytes = listing.next_bytes();
     if reserve(&mut charge, bytes).is_err() {
         charge.retry().await?;
@@ -344,13 +350,6 @@ async fn next_chunk(mut listing: Listing, mut charge: Charge) -> Result<(Data, L
     let build = move || (listing.next().unwrap_or_default(), listing);
     let ((chunk, listing), charge) = serialize(bytes, charge, build).await;
     Ok((Data::from(Bytes::from(chunk)).charged(charge), listing))
-}
-
-/// Returns an empty charge for the rest of a listing, or for the response to an applied write.
-fn urgent_charge(account: &Arc<Account>) -> Charge {
-    let mut charge = account.charge(Kind::Responses);
-    charge.set_urgent();
-    charge
 }
 
 /// Reserves memory for the JSON of a text with this many bytes. Never waits.
@@ -372,7 +371,9 @@ async fn serialize<T: Send + 'static>(
 }
 
 /// Builds a response body that sends each of `pieces` as soon as it is ready.
-fn streamed_body(pieces: impl Stream<Item = Result<Data, ApiError>> + Send + 'static) -> Body {
+fn streamed_body(
+    pieces: impl Stream<Item = Result<Data, kv_api::error::Error>> + Send + 'static,
+) -> Body {
     let frames = pieces.map(|piece| Ok(Frame::data(piece?)));
     Body::Stream(StreamBody::new(frames).boxed_unsync())
 }
@@ -403,7 +404,7 @@ async fn changed(
     let text = if quiet && matches!(action, Set | Create | Update | CompareAndSwap) {
         page::short(&event)
     } else {
-        let (bytes, mut charge) = (page::event_bytes(&event), urgent_charge(account));
+        let (bytes, mut charge) = (page::event_bytes(&event), account.charge(Kind::Responses));
         reserve(&mut charge, bytes)?;
         let (text, _) = serialize(bytes, charge, move || page::event(&event)).await;
         text
@@ -464,7 +465,7 @@ fn watch(
         let page = if listener.may_read().await {
             page
         } else {
-            Err(ApiError::PermissionDenied)
+            Err(ApiError::PermissionDenied.into())
         };
         Some((page, (events, listener)))
     });
@@ -483,7 +484,7 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
         0
     } else {
         // The minimum limits the work that a burst of small writes causes for many watchers.
-        (BUDGET.share(Kind::Events) / BACKLOG_EVENTS).max(event.encoded_len())
+        ((BUDGET.capacity() / 10) / BACKLOG_EVENTS).max(event.encoded_len())
     };
     let charge = account.try_charge(Kind::Events, bytes);
     let queued = if is_empty && page::event_bytes(event) >= SMALL_BYTES {
@@ -495,7 +496,10 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
 }
 
 /// Waits for memory, then serializes an event for a watcher.
-async fn charged_page(mut event: Arc<V2Event>, account: &Arc<Account>) -> Result<Data, ApiError> {
+async fn charged_page(
+    mut event: Arc<V2Event>,
+    account: &Arc<Account>,
+) -> Result<Data, kv_api::error::Error> {
     let (bytes, mut charge) = (page::event_bytes(&event), account.charge(Kind::Responses));
     if reserve(&mut charge, bytes).is_err() {
         // Nothing is charged during the wait, so leave the event to the store's history.
@@ -647,38 +651,13 @@ mod tests {
         let mut batch = kv_base::tables::Batch::default();
         store.apply(&mut batch, &request, 0).expect("a new key");
         let listing = store.get("/1/a", false, 0).expect("the key");
-        let unread = listing_body(listing.clone(), account.add_weight(0), &account).await;
-        let mut waiting = Box::pin(listing_body(
-            listing.clone(),
-            account.add_weight(0),
-            &account,
-        ));
+        let unread = listing_body(listing.clone(), &account).await;
+        let mut waiting = Box::pin(listing_body(listing.clone(), &account));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(unread);
         let body = waiting.await.expect("free memory");
         let sent = body.collect().await.expect("all chunks").to_bytes();
         assert!(sent == listing.collect::<String>());
-    }
-
-    #[tokio::test]
-    async fn unread_listing_weighs_as_much_as_the_whole_tree() {
-        with_member("v2-weight", async |node, _| {
-            let (server, [account]) = (server(node), accounts(1 << 30));
-            for (path, bytes) in [("/1/a/a", 40_000), ("/1/a/b", 40_000), ("/1/b", 1_000_000)] {
-                let request = V2Request {
-                    action: V2Action::Set as i32,
-                    path: path.into(),
-                    value: "x".repeat(bytes),
-                    ..Default::default()
-                };
-                propose(&server.member, request).await.expect("a new key");
-            }
-            let unread = get(&server.member, "/1/a", false, true, &account).await;
-            assert!(account.weight() > 1_000_000);
-            drop(unread);
-            assert_eq!(account.weight(), 0);
-        })
-        .await;
     }
 
     /// Returns true if `work` needs more than a few yields.
@@ -713,37 +692,6 @@ mod tests {
             let first = call("/v2/keys/a").now_or_never().expect("a single key");
             let body = first.expect("the key exists").into_body();
             assert!(waits(body.collect()), "the second chunk");
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn refresh_does_not_wait_for_all_refreshes_of_another_address() {
-        with_member("v2-proposal-waits", async |node, _| {
-            let (server, method) = (server(node), Method::PUT);
-            let request = V2Request {
-                action: V2Action::Set as i32,
-                path: "/1/a".into(),
-                ..Default::default()
-            };
-            propose(&server.member, request).await.expect("a new key");
-            let remotes = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
-            let _held = node
-                .limits()
-                .writes
-                .admit(&remotes[0].memory, usize::MAX, 0)
-                .await;
-            let mut calls = remotes.each_ref().map(|remote| {
-                let request = http::Request::put("/v2/keys/a?refresh=true&ttl=100");
-                let request = request.body(Some(Bytes::new())).expect("a valid URL");
-                Box::pin(run(&server.member, request, &method, &remote.memory))
-            });
-            for call in &mut calls {
-                assert!(call.as_mut().now_or_never().is_none());
-            }
-            let [first, other] = calls;
-            other.await.expect("refreshed");
-            assert!(first.now_or_never().is_none());
         })
         .await;
     }

@@ -20,9 +20,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
-use kv_api::error::{ApiError, Error};
+use kv_api::error::Error;
 use kv_api::kvpb::{V2Event, V2Request};
-use kv_net::memory::{Account, Kind};
+use kv_net::flow::{Account, Kind};
 use kv_net::{Remote, RequestBody};
 use kv_state::auth::Caller;
 use kv_state::machine::{Command, Reply};
@@ -57,9 +57,9 @@ pub(crate) async fn read_request(
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
-        _ => body.read(MAX_FORM_BYTES, remote).await,
+        _ => remote.read(body, MAX_FORM_BYTES).await,
     };
-    let body = body.and_then(|body| charge_invalid_text(body, &remote.memory));
+    let body = body.and_then(|body| charge_invalid_text(body, &remote.account()));
     Request::from_parts(head, body)
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn route(
     path: &str,
 ) -> Response<Body> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let mut memory = remote.memory.charge(Kind::Responses);
+    let mut memory = remote.account().charge(Kind::Responses);
     request.extensions_mut().insert(remote);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
@@ -151,7 +151,7 @@ fn check_json_size(json: &[u8]) -> Result<(), (StatusCode, String)> {
 }
 
 /// Builds the response to a request for which the memory budget has no memory.
-pub(crate) fn unavailable(error: ApiError) -> Response<Body> {
+pub(crate) fn unavailable(error: impl std::fmt::Display) -> Response<Body> {
     error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
 }
 

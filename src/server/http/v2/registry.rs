@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use kv_api::kvpb::{V2Action, V2Request};
-use kv_net::memory::Account;
+use kv_net::flow::Account;
 use kv_net::{Remote, RequestBody};
 use kv_state::v2;
 use kv_state::v2::{NodePath, Refusal};
@@ -75,7 +75,7 @@ pub(crate) async fn serve(
                 "unknown or expired discovery URL: get a new one from /new",
             );
         }
-        if !is_entry(&request) || !may_write_entry(member, &remote.memory, &path).await {
+        if !is_entry(&request) || !may_write_entry(member, &remote.account(), &path).await {
             let text = "a discovery URL accepts only the entries of its members, and only as many as a cluster can have";
             return error(StatusCode::FORBIDDEN, text);
         }
@@ -152,7 +152,7 @@ async fn create(
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
     let host = host.unwrap_or("localhost").to_string();
     let scheme = if remote.is_secure { "https" } else { "http" };
-    let form = Form::read(request, &remote.memory)
+    let form = Form::read(request, &remote.account())
         .await
         .unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
@@ -162,7 +162,7 @@ async fn create(
         return error(StatusCode::BAD_REQUEST, &text);
     };
     let registry = format!("{}{DIRECTORY}", v2::KEYS);
-    if has_more(member, &remote.memory, registry, MAX_CLUSTERS - 1).await {
+    if has_more(member, &remote.account(), registry, MAX_CLUSTERS - 1).await {
         let text = "too many discovery URLs were created in the last week; try again later";
         return error(StatusCode::SERVICE_UNAVAILABLE, text);
     }

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker};
 use futures_util::FutureExt;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::mvccpb::KeyValue;
-use kv_net::memory::{Account, Kind};
+use kv_net::flow::{Account, Kind};
 use prost::Message;
 
 use super::super::outbox::Drained;

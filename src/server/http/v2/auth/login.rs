@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderValue, header};
 use kv_net::Remote;
-use kv_net::memory::Account;
+use kv_net::flow::Account;
 use kv_state::auth::Secret;
 
 use super::super::{BufferedRequest, passes_v3};
@@ -70,9 +70,7 @@ impl Use {
 /// Returns the account of the connection that sent the request.
 pub(crate) fn account(request: &BufferedRequest) -> Arc<Account> {
     let remote = request.extensions().get::<Arc<Remote>>();
-    remote
-        .map(|remote| remote.memory.clone())
-        .unwrap_or_default()
+    remote.map(|remote| remote.account()).unwrap_or_default()
 }
 
 impl Claim {
@@ -130,10 +128,9 @@ impl Login {
                     .await;
                 // The check can wait for a long time. The user may have been changed or deleted meanwhile.
                 let user = User::find(member, user).filter(|user| user.password == hash);
-                user.filter(|_| checked.unwrap_or(false))?
+                user.filter(|_| checked)?
             }
         };
-        self.client.note_user();
         Some(user.roles.unwrap_or_default())
     }
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, LazyLock};
 use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_net::Permits;
-use kv_net::memory::Account;
+use kv_net::flow::Account;
 use kv_runtime::blocking::blocking;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

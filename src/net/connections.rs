@@ -1,0 +1,128 @@
+//! Counts the open connections, so that a client that leaks them takes neither the last files nor the last memory.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::flow::BUDGET;
+
+/// The number of file descriptors that connections must leave for files. A storage engine has about 80 files open, and
+/// an incoming snapshot adds a second engine.
+const RESERVED_FILES: u64 = 300;
+
+/// The connection limit if open files are unlimited. It is more than any machine can handle.
+const MAX_CONNECTIONS: usize = 1 << 24;
+
+/// While files or memory are short, an address with this many connections gets no more.
+const MANY_CONNECTIONS: usize = 256;
+
+/// The shortest time between two log lines about refused connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+static OPEN: Mutex<Open> = Mutex::new(Open::new());
+
+/// Returns the connection limit: the limit of open files, minus the reserved ones.
+pub fn connection_limit() -> usize {
+    let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let limit = limit.saturating_sub(RESERVED_FILES).max(16);
+    usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Source {
+    /// `None` for a Unix socket.
+    pub(crate) ip: Option<IpAddr>,
+    /// See [`Settings::is_essential`](crate::Settings::is_essential).
+    pub(crate) is_essential: bool,
+}
+
+struct Open {
+    total: usize,
+    by_source: BTreeMap<Source, usize>,
+    last_warning: Option<Instant>,
+}
+
+impl Open {
+    const fn new() -> Open {
+        Open {
+            total: 0,
+            by_source: BTreeMap::new(),
+            last_warning: None,
+        }
+    }
+
+    /// Counts a new connection, or returns false if it has to be closed.
+    fn add(&mut self, source: Source, limit: usize, lacks_memory: bool) -> bool {
+        let has_many = self.by_source.get(&source) >= Some(&MANY_CONNECTIONS);
+        let is_short = lacks_memory || self.total >= limit - limit / 8;
+        if has_many && is_short || self.total >= limit && !source.is_essential {
+            return false;
+        }
+        self.total += 1;
+        *self.by_source.entry(source).or_default() += 1;
+        true
+    }
+}
+
+/// Counts a connection as open until it is dropped.
+pub(crate) struct Slot(Source);
+
+impl Slot {
+    /// Returns `None` if the connection has to be closed.
+    pub(crate) fn open(source: Source, limit: usize) -> Option<Slot> {
+        let mut open = OPEN.lock();
+        if open.add(source, limit, BUDGET.is_nearly_full()) {
+            return Some(Slot(source));
+        }
+        if (open.last_warning).is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+            open.last_warning = Some(Instant::now());
+            warn!(
+                remote = source.ip.map(|ip| ip.to_string()),
+                connections = open.total,
+                "connection-limit" = limit,
+                "memory-limit" = BUDGET.limit(),
+                "refusing connections: open files or memory are short; use fewer connections, or raise ulimit -n or --memory-limit"
+            );
+        }
+        None
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut open = OPEN.lock();
+        open.total -= 1;
+        let count = open.by_source.get_mut(&self.0).expect("it was counted");
+        *count -= 1;
+        if *count == 0 {
+            open.by_source.remove(&self.0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_leaks_connections_leaves_some_to_other_clients_and_to_members() {
+        let mut open = Open::new();
+        let mut accepted = |host: u8, is_essential, lacks_memory| {
+            let ip = Some([10, 0, 0, host].into());
+            let source = Source { ip, is_essential };
+            std::iter::repeat_with(|| open.add(source, 8000, lacks_memory))
+                .take_while(|is_open| *is_open)
+                .count()
+        };
+        assert_eq!(accepted(1, false, true), MANY_CONNECTIONS);
+        assert_eq!(accepted(1, false, false), 7000 - MANY_CONNECTIONS);
+        let others = [2, 3, 4, 5, 6].map(|host| accepted(host, false, false));
+        assert_eq!(others, [256, 256, 256, 232, 0]);
+        assert_eq!(accepted(1, true, false), MANY_CONNECTIONS);
+    }
+}

@@ -1,0 +1,82 @@
+//! Measures the data of the process, and shrinks the caches while memory is short.
+//!
+//! The index, leases, the storage engine and the buffers of connections are not charged to the budget. Their size is the
+//! resident memory minus all charges.
+
+use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use kv_base::metrics;
+use kv_runtime::blocking::blocking;
+use kv_runtime::process_memory::{LIMIT, installed, resident};
+use mimalloc as _;
+use tracing::warn;
+
+use super::{BUDGET, Kind};
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+#[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
+unsafe extern "C" {
+    /// Returns free pages to the kernel. Otherwise an idle process keeps them.
+    safe fn mi_collect(force: bool);
+}
+
+/// Sets and returns the memory limit of this process in bytes. `None` means three quarters of the available memory.
+pub fn set_limit(bytes: Option<u64>) -> usize {
+    let bytes = match bytes {
+        None => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
+        Some(bytes) => bytes,
+    };
+    let limit = usize::try_from(bytes).unwrap_or(usize::MAX);
+    LIMIT.set(limit);
+    BUDGET.limit.store(limit, SeqCst);
+    limit
+}
+
+/// Keeps the budget up to date, and never returns. `limit_caches` sets the caches to a percentage of their configured
+/// size, and returns the freed bytes.
+pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
+    let limit = BUDGET.limit();
+    metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
+    let gauges =
+        Kind::NAMED.map(|(kind, name)| (kind, metrics::BUDGETS.with_label_values(&[name])));
+    let (mut data, mut cache_percent, mut last_shortages) = (0_usize, 100, 0);
+    loop {
+        for (kind, gauge) in &gauges {
+            gauge.set(BUDGET.held.get(*kind) as f64);
+        }
+        let (shortages, mut size) = (BUDGET.shortages.load(SeqCst), resident());
+        let is_short = shortages > last_shortages || size > limit / 5 * 4;
+        last_shortages = shortages;
+        if is_short || cache_percent < 100 {
+            // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
+            // within ten seconds.
+            cache_percent = if is_short {
+                cache_percent / 2
+            } else {
+                cache_percent + 1
+            };
+            data = data.saturating_sub(limit_caches(cache_percent));
+        }
+        if is_short || size > limit / 2 {
+            blocking(|| mi_collect(true)).await;
+            size = resident();
+        }
+        // Only these bounds of the data are known, because charged memory may not be resident yet.
+        data = data.clamp(size.saturating_sub(BUDGET.held.total()), size);
+        let was_full = BUDGET.is_full();
+        BUDGET.data.store(data, SeqCst);
+        if BUDGET.is_full() && !was_full {
+            warn!(
+                "resident-bytes" = size,
+                "memory-limit" = limit,
+                "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
+            );
+        }
+        BUDGET.forget_cancelled();
+        BUDGET.wake();
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,192 @@
+//! Shares a thread between the connections that it serves.
+//!
+//! tokio runs all ready tasks in order. A client can make thousands of tasks ready at once, so they would delay every
+//! other task by the sum of their times. Instead, the tasks of all clients together run for one [`TURN`]. The rest wait
+//! in a fair queue until the thread has checked its sockets and run its other tasks.
+
+use std::cell::RefCell;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use kv_runtime::task::detach;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+
+use super::{Account, FairQueue};
+use crate::Remote;
+
+/// About a hundred small calls fit into one turn. A call can wait for a turn four times.
+const TURN: Duration = Duration::from_millis(1);
+const TURN_NANOS: u64 = TURN.as_nanos() as u64;
+
+/// The time of a poll that is assumed for a new account.
+pub(super) const FIRST_POLL_NANOS: u64 = 20_000;
+
+thread_local! {
+    /// The turns of this thread. Its tasks own them.
+    static TURNS: RefCell<Weak<Turns>> = const { RefCell::new(Weak::new()) };
+}
+
+#[derive(Default)]
+struct Turns {
+    /// The nanoseconds that the tasks of clients have run in this turn.
+    spent: AtomicU64,
+    /// The tasks that wait for a turn, and since when. [`Turns::dispatch`] runs while there are any.
+    waiting: Mutex<FairQueue<(Waker, Instant)>>,
+}
+
+impl Remote {
+    /// Runs `task` in the turns of this connection.
+    pub fn in_turns<F: Future + Unpin>(
+        self: Arc<Remote>,
+        mut task: F,
+    ) -> impl Future<Output = F::Output> {
+        let (mut turns, mut has_waited) = (None, false);
+        poll_fn(move |cx| {
+            // Another thread may have created the task, so look up the turns of the thread only now.
+            let turns = turns.get_or_insert_with(Turns::of_thread);
+            has_waited = !has_waited && turns.spent.load(Relaxed) > TURN_NANOS;
+            if has_waited {
+                turns.wait(self.account(), cx.waker());
+                return Poll::Pending;
+            }
+            let start = Instant::now();
+            let polled = Pin::new(&mut task).poll(cx);
+            let took = start.elapsed();
+            turns.spent.fetch_add(took.as_nanos() as u64, Relaxed);
+            self.current.load().note_poll(took);
+            polled
+        })
+    }
+}
+
+impl Account {
+    fn note_poll(&self, took: Duration) {
+        let average = (7 * self.poll_nanos.load(Relaxed) + took.as_nanos() as u64) / 8;
+        self.poll_nanos.store(average, Relaxed);
+        self.flow.note_work(took);
+    }
+}
+
+impl Turns {
+    fn of_thread() -> Arc<Turns> {
+        TURNS.with_borrow_mut(|known| {
+            known.upgrade().unwrap_or_else(|| {
+                let turns = Arc::default();
+                *known = Arc::downgrade(&turns);
+                turns
+            })
+        })
+    }
+
+    fn wait(self: &Arc<Turns>, account: Arc<Account>, task: &Waker) {
+        let mut waiting = self.waiting.lock();
+        if waiting.is_empty() {
+            detach("next turn", self.clone().dispatch());
+        }
+        waiting.push(account, (task.clone(), Instant::now()));
+    }
+
+    /// Starts new turns until no task waits.
+    async fn dispatch(self: Arc<Turns>) {
+        let metrics = Handle::current().metrics();
+        loop {
+            let start = Instant::now();
+            // `yield_now` returns only after tokio has checked the sockets.
+            tokio::task::yield_now().await;
+            // Tasks that other threads have woken are in the global queue. tokio takes only every 31st task from it
+            // while the local queue has any. Limit the wait, because a busy thread may never empty the global queue.
+            while metrics.global_queue_depth() > 0 && start.elapsed() < TURN {
+                tokio::task::yield_now().await;
+            }
+            self.spent.store(0, Relaxed);
+            let (mut waiting, now, mut planned) = (self.waiting.lock(), Instant::now(), 0);
+            while planned < TURN_NANOS
+                && let Some((account, (task, since))) = waiting.pop()
+            {
+                let cost = account.poll_nanos.load(Relaxed);
+                waiting.spend(&account, cost);
+                account.flow.note_wait(now - since);
+                planned += cost;
+                task.wake();
+            }
+            if waiting.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_runtime::task::boxed;
+    use kv_runtime::testing::wait::inject_delay;
+
+    use super::*;
+
+    /// Returns a connection whose polls are known to be slow.
+    fn slow(address: &str) -> Arc<Remote> {
+        let remote = Remote::new(address.into());
+        remote.account().poll_nanos.store(TURN_NANOS / 4, Relaxed);
+        remote
+    }
+
+    /// Spawns slow calls of one connection, which add to `finished`.
+    fn flood(thread: &Handle, remote: &Arc<Remote>, calls: u64, finished: &Arc<AtomicU64>) {
+        for _ in 0..calls {
+            let finished = finished.clone();
+            thread.spawn(remote.clone().in_turns(boxed(async move {
+                inject_delay(TURN / 4);
+                finished.fetch_add(1, Relaxed);
+            })));
+        }
+    }
+
+    #[tokio::test]
+    async fn flood_that_another_thread_wakes_does_not_delay_the_tasks_behind_it() {
+        const CALLS: u64 = 400;
+        let thread = Handle::current();
+        let waking = std::thread::spawn(move || {
+            let finished = Arc::default();
+            flood(&thread, &slow("10.0.0.1:1"), CALLS, &finished);
+            thread.spawn(async move { finished.load(Relaxed) })
+        });
+        let other = waking.join().expect("spawning does not panic");
+        let ahead = other.await.expect("it ran");
+        assert!(ahead < CALLS / 2, "{ahead} calls ran first");
+    }
+
+    #[tokio::test]
+    async fn flood_of_calls_delays_other_tasks_by_one_turn_at_a_time() {
+        const CALLS: u64 = 100;
+        let finished = Arc::default();
+        flood(&Handle::current(), &slow("10.0.0.1:1"), CALLS, &finished);
+        let other = tokio::spawn(async move {
+            let mut seen = 0;
+            while seen < CALLS {
+                let before = std::mem::replace(&mut seen, finished.load(Relaxed));
+                assert!(seen - before <= 10, "from {before} to {seen}");
+                tokio::task::yield_now().await;
+            }
+        });
+        other.await.expect("it ran after each turn");
+    }
+
+    #[tokio::test]
+    async fn many_connections_delay_another_flow_by_one_turn() {
+        let finished = Arc::default();
+        for _ in 0..100 {
+            flood(&Handle::current(), &slow("10.0.0.1:1"), 2, &finished);
+        }
+        let quiet = Remote::new("10.0.0.2:1".into());
+        let count = boxed(async move { finished.load(Relaxed) });
+        let ahead = tokio::spawn(quiet.in_turns(count)).await.expect("it ran");
+        assert!(ahead <= 40, "{ahead} calls ran first");
+    }
+}
