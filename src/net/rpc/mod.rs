@@ -7,6 +7,7 @@ pub mod message;
 mod method;
 pub mod paths;
 pub mod renewals;
+pub mod shared_bytes;
 mod watch_ids;
 
 pub use message::{Encoding, Inbound};

@@ -1,7 +1,5 @@
 //! The body of an HTTP response: a complete text, a unary gRPC response, a gRPC stream, or any other stream.
 
-pub(crate) mod shared_bytes;
-
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,9 +11,9 @@ use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use kv_net::flow::{Account, Kind, SMALL_BYTES};
 use kv_net::rpc::head;
+use kv_net::rpc::shared_bytes::Data;
 use tonic::Status;
 
-use crate::body::shared_bytes::Data;
 use crate::grpc::call_metrics::CountedResponse;
 
 pub(crate) enum Body {

@@ -18,6 +18,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_base::{metrics, text};
 use kv_net::flow::Charge;
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Method, Shape, head};
 use parking_lot::RwLock;
 use prometheus::{Histogram, IntCounter};
@@ -25,7 +26,6 @@ use tonic::{Code, Status};
 use tracing::{debug, warn};
 
 use super::super::traces::OpenSpan;
-use crate::body::shared_bytes::Data;
 use crate::call::Call;
 use crate::member::Member;
 

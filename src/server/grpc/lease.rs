@@ -7,6 +7,7 @@ use http_body_util::BodyExt;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
 use kv_net::flow::{Kind, convert};
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Inbound, renewals};
 use kv_runtime::task::{boxed, spawn};
 use kv_state::auth::{Access, Who};
@@ -18,7 +19,6 @@ use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 use tonic_prost::ProstEncoder;
 
 use super::{Result, expect_reply};
-use crate::body::shared_bytes::Data;
 use crate::call::Call;
 use crate::grpc::call_metrics::{Messages, Received};
 use crate::logins::passwords;

@@ -30,6 +30,7 @@ use kv_client::concurrency;
 use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
 use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::message;
+use kv_net::rpc::shared_bytes::Joined;
 use kv_raft::response_memory;
 use kv_runtime::task;
 use kv_state::auth::Access;
@@ -45,7 +46,6 @@ use tonic::{Code, Status};
 use super::super::call::Call;
 use super::super::hub::{Requests, Responses, frame};
 use super::{kv, lease};
-use crate::body::shared_bytes::Joined;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;

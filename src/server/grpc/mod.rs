@@ -32,6 +32,7 @@ use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::follow::decoded_bytes;
 use kv_net::flow::convert;
 use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes};
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
 use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
 use kv_raft::Node;
@@ -43,7 +44,6 @@ use tonic::{Code, Status};
 use super::body::{Body, Unary};
 use super::call::Call;
 use super::member::Member;
-use crate::body::shared_bytes::Data;
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
 

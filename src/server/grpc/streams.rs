@@ -12,12 +12,12 @@ use http_body_util::{BodyExt, StreamBody};
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Unlisted};
 use kv_net::flow::{Charge, Kind, call_bytes};
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Encoding, Inbound, Method, Shape, head, message};
 use kv_net::{Remote, keyed_methods, keyless_methods};
 use tonic::Status;
 
 use super::{Failure, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};
-use crate::body::shared_bytes::Data;
 use crate::body::{Body, trailers};
 use crate::call::Call;
 use crate::grpc::call_metrics::{CountedResponse, EarlyEnd, Messages, Received};

@@ -17,6 +17,7 @@ use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kv_base::metrics;
 use kv_net::flow::{Account, Charge, Kind};
+use kv_net::rpc::shared_bytes::{Data, Joined};
 use kv_net::rpc::{Inbound, reduce_filters, request_bytes};
 use kv_raft::{Arrival, Node};
 use kv_runtime::task;
@@ -28,7 +29,6 @@ use super::super::call::Call;
 use super::super::hub;
 use super::super::hub::frame::Frame;
 use super::super::hub::{Requests, Responses};
-use crate::body::shared_bytes::{Data, Joined};
 use crate::grpc::call_metrics::{Messages, Received};
 
 /// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.

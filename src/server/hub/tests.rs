@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::LeaseExpireRequest;
 use kv_base::tables::{Batch, Table};
+use kv_net::rpc::shared_bytes::Joined;
 use kv_net::testing::accounts;
 use kv_raft::testing::Held;
 use kv_runtime::blocking::blocking;
@@ -22,7 +23,6 @@ use prost::Message;
 
 use super::outbox::SMALL_RESPONSE_BYTES;
 use super::*;
-use crate::body::shared_bytes::Joined;
 use crate::testing::single_member;
 use crate::testing::single_member::{with_member, with_member_on};
 

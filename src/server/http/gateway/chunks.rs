@@ -11,10 +11,10 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::Unlisted;
 use kv_net::flow::{Charge, Kind};
+use kv_net::rpc::shared_bytes::Data;
 use tonic::Status;
 
 use crate::body::Body;
-use crate::body::shared_bytes::Data;
 
 /// This much text is built before it is charged, and before the task yields. It takes about 0.1 ms.
 const STEP_BYTES: usize = 32 << 10;

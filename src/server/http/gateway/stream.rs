@@ -21,6 +21,7 @@ use kv_net::Remote;
 use kv_net::flow::{Account, Kind, SMALL_BYTES};
 use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
 use kv_net::rpc::paths::Route;
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Method, Shape};
 use kv_runtime::task::{Boxed, boxed};
 use tonic::{Code, Status};
@@ -30,7 +31,6 @@ use super::chunks::{Chunks, Texts, streamed};
 use super::values::Values;
 use super::{Gateway, JSON, LARGE_BYTES, answer, first, read, read_any, reply, shown, status_code};
 use crate::body::Body;
-use crate::body::shared_bytes::Data;
 
 /// Runs a streaming call and returns its HTTP response.
 pub(crate) async fn call(

@@ -274,7 +274,7 @@ mod tests {
         // The last line has two chunks, and no line break.
         let chunks = [format!("{long}\n"), "a\n".into(), "b".into(), "c".into()];
         let frames = chunks.map(|text| {
-            let text = crate::body::shared_bytes::Data::from(Bytes::from(text));
+            let text = kv_net::rpc::shared_bytes::Data::from(Bytes::from(text));
             Ok::<_, tonic::Status>(Frame::data(text))
         });
         let body = StreamBody::new(futures_util::stream::iter(frames)).boxed_unsync();

@@ -7,11 +7,11 @@ use futures_util::FutureExt;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::mvccpb::KeyValue;
 use kv_net::flow::{Account, Kind};
+use kv_net::rpc::shared_bytes::Joined;
 use prost::Message;
 
 use super::super::outbox::Drained;
 use super::*;
-use crate::body::shared_bytes::Joined;
 
 /// Runs `work` to its end, and returns how often it has yielded.
 fn run(work: impl Future<Output = ()>) -> usize {

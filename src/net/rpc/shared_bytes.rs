@@ -3,8 +3,9 @@
 use std::vec;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kv_net::flow::Charge;
-use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
+
+use crate::flow::Charge;
+use crate::rpc::message::BUFFERED_FRAME_BYTES;
 
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
@@ -16,7 +17,7 @@ const TINY_BYTES: usize = 96;
 /// The bytes of a response, in several buffers. Small pieces are copied into the buffer `own`. Large pieces are shared
 /// with other responses, and are sent between the copied pieces.
 #[derive(Default)]
-pub(crate) struct Data {
+pub struct Data {
     own: Bytes,
     /// The number of copied bytes that must still be read before the next shared piece.
     gap: usize,
@@ -48,29 +49,29 @@ impl From<Bytes> for Data {
 
 impl Data {
     /// Keeps `charge` until the client has read all bytes.
-    pub(crate) fn charged(mut self, charge: Charge) -> Data {
+    pub fn charged(mut self, charge: Charge) -> Data {
         self.charge = Some(charge.unsent(self.left));
         self
     }
 
     /// Like [`Data::charged`], for one of the many frames of a stream. Also charges its overhead in the send buffer.
-    pub(crate) fn charged_frame(mut self, charge: Charge) -> Data {
+    pub fn charged_frame(mut self, charge: Charge) -> Data {
         self.charge = Some(charge.unsent(BUFFERED_FRAME_BYTES + self.left));
         self
     }
 
-    pub(crate) fn is_charged(&self) -> bool {
+    pub fn is_charged(&self) -> bool {
         self.charge.is_some()
     }
 
     /// Releases the charge. Consuming the bytes then does not count as reading by the client.
-    pub(crate) fn uncharged(mut self) -> Data {
+    pub fn uncharged(mut self) -> Data {
         self.charge = None;
         self
     }
 
     /// Calls `visit` with each piece, in order.
-    pub(crate) fn each(&self, visit: &mut dyn FnMut(&[u8])) {
+    pub fn each(&self, visit: &mut dyn FnMut(&[u8])) {
         let (first, mut own) = self.own.split_at(self.gap);
         visit(first);
         visit(&self.next);
@@ -135,7 +136,7 @@ impl Buf for Data {
 
 /// Builds a [`Data`] from pieces.
 #[derive(Default)]
-pub(crate) struct Joined {
+pub struct Joined {
     own: Vec<u8>,
     pieces: Vec<Piece>,
     /// The offset in the buffer of copied bytes at which the last shared piece was inserted.
@@ -146,17 +147,17 @@ pub(crate) struct Joined {
 
 impl Joined {
     /// Returns the buffer to which the caller appends the bytes that belong only to this response.
-    pub(crate) fn small(&mut self) -> &mut Vec<u8> {
+    pub fn small(&mut self) -> &mut Vec<u8> {
         &mut self.own
     }
 
     /// Appends bytes that other responses may also send. Copies them only if they are small.
-    pub(crate) fn share(&mut self, bytes: Bytes) {
+    pub fn share(&mut self, bytes: Bytes) {
         self.share_from(SHARED_BYTES, bytes);
     }
 
     /// Like [`Joined::share`], for the events of one response. A large deletion can have hundreds of megabytes.
-    pub(crate) fn share_all(&mut self, all: Vec<Bytes>) {
+    pub fn share_all(&mut self, all: Vec<Bytes>) {
         let copied = |least: usize| {
             all.iter()
                 .map(Bytes::len)
@@ -187,7 +188,7 @@ impl Joined {
         self.pieces.push(Piece { gap, shared });
     }
 
-    pub(crate) fn finish(mut self) -> Data {
+    pub fn finish(mut self) -> Data {
         if self.before < self.own.len() {
             self.push(Bytes::new());
         }
