@@ -348,12 +348,6 @@ pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
     (parts <= max).then(|| parts * 2 * size_of::<RequestOp>())
 }
 
-/// Returns true if an encoded message has more than `max` length-delimited fields, without the nested ones.
-pub fn has_more_fields_than(max: usize, mut message: &[u8]) -> bool {
-    let mut fields = std::iter::from_fn(|| next_bytes(&mut message));
-    fields.nth(max).is_some()
-}
-
 /// Subtracts the number of comparisons and operations in the encoded transaction `txn` from `left`. Returns `None` if
 /// there are more than `left`.
 /// Sets `is_malformed` if an operation or a nested transaction cannot be read to its end.

@@ -8,7 +8,7 @@ use kv_api::error::Detailed;
 use kv_api::etcdserverpb::RangeStreamResponse;
 use kv_client::Client;
 use kv_net::rpc::Method;
-use kv_net::rpc::message::{check_origins, decode, write};
+use kv_net::rpc::message::{decode, write};
 use kv_net::{keyed_methods, keyless_methods};
 use tonic::Status;
 
@@ -34,10 +34,7 @@ pub(crate) async fn answer(
             write(&RangeStreamResponse { range_response })
         }
         Method::LeaseTimeToLive => write(&client.lease().time_to_live(decode(message)?).await?),
-        Method::Origins => {
-            check_origins(message)?;
-            write(&client.origins(decode(message)?).await?)
-        }
+        Method::Origins => write(&client.origins(decode(message)?).await?),
         Method::Watch
         | Method::LeaseKeepAlive
         | Method::Snapshot

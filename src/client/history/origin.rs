@@ -8,11 +8,13 @@ use kv_api::kvpb::origin::Kind;
 use kv_api::kvpb::origins_request::Change;
 use kv_api::kvpb::{OriginsRequest, RevisionAtRequest};
 use kv_base::text::go;
-use kv_net::rpc::message::MAX_ORIGINS;
 use tonic::Code;
 
 use super::{Error, Origin, Result};
 use crate::Client;
+
+/// The number of changes in one request. Finding them holds the store's lock for about a millisecond.
+const MAX_ORIGINS: usize = 1000;
 
 /// Limit on the total size of the keys in one `Origins` request, to stay below the server's limit of 1.5 MiB.
 const MAX_KEY_BYTES: usize = 256 << 10;

@@ -1,6 +1,5 @@
 //! The headers of gRPC requests and responses: validation, timeouts and error statuses. Error texts match grpc-go.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
@@ -9,13 +8,6 @@ use tonic::Status;
 
 use super::message::Encoding;
 use super::method::is_service;
-
-/// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
-const MAX_HEADER_FIELDS: usize = 128;
-
-/// An error repeats at most this many bytes of a header. With HTTP/2, one byte of a request can stand for a header of
-/// 4 KiB, and escaping can make it nine times as long.
-const EXCERPT_BYTES: usize = 128;
 
 // The headers that every call looks up. A name that is given as text is parsed for each lookup.
 pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
@@ -30,16 +22,11 @@ pub const SNAPSHOT_FORMAT: &str = "kv-snapshot-format";
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Returns the start of a header's value, for an error message.
-pub(super) fn excerpt(value: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(&value[..value.len().min(EXCERPT_BYTES)])
-}
-
 /// Checks that a request is a valid gRPC call. Returns its timeout, or else the error response.
 pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
     let text = |name| {
         let value: Option<&HeaderValue> = request.headers().get(name);
-        value.map(|value| excerpt(value.as_bytes()))
+        value.map(|value| String::from_utf8_lossy(value.as_bytes()))
     };
     let kind = text(header::CONTENT_TYPE).unwrap_or_default();
     if !matches!(
@@ -52,14 +39,8 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
             &Detailed::WrongContentType { kind }.into(),
         ));
     }
-    if request.headers().len() > MAX_HEADER_FIELDS {
-        return Err(refuse_with(
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            &Status::from(Unlisted::TooManyHeaders),
-        ));
-    }
     if request.method() != http::Method::POST {
-        let method = excerpt(request.method().as_str().as_bytes()).into_owned();
+        let method = request.method().to_string();
         return Err(refuse_with(
             StatusCode::METHOD_NOT_ALLOWED,
             &Detailed::WrongHttpMethod { method }.into(),
@@ -146,7 +127,6 @@ fn escape(text: &str) -> String {
 
 /// Returns the error for a path that matches no method.
 pub fn unknown(path: &str) -> Status {
-    let path = excerpt(path.as_bytes());
     let parts = path
         .strip_prefix('/')
         .and_then(|rest| rest.rsplit_once('/'));
@@ -192,28 +172,6 @@ mod tests {
         ];
         for (value, want) in bad {
             assert_eq!(timeout(value), Err(want.to_string()), "{value}");
-        }
-    }
-
-    #[test]
-    fn errors_repeat_only_the_start_of_a_long_header() {
-        let long = "x".repeat(4000);
-        let post = || Request::post("/").header("content-type", "application/grpc");
-        let requests = [
-            Request::post("/").header("content-type", long.as_str()),
-            post().header("grpc-timeout", long.as_str()),
-            post().method(long.as_str()),
-        ];
-        let check_one = |request: http::request::Builder| {
-            check(&request.body(()).expect("a request")).expect_err("a refusal")
-        };
-        let mut refusals = Vec::from(requests.map(check_one));
-        refusals.push(refuse(&unknown(&format!("/{long}/Put"))));
-        let request = post().header("grpc-encoding", long.as_str()).body(());
-        let encoding = Encoding::of(request.expect("a request").headers());
-        refusals.push(refuse(&encoding.expect_err("an unknown encoding")));
-        for refusal in refusals {
-            assert!(refusal.headers()["grpc-message"].len() < 2 * EXCERPT_BYTES);
         }
     }
 

@@ -17,12 +17,11 @@ use hyper::body::Body;
 use kv_api::encoded::{Encoded, LONGEST_BYTES, too_long};
 use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::txn;
-use kv_api::txn::has_more_fields_than;
 use kv_runtime::task::{Boxed, boxed};
 use prost::{DecodeError, Message};
 use tonic::{Code, Status};
 
-use super::head::{ENCODING, excerpt};
+use super::head::ENCODING;
 use crate::Remote;
 use crate::flow::{Charge, Kind, call_bytes, convert};
 
@@ -53,7 +52,7 @@ impl Encoding {
             None | Some(b"" | b"identity") => Ok(Encoding::Identity),
             Some(b"gzip") => Ok(Encoding::Gzip),
             Some(name) => {
-                let name = excerpt(name).into_owned();
+                let name = String::from_utf8_lossy(name).into_owned();
                 Err(Detailed::UnknownEncoding { name }.into())
             }
         }
@@ -284,34 +283,9 @@ fn inflate(compressed: &[u8], limit: usize) -> Result<Bytes, Status> {
     Err(Detailed::BadCompression { reason }.into())
 }
 
-/// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
-pub const MAX_ORIGINS: usize = 1000;
-
-/// Rejects an `OriginsRequest` that lists more than `MAX_ORIGINS` changes. Call it before decoding, because a decoded
-/// change takes 16 times the memory of an encoded one.
-pub fn check_origins(message: &[u8]) -> Result<(), Status> {
-    if has_more_fields_than(MAX_ORIGINS, message) {
-        Err(Unlisted::TooManyChanges.into())
-    } else {
-        Ok(())
-    }
-}
-
-/// A message may be this many bytes longer than the encoding of its fields. Some clients also encode default values.
-const PADDING_BYTES: usize = 256;
-
-/// Decodes a message, so that its fields take about as much memory as their length.
-///
-/// If a field occurs twice, prost keeps the last value in the buffer of the first, which can have megabytes. The log
-/// and the watches count only lengths. So a message with such padding is decoded again without it.
+/// Decodes a message.
 pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
-    let decoded = M::decode(message).map_err(refusal)?;
-    if message.len() <= PADDING_BYTES || message.len() <= decoded.encoded_len() + PADDING_BYTES {
-        return Ok(decoded);
-    }
-    let unpadded = decoded.encode_to_vec();
-    drop(decoded);
-    M::decode(unpadded.as_slice()).map_err(refusal)
+    M::decode(message).map_err(refusal)
 }
 
 /// Converts prost's error to the less detailed one of Go's protobuf. prost exposes the cause only as text.
@@ -445,18 +419,6 @@ mod tests {
             let received = receive_chunks(&chunks, Encoding::Identity);
             assert_eq!(received, Ok(vec![1, 2, 3]), "in steps of {step}");
         }
-    }
-
-    #[test]
-    fn overwritten_field_keeps_no_memory() {
-        let put = |length: usize| PutRequest {
-            value: vec![1; length],
-            ..PutRequest::default()
-        };
-        let message = [put(1 << 20).encode_to_vec(), put(1).encode_to_vec()].concat();
-        let decoded: PutRequest = decode(&message).expect("it is valid");
-        assert_eq!(decoded, put(1));
-        assert!(decoded.value.capacity() <= PADDING_BYTES);
     }
 
     #[test]

@@ -12,14 +12,8 @@ use kv_state::cluster;
 use super::Result;
 use crate::call::Call;
 
-/// Maximum size of a request that adds a member.
-pub(crate) const MAX_CHANGE_BYTES: usize = 64 << 10;
-
-/// Validates a new member. As in etcd, this happens before authentication, so the size of the request is limited.
+/// Validates a new member. As in etcd, this happens before authentication.
 pub(crate) fn check_add(message: &[u8]) -> Result<()> {
-    if message.len() > MAX_CHANGE_BYTES {
-        return Err(ApiError::RequestTooLarge.into());
-    }
     let request: MemberAddRequest = message::decode(message)?;
     Ok(check_urls(&request.peer_ur_ls)?)
 }

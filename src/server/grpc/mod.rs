@@ -227,17 +227,12 @@ fn check_size(call: &Call, method: Method, message: &[u8]) -> Result<usize> {
         Method::Txn => kv::check_count(call, message),
         // These calls copy their key twice, into the range or the transaction that they run.
         Method::Leader | Method::Proclaim | Method::Resign => Ok(2 * message.len()),
-        Method::MemberUpdate if message.len() > cluster::MAX_CHANGE_BYTES => {
-            Err(ApiError::RequestTooLarge.into())
-        }
-        // An empty URL has two bytes.
-        Method::MemberUpdate => Ok(message.len() / 2 * size_of::<String>()),
         Method::Follow => Ok(decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?),
-        Method::Origins => message::check_origins(message).map(|()| 0),
         Method::Range
         | Method::Put
         | Method::DeleteRange
         | Method::LeaseTimeToLive
+        | Method::Origins
         | keyless_methods!()
         | stream_methods!() => Ok(0),
     }

@@ -22,9 +22,6 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 
-/// The most peer URLs of one member. The consensus thread dials all of them at once.
-const MAX_PEER_URLS: usize = 16;
-
 /// Clients can raise alarms of any type for any ID, and each list copies all alarms. So their number is limited.
 const MAX_ALARMS: usize = 1024;
 
@@ -367,9 +364,6 @@ impl Cluster {
     }
 
     fn check_urls(&self, id: u64, peer_urls: &[String]) -> Result<(), ApiError> {
-        if peer_urls.len() > MAX_PEER_URLS {
-            return Err(ApiError::MemberBadURLs);
-        }
         let others = self.members.values().filter(|member| member.id != id);
         let taken = |url: &String| others.clone().any(|other| other.peer_ur_ls.contains(url));
         if peer_urls.iter().any(taken) {

@@ -114,9 +114,6 @@ fn members_follow_the_raft_membership_and_keep_published_attributes() {
         cluster.check_update(7, &free),
         Err(ApiError::MemberNotFound)
     );
-    let many = vec![free[0].clone(); MAX_PEER_URLS + 1];
-    assert_eq!(cluster.check_update(1, &many[1..]), Ok(()));
-    assert_eq!(cluster.check_update(1, &many), Err(ApiError::MemberBadURLs));
     assert_eq!(cluster.check_promote(1), Err(ApiError::MemberNotLearner));
 }
 
