@@ -13,7 +13,7 @@ use http::{Request, Response};
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt, Either, StreamBody};
 use kv_runtime::task;
-use kv_runtime::threads::Entrance;
+use kv_runtime::threads::run_on;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -32,9 +32,6 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// the file descriptors. A connection that was taken back is closed after this time too: its client may ignore GOAWAY
 /// or keep a stream open, and its traffic would delay the other work of the accepting thread.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// For the requests of connections that were taken back.
-static ENTRANCE: Entrance = Entrance::new(64);
 
 /// Threads that serve connections. Each connection clones its thread's `Arc`, so the reference count is the load.
 #[derive(Clone)]
@@ -156,9 +153,7 @@ impl<S: Service> Service for Fallback<S> {
                 }
             })
         };
-        ENTRANCE
-            .run_on(&self.thread, client.in_turns(Box::pin(call)))
-            .await
+        run_on(&self.thread, client.in_turns(Box::pin(call))).await
     }
 }
 

@@ -16,7 +16,6 @@ use std::{io, thread};
 
 use nix::sys::signal::{SigSet, Signal};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::task;
@@ -149,30 +148,6 @@ pub async fn run_on<T: Send + 'static>(
     }
 }
 
-/// Limits the work that waits in the queue of a thread. Cancelled work stays there until that thread runs, so a blocked
-/// thread would collect requests without limit. Further work stays with its caller, and is freed with it.
-pub struct Entrance(Semaphore);
-
-impl Entrance {
-    pub const fn new(waiting: usize) -> Entrance {
-        Entrance(Semaphore::const_new(waiting))
-    }
-
-    /// See [`run_on`].
-    pub async fn run_on<T: Send + 'static>(
-        &'static self,
-        thread: &Handle,
-        work: impl Future<Output = T> + Send + 'static,
-    ) -> T {
-        let permit = self.0.acquire().await;
-        run_on(thread, async move {
-            drop(permit);
-            work.await
-        })
-        .await
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,21 +166,5 @@ mod tests {
             fastrand::u64(..)
         });
         assert_ne!(numbers[0], numbers[1]);
-    }
-
-    #[test]
-    fn a_blocked_thread_keeps_only_a_few_cancelled_requests() {
-        use futures_util::FutureExt;
-        static ENTRANCE: Entrance = Entrance::new(2);
-        let blocked = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .expect("a runtime");
-        let request = std::sync::Arc::new(());
-        for _ in 0..10 {
-            let kept = request.clone();
-            let work = ENTRANCE.run_on(blocked.handle(), async move { drop(kept) });
-            assert!(work.now_or_never().is_none());
-        }
-        assert_eq!(std::sync::Arc::strong_count(&request), 3);
     }
 }

@@ -16,7 +16,7 @@ use kv_net::rpc::Method;
 use kv_net::{Remote, RequestBody, Url};
 use kv_raft::{Identity, KnownMember, Node, Wire};
 use kv_runtime::task::Tracker;
-use kv_runtime::threads::Entrance;
+use kv_runtime::threads::run_on;
 use prost::Message;
 use serde_json::{Value, json};
 use tracing::{debug, warn};
@@ -32,8 +32,6 @@ use crate::startup::{peer_dialer, repair};
 /// smaller.
 const MAX_BODY: usize = 64 << 10;
 
-static ENTRANCE: Entrance = Entrance::new(64);
-
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
 pub(crate) async fn serve(
     member: Arc<Member>,
@@ -46,7 +44,7 @@ pub(crate) async fn serve(
     }
     let main = member.node.threads().main.clone();
     let routed = async move { route(&member, request, &remote, &path).await };
-    ENTRANCE.run_on(&main, routed).await
+    run_on(&main, routed).await
 }
 
 async fn route(
