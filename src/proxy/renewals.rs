@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::StreamExt;
 use http::Response;
 use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -32,9 +32,6 @@ use super::watch::Hub;
 
 /// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
 const MAX_IN_FLIGHT: usize = 1024;
-/// Maximum number of unanswered lease renewals of one client, so that one client cannot fill the shared stream.
-const MAX_IN_FLIGHT_PER_CLIENT: usize = 64;
-const _: () = assert!(MAX_IN_FLIGHT_PER_CLIENT <= MAX_IN_FLIGHT);
 
 /// Maximum number of responses queued for a client's connection: enough to batch writes, and little memory for a client
 /// that does not read.
@@ -121,17 +118,8 @@ impl Renewals {
             let _ = answers.send(Ok(body::piece(frame))).await;
         }
         let charge = requests.remote.account().charge(Kind::Requests);
-        let ids = stream::try_unfold(requests, |mut requests| async move {
-            let request = requests.message::<LeaseKeepAliveRequest>().await;
-            request.map(|request| Some((request?.id, requests)))
-        });
-        let renew = |id, charge| self.renew(caller, id).inspect(move |_| drop(charge));
-        let mut renewed = pin!(renewals::in_order(
-            ids,
-            charge,
-            MAX_IN_FLIGHT_PER_CLIENT,
-            renew
-        ));
+        let renew = |id| self.renew(caller, id);
+        let mut renewed = pin!(renewals::in_order(renewals::ids(requests), charge, renew));
         while let Some(answer) = renewed.next().await {
             let frame = message::encode(&answer?, Encoding::Identity)?;
             if answers.send(Ok(body::piece(frame))).await.is_err() {
@@ -167,7 +155,7 @@ impl Renewals {
 
     /// Starts a task that sends lease renewals over a new stream to the cluster. Returns the queue for these renewals.
     fn open(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
-        let (sender, incoming) = mpsc::channel(MAX_IN_FLIGHT_PER_CLIENT);
+        let (sender, incoming) = mpsc::channel(renewals::MAX_RUNNING);
         let (client, ticket) = self.hub.lane();
         let upstream = Upstream {
             client: caller.client(&client),

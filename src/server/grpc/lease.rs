@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use futures_util::{FutureExt, stream};
+use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
@@ -13,7 +13,6 @@ use kv_runtime::task::{boxed, spawn};
 use kv_state::auth::{Access, Who};
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, command};
-use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 use tonic_prost::ProstEncoder;
@@ -22,9 +21,6 @@ use super::{Result, expect_reply};
 use crate::call::Call;
 use crate::grpc::call_metrics::{Messages, Received};
 use crate::logins::passwords;
-
-/// Maximum number of concurrent renewals on one stream. Concurrency hides a follower's latency to the leader.
-const MAX_RENEWALS: usize = 64;
 
 /// With this many leases or more, sort the list on a blocking thread: it takes a millisecond.
 const LISTED_INLINE: usize = 10_000;
@@ -112,34 +108,33 @@ pub(crate) async fn list(call: &mut Call, _: LeaseLeasesRequest) -> Result<Lease
 
 /// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
-    let (account, remote) = (call.account().clone(), call.remote.clone());
+    let account = call.account().clone();
     let renewals = Arc::new(Renewals {
         call,
         who: OnceLock::new(),
-        identifying: Semaphore::new(1),
     });
-    let ids = stream::try_unfold(requests, |mut requests| async move {
-        let request = requests.message::<LeaseKeepAliveRequest>().await;
-        request.map(|request| Some((request?.id, requests)))
-    });
-    let renew = move |id, charge| {
-        let (renewals, remote) = (renewals.clone(), remote.clone());
-        let mut renewal = boxed(async move {
-            let _charge = charge;
-            renewals.renew(LeaseId(id)).await.map_err(Status::from)
-        });
+    let renew = move |id| {
+        let (renewals, remote) = (renewals.clone(), renewals.call.remote.clone());
+        let mut renewal =
+            boxed(async move { renewals.renew(LeaseId(id)).await.map_err(Status::from) });
         async move {
+            // On the leader, a renewal never waits. So yield during a burst of them.
+            tokio::task::coop::consume_budget().await;
             if let Some(response) = renewal.as_mut().now_or_never() {
                 return response;
             }
             // Wait in a separate task, because this stream is not polled while its client does not read. The renewal
-            // would then keep its slot in a queue that all clients share, such as that of linearizable reads.
+            // would then keep its slot among the requests to the leader, which all clients share.
             let response = spawn("lease renewal", remote.in_turns(renewal)).await;
             response.unwrap_or_else(|_| Err(ApiError::Stopped.into()))
         }
     };
     // An error ends the stream, and cancels the renewals after it.
-    let responses = renewals::in_order(ids, account.charge(Kind::Requests), MAX_RENEWALS, renew);
+    let responses = renewals::in_order(
+        renewals::ids(requests),
+        account.charge(Kind::Requests),
+        renew,
+    );
     let encoder = ProstEncoder::<LeaseKeepAliveResponse>::default();
     let plain = SingleMessageCompressionOverride::default();
     let body = EncodeBody::new_server(encoder, responses, None, plain, None);
@@ -152,9 +147,6 @@ struct Renewals {
     call: Call,
     /// The user of the keep-alive stream. It is set by the first renewal after authentication is enabled.
     who: OnceLock<Who>,
-    /// Lets only one lease renewal of the stream at a time check the client's credentials. The renewals that wait
-    /// behind it reuse the result.
-    identifying: Semaphore,
 }
 
 impl Renewals {
@@ -188,7 +180,6 @@ impl Renewals {
     }
 
     async fn identify(&self) -> Result<Who, Error> {
-        let _one_at_a_time = self.identifying.acquire().await.expect("never closed");
         if let Some(who) = self.who.get() {
             return Ok(who.clone());
         }
@@ -216,17 +207,22 @@ mod tests {
         single_member::with_member("lease-unread-renewal", async |node, _| {
             let server = single_member::server(node);
             let call = single_member::call(&server);
-            let account = call.account().clone();
+            let remote = call.remote.clone();
             let frame = message::encode(&LeaseKeepAliveRequest { id: 7 }, Encoding::Identity);
             let body = Received::new(Full::new(frame.expect("encoded")), Method::LeaseKeepAlive);
             let requests = Inbound::new(body, Encoding::Identity, 1024, &call.remote);
             let mut responses = keep_alive(call, requests);
             node.change_local(|machine| machine.lessor.demote());
+            tokio::task::yield_now().await;
             assert!(responses.frame().now_or_never().is_none());
-            assert!(account.used(Kind::Requests) > 0);
+            // A renewal has a reference to its connection until it ends.
+            let references = Arc::strong_count(&remote);
             let (now, grace) = (node.clock().uptime(), node.timing().election);
             node.change_local(|machine| machine.lessor.promote(now, grace));
-            until("the renewal ends", || account.used(Kind::Requests) == 0).await;
+            until("the renewal ends", || {
+                Arc::strong_count(&remote) < references
+            })
+            .await;
         })
         .await;
     }
