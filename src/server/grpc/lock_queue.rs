@@ -18,7 +18,6 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Succeeded, Unlisted, plain_reason};
 use kv_api::etcdserverpb::compare::TargetUnion;
 use kv_api::etcdserverpb::{
@@ -28,10 +27,8 @@ use kv_api::etcdserverpb::{
 use kv_api::mvccpb::KeyValue;
 use kv_client::concurrency;
 use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
-use kv_net::flow::{Account, Charge, Kind};
-use kv_net::rpc::message;
+use kv_net::flow::Account;
 use kv_net::rpc::shared_bytes::Joined;
-use kv_raft::response_memory;
 use kv_runtime::task;
 use kv_state::auth::Access;
 use kv_state::lease::LeaseId;
@@ -58,9 +55,6 @@ const LONGEST_RETRY: Duration = Duration::from_secs(30);
 /// Limits the memory in which a member records the locks that it has granted. With this many lock keys or more, it
 /// drops the records that no call is using. The locks stay held, but a holder that locks again causes an extra write.
 const MAX_GRANTED: usize = 10_000;
-
-/// A call holds up to this many copies of its name, seven of them in the transaction that creates its key.
-const NAME_COPIES: usize = 12;
 
 /// Maximum bytes of watch responses that a lock or election call reads from its watch at once.
 const BATCH_BYTES: usize = 32 << 10;
@@ -152,8 +146,7 @@ pub(crate) async fn acquire(
     lease: i64,
     value: Vec<u8>,
 ) -> Result<Acquired, Status> {
-    let bytes = NAME_COPIES * name.len() + 2 * value.len();
-    let charge = call.account().open_call(bytes)?;
+    let charge = call.account().open_call(name.len() + value.len())?;
     let client = LocalClient::new(call);
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
@@ -450,34 +443,24 @@ fn decode<M: Message + Default>(bytes: impl bytes::Buf) -> Result<M, Status> {
     })
 }
 
-/// Like [`decode`]. The decoded keys and values point into `encoded`, which stays charged until they are dropped.
-fn decode_charged<M: Message + Default>(encoded: Encoded, mut memory: Charge) -> Result<M, Status> {
-    memory.set(encoded.message().len());
-    decode(memory.attach(encoded.bytes.into()).slice(encoded.start..))
-}
-
 impl Calls for LocalClient {
     type Error = Status;
     type Events = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let mut call = self.call.fork();
-        let response = kv::txn(&mut call, request).await.map_err(without_code)?;
-        decode_charged(message::write(&response)?, call.memory)
+        kv::txn(&mut call, request).await.map_err(without_code)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let mut call = self.call.fork();
         let encoded = kv::range(&mut call, request).await.map_err(without_code)?;
-        decode_charged(encoded, call.memory)
+        decode(encoded.message())
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
         let (member, account) = (&self.call.member, self.call.account().clone());
-        let (requests, responses) = member
-            .hub
-            .open(self.events.clone(), account.clone())
-            .await?;
+        let (requests, responses) = member.hub.open(self.events.clone(), account).await?;
         let now = member.node.query_local(|machine| machine.store.revision());
         requests
             .create(request, Ok(self.call.who.clone().without_expiry()), now)
@@ -485,7 +468,6 @@ impl Calls for LocalClient {
         Ok(LocalWatch {
             _requests: requests,
             responses,
-            account,
             ready: VecDeque::new(),
         })
     }
@@ -495,7 +477,6 @@ impl Calls for LocalClient {
 pub(crate) struct LocalWatch {
     _requests: Requests,
     responses: Responses,
-    account: Arc<Account>,
     ready: VecDeque<WatchResponse>,
 }
 
@@ -532,12 +513,6 @@ impl LocalWatch {
             let needed = deletion.or(events.last()).cloned();
             frame.events = needed.map_or(frame::Events::None, frame::Events::One);
         }
-        // Charge the decoded responses: watchers share an encoded event, but each watcher decodes its own copy.
-        let bytes = response_memory(0, frames.iter().map(|frame| frame.size()).sum());
-        let mut memory = self.account.charge(Kind::Responses);
-        if memory.reserve(bytes, bytes).is_err() {
-            memory.retry().await?;
-        }
         for frame in frames {
             let mut encoded = Joined::default();
             frame.encode(&mut encoded);
@@ -551,6 +526,7 @@ impl LocalWatch {
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::join_all;
+    use kv_net::flow::Kind;
     use kv_runtime::testing::wait::until;
 
     use super::*;
@@ -619,22 +595,8 @@ mod tests {
                 _ = acquire(&call, name, 0, Vec::new()) => panic!("the lock is held"),
                 () = until("the call waits", || used(Kind::Watches) > 0) => {}
             }
-            assert!(used(Kind::Requests) >= NAME_COPIES * 10_000);
+            assert!(used(Kind::Requests) >= 10_000);
             assert!(used(Kind::Responses) < 1 << 20);
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn the_value_of_the_holder_is_charged_while_a_call_has_it() {
-        single_member::with_member("lock-holder", async |node, _| {
-            let server = single_member::server(node);
-            let call = single_member::call(&server);
-            single_member::put(node, b"n/1", 1 << 20).await;
-            let taken = QueueEntry::take(LocalClient::new(&call), 0, b"n", b"").await;
-            let (_, line) = taken.expect("queued");
-            assert!(call.account().used(Kind::Responses) >= 1 << 20);
-            assert!(line.first.is_some());
         })
         .await;
     }
