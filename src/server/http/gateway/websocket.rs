@@ -15,7 +15,6 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use kv_net::flow::Kind;
 use kv_net::{Remote, RequestBody};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -29,6 +28,7 @@ use tracing::debug;
 
 use super::super::error;
 use super::Gateway;
+use super::values::TEXT_PER_BYTE;
 use crate::body::Body;
 use crate::http::cors::origin_allowed;
 
@@ -37,10 +37,7 @@ const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Maximum number of client messages that the call has not read yet. It is small, because each can be as large as a
 /// request. When the queue is full, the socket is not read.
-const QUEUED_MESSAGES: usize = 4;
-
-/// Maximum size in bytes of a WebSocket message from a client.
-const MAX_MESSAGE_BYTES: usize = 1 << 20;
+const QUEUED_MESSAGES: usize = 1;
 
 /// Size in bytes of each WebSocket's read buffer. The library's default of 128 KiB would cost 512 MiB with
 /// 4096 open sockets.
@@ -49,9 +46,6 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 /// WebSocket messages of more than this many bytes are sent in fragments. A slow client then does not look stalled, and
 /// the write buffer stays small.
 const FRAGMENT_BYTES: usize = 128 << 10;
-
-/// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
-const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
 
 /// Returns true if the request asks for an upgrade to a WebSocket.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
@@ -165,21 +159,24 @@ async fn serve(
     mut socket: TokioIo<Upgraded>,
     remote: &Arc<Remote>,
 ) {
-    let websocket = WebSocketStream::from_raw_socket(&mut socket, Role::Server, Some(config()));
+    let longest = Some(TEXT_PER_BYTE * gateway.member.config.max_receive_bytes());
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .max_frame_size(longest)
+        .max_message_size(longest);
+    let websocket = WebSocketStream::from_raw_socket(&mut socket, Role::Server, Some(config));
     let (mut output, input) = websocket.await.split();
     let (sender, texts) = mpsc::channel(QUEUED_MESSAGES);
     let answer = async {
         let texts = ReceiverStream::new(texts).map(|text| Ok(Frame::data(text)));
         let request = Request::from_parts(parts, StreamBody::new(texts).boxed_unsync());
         let body = gateway.answer(path, request, remote).await.into_body();
-        match send(body, &mut output).await {
-            // Unread pongs fill the buffer.
-            Err(Error::WriteBufferFull(_)) => CloseCode::Policy,
-            _ => CloseCode::Normal,
-        }
+        // Ignore an error: the client has disconnected.
+        let _ = send(body, &mut output).await;
+        CloseCode::Normal
     };
     let code = {
-        let (reading, answer) = (pin!(read(input, sender, remote)), pin!(answer));
+        let (reading, answer) = (pin!(read(input, sender)), pin!(answer));
         tokio::select! {
             code = remote.clone().in_turns(reading) => code,
             code = remote.clone().in_turns(answer) => code,
@@ -192,15 +189,6 @@ async fn serve(
     let _ = output.close().await;
     drop(output);
     let _ = socket.shutdown().await;
-}
-
-fn config() -> WebSocketConfig {
-    WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .write_buffer_size(FRAGMENT_BYTES)
-        .max_write_buffer_size(WRITE_BUFFER_BYTES)
-        .max_frame_size(Some(MAX_MESSAGE_BYTES))
-        .max_message_size(Some(MAX_MESSAGE_BYTES))
 }
 
 /// Sends each line of `body` as a text message. A line must end with its chunk.
@@ -236,7 +224,6 @@ fn fragment(payload: Vec<u8>, is_first: bool, is_last: bool) -> Message {
 async fn read(
     mut input: impl Stream<Item = Result<Message, Error>> + Unpin,
     texts: mpsc::Sender<Bytes>,
-    remote: &Remote,
 ) -> CloseCode {
     loop {
         let message = match input.next().await {
@@ -251,12 +238,8 @@ async fn read(
         }
         let mut payload = Vec::from(message.into_data());
         payload.push(b'\n');
-        let Ok(charge) = remote.account().try_charge(Kind::Requests, payload.len()) else {
-            return CloseCode::Size;
-        };
-        let waiting = charge.attach(payload.into());
         // Ignore a send error: the call may have stopped reading messages.
-        let _ = texts.send(waiting).await;
+        let _ = texts.send(payload.into()).await;
     }
 }
 
@@ -283,21 +266,6 @@ mod tests {
             let received = client.next().await.expect("open").expect("valid");
             assert_eq!(received, Message::text(text));
         }
-    }
-
-    #[tokio::test]
-    async fn unread_pongs_do_not_grow_the_write_buffer_without_limit() {
-        let (server, client) = tokio::io::duplex(1024);
-        let mut server =
-            WebSocketStream::from_raw_socket(server, Role::Server, Some(config())).await;
-        let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
-        for _ in 0..2 * WRITE_BUFFER_BYTES / 100 {
-            let ping = Message::Ping(Bytes::from_static(&[0; 100]));
-            client.send(ping).await.expect("open");
-            assert!(server.next().await.expect("open").expect("valid").is_ping());
-        }
-        let queued = server.feed(Message::text("x".repeat(200))).await;
-        assert!(matches!(queued, Err(Error::WriteBufferFull(_))));
     }
 
     #[test]
