@@ -64,12 +64,6 @@ impl Data {
         self.charge.is_some()
     }
 
-    /// Releases the charge. Consuming the bytes then does not count as reading by the client.
-    pub fn uncharged(mut self) -> Data {
-        self.charge = None;
-        self
-    }
-
     /// Calls `visit` with each piece, in order.
     pub fn each(&self, visit: &mut dyn FnMut(&[u8])) {
         let (first, mut own) = self.own.split_at(self.gap);

@@ -4,13 +4,14 @@
 //! far as the memory budget allows. The rest follows when the client has read that chunk.
 
 use std::pin::Pin;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use kv_api::error::Unlisted;
-use kv_net::flow::{Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::shared_bytes::Data;
 use tonic::Status;
 
@@ -23,47 +24,39 @@ const STEP_BYTES: usize = 32 << 10;
 /// chunk, so it is enough for the largest value and its previous value.
 const CHUNK_BYTES: usize = 5 << 20;
 
-/// A text in pieces of a few kilobytes. A piece is `None` if the message is malformed.
-pub(crate) type Pieces = Box<dyn Iterator<Item = Option<String>> + Send>;
-
 /// The chunks of a response body, each with its memory charge.
 pub(crate) type Texts = Pin<Box<dyn Stream<Item = Result<Data, Status>> + Send>>;
 
 /// The part of a message's text that is not built yet.
 pub(crate) struct Chunks {
-    pieces: Pieces,
-    /// The charge for the message. The last chunk takes it over.
-    source: Charge,
-    /// The share of the memory budget for the other chunks.
-    kind: Kind,
+    /// The text in pieces of a few kilobytes. A piece is `None` if the message is malformed.
+    pieces: Box<dyn Iterator<Item = Option<String>> + Send>,
+    account: Arc<Account>,
 }
 
 impl Chunks {
-    pub(crate) fn new(pieces: Pieces, source: Charge, kind: Kind) -> Chunks {
-        Chunks {
-            pieces,
-            source,
-            kind,
-        }
+    pub(crate) fn new(
+        pieces: impl Iterator<Item = Option<String>> + Send + 'static,
+        account: Arc<Account>,
+    ) -> Chunks {
+        let pieces = Box::new(pieces);
+        Chunks { pieces, account }
     }
 
     /// Returns the next chunk, and the rest of the text.
     async fn split(mut self) -> Result<(Data, Option<Chunks>), Status> {
-        let (mut text, mut charge) = (String::new(), self.source.account().charge(self.kind));
-        loop {
-            let Some(piece) = self.pieces.next() else {
-                return Ok((finish(text, self.source), None));
-            };
+        let (mut text, mut charge) = (String::new(), self.account.charge(Kind::Responses));
+        while let Some(piece) = self.pieces.next() {
             text.push_str(&piece.ok_or(Unlisted::AnswerNotJson)?);
             if text.len() >= charge.bytes() + STEP_BYTES {
-                let is_full = text.len() >= CHUNK_BYTES || charge.resize(text.len()).is_err();
                 charge.set(text.len());
                 tokio::task::yield_now().await;
-                if is_full {
+                if text.len() >= CHUNK_BYTES || self.account.room(Kind::Responses) == 0 {
                     return Ok((finish(text, charge), Some(self)));
                 }
             }
         }
+        Ok((finish(text, charge), None))
     }
 
     pub(crate) fn texts(self) -> Texts {
@@ -106,15 +99,15 @@ mod tests {
 
     const TEXT_BYTES: usize = 4 << 20;
 
-    fn chunks(source: Charge) -> Chunks {
+    fn chunks(account: &Arc<Account>) -> Chunks {
         let pieces = std::iter::repeat_n(Some("x".repeat(1024)), TEXT_BYTES / 1024);
-        Chunks::new(Box::new(pieces), source.unsent(1000), Kind::Responses)
+        Chunks::new(pieces, account.clone())
     }
 
     #[tokio::test]
     async fn text_is_built_only_as_far_as_the_budget_allows() {
         let [account] = accounts(1 << 20);
-        let (mut texts, mut total) = (chunks(account.charge(Kind::Responses)).texts(), 0);
+        let (mut texts, mut total) = (chunks(&account).texts(), 0);
         while let Some(chunk) = texts.next().await {
             let chunk = chunk.expect("well formed");
             assert!((chunk.remaining()..1 << 20).contains(&account.used(Kind::Responses)));
@@ -126,7 +119,7 @@ mod tests {
     #[tokio::test]
     async fn text_stays_in_one_chunk_if_there_is_memory() {
         let [account] = accounts(1 << 30);
-        let body = chunks(account.charge(Kind::Responses)).body().await;
+        let body = chunks(&account).body().await;
         assert!(matches!(&body, Ok(Body::Text(Some(text))) if text.remaining() == TEXT_BYTES));
         assert_eq!(
             account.used(Kind::Responses),

@@ -11,7 +11,7 @@ mod websocket;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
@@ -22,6 +22,7 @@ use kv_api::json::{Escape, MessageDescriptor};
 use kv_net::flow::convert;
 use kv_net::flow::{Account, Kind};
 use kv_net::rpc::paths::Route;
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Encoding, Shape, message, paths};
 use kv_net::{Remote, RequestBody};
 use tonic::{Code, Status};
@@ -108,54 +109,30 @@ impl Gateway {
             called = called => called?,
             Err(closed) = values.discard_rest() => return Err(closed),
         };
-        let source = charge.unsent(frame.len());
-        let pieces = json::write(&route.gives, frame.slice(message::PREFIX..), Escape::Needed);
-        drop(frame);
-        let chunks = Chunks::new(Box::new(pieces), source, Kind::Responses);
-        Ok(reply(chunks.body().await?))
+        let mut response = Data::from(frame).charged(charge);
+        response.advance(message::PREFIX);
+        let account = remote.account();
+        let pieces = json::write(&route.gives, response, Escape::Needed);
+        Ok(reply(Chunks::new(pieces, account).body().await?))
     }
 }
 
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
 async fn first(route: &'static Route, values: &mut Values) -> Result<Bytes, Status> {
-    let text = values.first().await?.unwrap_or_default();
-    read_any(&route.takes, text, values.account().clone()).await
+    let text = values.next().await?.unwrap_or_default();
+    read(&route.takes, text, values.account().clone()).await
 }
 
-/// Like [`read`], but converts a large message on a blocking thread.
-async fn read_any(
+/// Converts a JSON message to a gRPC frame, on a blocking thread if it is large.
+async fn read(
     of: &'static MessageDescriptor,
     text: Bytes,
     client: Arc<Account>,
 ) -> Result<Bytes, Status> {
-    let (is_large, account) = (text.len() >= LARGE_BYTES, client.clone());
-    convert(&client, is_large, move || read(of, &text, &account)).await
-}
-
-/// Estimates the memory to convert JSON to protobuf. An object or a negative number can need several times its text.
-fn parsing_bytes(text: &[u8]) -> usize {
-    const ITEM_BYTES: usize = 24;
-    let items = text.iter().filter(|byte| matches!(byte, b'{' | b'-'));
-    text.len() + items.count() * ITEM_BYTES
-}
-
-/// Converts a JSON message to a gRPC frame. The frame is charged to `account`, because its call may not read it at once.
-fn read(
-    of: &'static MessageDescriptor,
-    text: &[u8],
-    account: &Arc<Account>,
-) -> Result<Bytes, Status> {
-    // Several large requests can be parsed at the same time.
-    let is_large = text.len() >= LARGE_BYTES;
-    let parsing = is_large.then(|| account.try_charge(Kind::Requests, parsing_bytes(text)));
-    let _parsing = parsing.transpose()?;
-    let bytes = json::read(of, text, message::PREFIX);
+    let (is_large, start) = (text.len() >= LARGE_BYTES, message::PREFIX);
+    let bytes = convert(&client, is_large, move || json::read(of, &text, start)).await;
     let bytes = bytes.map_err(|reason| Detailed::InvalidJson { reason })?;
-    let encoded = Encoded {
-        bytes,
-        start: message::PREFIX,
-    };
-    Ok(account.received(message::seal(encoded, Encoding::Identity)?))
+    message::seal(Encoded { bytes, start }, Encoding::Identity)
 }
 
 /// Returns the response of a successful call, with the header `grpc-metadata-content-type` of etcd's gateway.
@@ -213,19 +190,4 @@ fn status_code(code: Code) -> StatusCode {
         Code::DeadlineExceeded => 504,
     };
     StatusCode::from_u16(number).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parsing_many_empty_objects_needs_memory() {
-        let [account] = kv_net::testing::accounts(10 << 20);
-        let of = &paths::find("/v3/kv/txn").expect("a route").takes;
-        let objects = format!(r#"{{"success":[{}{{}}]}}"#, "{},".repeat(200_000));
-        assert!(read(of, objects.as_bytes(), &account).is_err());
-        let blanks = format!("{{{}}}", " ".repeat(objects.len()));
-        assert!(read(of, blanks.as_bytes(), &account).is_ok());
-    }
 }

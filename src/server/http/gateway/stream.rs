@@ -3,9 +3,7 @@
 //! The HTTP status is sent only with the first message, so that it can show an early error. A later error is sent as
 //! the last line.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -13,23 +11,21 @@ use futures_util::stream::try_unfold;
 use futures_util::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Response};
 use http_body::Frame;
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, StreamBody};
 use kv_api::error::Unlisted;
 use kv_api::json;
 use kv_api::json::{Escape, MessageDescriptor};
 use kv_net::Remote;
-use kv_net::flow::{Account, Kind, SMALL_BYTES};
-use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
+use kv_net::flow::Account;
+use kv_net::rpc::Shape;
 use kv_net::rpc::paths::Route;
 use kv_net::rpc::shared_bytes::Data;
-use kv_net::rpc::{Method, Shape};
-use kv_runtime::task::{Boxed, boxed};
 use tonic::{Code, Status};
 use tracing::debug;
 
 use super::chunks::{Chunks, Texts, streamed};
 use super::values::Values;
-use super::{Gateway, JSON, LARGE_BYTES, answer, first, read, read_any, reply, shown, status_code};
+use super::{Gateway, JSON, answer, first, read, reply, shown, status_code};
 use crate::body::Body;
 
 /// Runs a streaming call and returns its HTTP response.
@@ -44,13 +40,8 @@ pub(crate) async fn call(
     let (grpc, method) = (&gateway.grpc, route.method);
     let response = match method.shape() {
         Shape::Bidirectional => {
-            let messages = Messages {
-                values,
-                of: &route.takes,
-                begun: false,
-                values_read: 0,
-                reading: None,
-            };
+            let next = move |(values, has_begun)| next_request(values, &route.takes, has_begun);
+            let messages = StreamBody::new(try_unfold((values, false), next));
             grpc.stream(method, headers, messages, timeout, remote)
                 .await
         }
@@ -61,14 +52,7 @@ pub(crate) async fn call(
         }
     };
     Ok(match answers(response) {
-        Ok(answers) => {
-            let kind = if method == Method::Watch {
-                Kind::Events
-            } else {
-                Kind::Responses
-            };
-            respond(lines(answers, &route.gives, remote.account(), kind)).await
-        }
+        Ok(answers) => respond(lines(answers, &route.gives, remote.account())).await,
         Err(status) => refuse(&status),
     })
 }
@@ -85,13 +69,8 @@ fn answers(response: Response<Body>) -> Result<Answers, Status> {
 }
 
 /// Formats each message as a line. A chunk never has text of two lines.
-fn lines(
-    answers: Answers,
-    of: &'static MessageDescriptor,
-    account: Arc<Account>,
-    kind: Kind,
-) -> Texts {
-    let next = move |answers| next_line(answers, of, account.clone(), kind);
+fn lines(answers: Answers, of: &'static MessageDescriptor, account: Arc<Account>) -> Texts {
+    let next = move |answers| next_line(answers, of, account.clone());
     Box::pin(try_unfold(answers, next).try_flatten())
 }
 
@@ -99,20 +78,14 @@ async fn next_line(
     mut answers: Answers,
     of: &'static MessageDescriptor,
     account: Arc<Account>,
-    kind: Kind,
 ) -> Result<Option<(Texts, Answers)>, Status> {
     let Some(message) = answers.message().await? else {
         return Ok(None);
     };
-    let (bytes, mut source) = (message.remaining(), account.charge(kind));
-    // Services reserve no memory for short responses, but a stream can have thousands of unread renewals.
-    if kind == Kind::Responses && bytes < SMALL_BYTES {
-        source.wait(BUFFERED_FRAME_BYTES + bytes).await?;
-    }
     let start = std::iter::once(Some("{\"result\":".to_string()));
     let pieces = start.chain(json::write(of, message, Escape::Html));
     let pieces = pieces.chain([Some("}\n".to_string())]);
-    let line = Chunks::new(Box::new(pieces), source.unsent(bytes), kind);
+    let line = Chunks::new(pieces, account);
     Ok(Some((line.texts(), answers)))
 }
 
@@ -137,73 +110,27 @@ fn error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", shown(status, Escape::Html))
 }
 
-/// After this many JSON values of a request stream, valid or not, the task yields to other tasks.
-const AT_ONCE: usize = 100;
-
-/// Converts the JSON values of a body to the request messages of a call.
-struct Messages {
-    values: Values,
+/// Converts the next JSON value of a body to a request message. An invalid value does not end a stream that has begun.
+async fn next_request(
+    mut values: Values,
     of: &'static MessageDescriptor,
-    begun: bool,
-    /// The number of values since the task last yielded.
-    values_read: usize,
-    /// The conversion of a large JSON value to protobuf, while it runs on a blocking thread.
-    reading: Option<Boxed<Result<Bytes, Status>>>,
-}
-
-impl Messages {
-    /// Converts the next value to a message, on a blocking thread if it is large.
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
-        let reading = match &mut self.reading {
-            Some(reading) => reading,
-            None => {
-                let Some(text) = ready!(self.values.poll_next(cx)).transpose()? else {
-                    return Poll::Ready(None);
-                };
-                let (of, account) = (self.of, self.values.account().clone());
-                if text.len() < LARGE_BYTES {
-                    return Poll::Ready(Some(read(of, &text, &account)));
-                }
-                self.reading.insert(boxed(read_any(of, text, account)))
+    has_begun: bool,
+) -> Result<Option<(Frame<Bytes>, (Values, bool))>, Status> {
+    while let Some(text) = values.next().await? {
+        // Thousands of values may have arrived at once, so yield to other tasks.
+        tokio::task::coop::consume_budget().await;
+        let account = values.account().clone();
+        match read(of, text, account).await {
+            Err(status) if has_begun && status.code() == Code::InvalidArgument => {
+                debug!(
+                    error = status.message(),
+                    "ignoring an invalid message on a JSON stream"
+                );
             }
-        };
-        let message = ready!(reading.as_mut().poll(cx));
-        self.reading = None;
-        Poll::Ready(Some(message))
-    }
-}
-
-impl http_body::Body for Messages {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        while self.values_read < AT_ONCE {
-            let Some(message) = ready!(self.poll_next(cx)) else {
-                return Poll::Ready(None);
-            };
-            self.values_read += 1;
-            match message {
-                // An invalid value does not end a stream that has started.
-                Err(status) if self.begun && status.code() == Code::InvalidArgument => {
-                    debug!(
-                        error = status.message(),
-                        "ignoring an invalid message on a JSON stream"
-                    );
-                }
-                message => {
-                    self.begun = true;
-                    return Poll::Ready(Some(message.map(Frame::data)));
-                }
-            }
+            message => return Ok(Some((Frame::data(message?), (values, true)))),
         }
-        self.values_read = 0;
-        cx.waker().wake_by_ref();
-        Poll::Pending
     }
+    Ok(None)
 }
 
 /// Splits a gRPC response body into messages. Each frame of the body must consist of whole messages.
@@ -214,7 +141,7 @@ struct Answers {
 }
 
 impl Answers {
-    /// Returns the next message, which the caller must charge. Returns the call's status as an error if the call
+    /// Returns the next message. Returns the call's status as an error if the call
     /// failed. Cancelling this function loses no message.
     async fn message(&mut self) -> Result<Option<Data>, Status> {
         while !self.rest.has_remaining() {
@@ -222,7 +149,7 @@ impl Answers {
                 return Ok(None);
             };
             match frame?.into_data() {
-                Ok(data) => self.rest = data.uncharged(),
+                Ok(data) => self.rest = data,
                 Err(frame) => {
                     let status = frame.trailers_ref().and_then(Status::from_header_map);
                     let failure = status.filter(|status| status.code() != Code::Ok);
@@ -243,8 +170,6 @@ impl Answers {
 
 #[cfg(test)]
 mod tests {
-
-    use futures_util::FutureExt;
     use kv_api::etcdserverpb::SnapshotResponse;
     use kv_net::rpc::Encoding;
     use kv_net::rpc::message::encode;
@@ -261,10 +186,10 @@ mod tests {
             };
             encode(&chunk, Encoding::Identity).expect("a frame")
         });
-        let body = Body::text(frames.collect::<Vec<u8>>()).charged(account);
+        let body = Body::text(frames.collect::<Vec<u8>>());
         let answers = answers(Response::new(body)).expect("no status");
         let route = kv_net::rpc::paths::find("/v3/maintenance/snapshot").expect("a route");
-        lines(answers, &route.gives, account.clone(), Kind::Responses)
+        lines(answers, &route.gives, account.clone())
     }
 
     #[tokio::test]
@@ -276,15 +201,5 @@ mod tests {
             assert_eq!(line.chunk(), want.as_bytes());
         }
         assert!(lines.next().await.is_none());
-    }
-
-    #[tokio::test]
-    async fn a_short_line_waits_for_memory() {
-        let [account] = accounts(1 << 20);
-        let unread = account.charge(Kind::Responses).unsent(1 << 20);
-        let mut lines = snapshot(&[3], &account);
-        assert!(lines.next().now_or_never().is_none());
-        drop(unread);
-        assert!(lines.next().await.is_some_and(|line| line.is_ok()));
     }
 }

@@ -1,12 +1,9 @@
 //! Splits a request body into JSON values as it arrives.
 
-use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use http_body::Body;
+use http_body_util::BodyExt;
 use kv_api::error::Detailed;
 use kv_api::json::Extent;
 use kv_net::flow::{Account, Charge};
@@ -16,14 +13,11 @@ use super::Input;
 
 /// A JSON request may be this many times larger than the size limit for protobuf messages. Base64 adds a third, and
 /// short fields grow several times in JSON.
-const TEXT_PER_BYTE: usize = 4;
+pub(crate) const TEXT_PER_BYTE: usize = 4;
 
 /// An oversized JSON value is read and discarded, so that the client can receive the error. Reading stops at this
 /// multiple of the size limit.
 const MAX_TIMES_LONGEST: usize = 16;
-
-/// Only a line break and the end of the body usually follow the value of a unary call.
-const MAX_TRAILING_FRAMES: usize = 8;
 
 pub(crate) struct Values {
     body: Input,
@@ -36,6 +30,7 @@ pub(crate) struct Values {
     /// Bytes of an oversized value that were discarded.
     dropped: usize,
     longest: usize,
+    /// Covers the buffer, and the last returned value until the next one is read.
     charge: Charge,
 }
 
@@ -58,19 +53,11 @@ impl Values {
         self.charge.account()
     }
 
-    /// Waits for the first value.
-    pub(crate) async fn first(&mut self) -> Result<Option<Bytes>, Status> {
-        poll_fn(|cx| self.poll_next(cx)).await.transpose()
-    }
-
     /// Reads the body to its end. Only then does hyper notice that an HTTP/1 client has disconnected, and cancel its call.
     pub(crate) async fn discard_rest(mut self) -> Result<(), Status> {
         self.forget();
-        for _ in 0..MAX_TRAILING_FRAMES {
-            if self.ended {
-                break;
-            }
-            let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await;
+        while !self.ended {
+            let frame = self.body.frame().await;
             self.ended = frame.transpose().map_err(Status::from_error)?.is_none();
         }
         Ok(())
@@ -78,13 +65,10 @@ impl Values {
 
     /// Returns the next JSON value of the body. If the body ends in the middle of a value, returns that incomplete
     /// value.
-    pub(crate) fn poll_next(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, Status>>> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(end) = self.extent.scan(&self.text[self.seen..]) {
-                return Poll::Ready(Some(self.take(end)));
+                return self.take(end).map(Some);
             }
             self.seen = self.text.len();
             let too_long = self.seen > self.longest * TEXT_PER_BYTE;
@@ -92,18 +76,18 @@ impl Values {
                 self.forget();
             }
             if self.ended && self.extent.is_blank() {
-                return Poll::Ready(None);
+                return Ok(None);
             }
             if self.ended || self.dropped > self.longest * MAX_TIMES_LONGEST {
-                return Poll::Ready(Some(self.take(0)));
+                return self.take(0).map(Some);
             }
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            match self.body.frame().await {
                 Some(Ok(frame)) => {
                     let data = frame.into_data().unwrap_or_default();
                     self.text.extend_from_slice(&data);
                     self.charge.resize(self.text.len())?;
                 }
-                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error)))),
+                Some(Err(error)) => return Err(Status::from_error(error)),
                 None => self.ended = true,
             }
         }
@@ -121,19 +105,13 @@ impl Values {
     }
 
     /// Removes the next JSON value from the buffer and returns it. The value ends `end` bytes after the part that was
-    /// already scanned. Its memory stays charged until it is dropped.
+    /// already scanned.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
-        // The remaining bytes keep the whole buffer allocated, so it stays charged. Once they are less than half of it,
-        // copy them to a new buffer.
-        if self.text.len() * 2 < self.charge.bytes() {
-            self.text = BytesMut::from(&self.text[..]);
-            self.charge.set(self.text.len());
-        }
         self.seen = 0;
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
-            0 => Ok(self.account().received(value)),
+            0 => Ok(value),
             // The error reports the approximate size as protobuf: three quarters of the JSON text, as if all of it were
             // base64.
             dropped => {
@@ -148,7 +126,7 @@ impl Values {
 mod tests {
     use futures_util::{FutureExt, stream};
     use http_body::Frame;
-    use http_body_util::{BodyExt, StreamBody};
+    use http_body_util::StreamBody;
     use kv_net::flow::Kind;
     use kv_net::testing::accounts;
 
@@ -160,8 +138,8 @@ mod tests {
         let [account] = accounts(1 << 30);
         let mut values = Values::new(body, longest, account.charge(Kind::Requests));
         let next = || {
-            let next = poll_fn(|cx| values.poll_next(cx)).now_or_never();
-            let next = next.expect("all of the body is there");
+            let next = values.next().now_or_never();
+            let next = next.expect("all of the body is there").transpose();
             next.map(|value| value.map_err(|status| status.message().to_string()))
         };
         std::iter::from_fn(next).collect()
@@ -174,26 +152,8 @@ mod tests {
         let body = StreamBody::new(futures_util::StreamExt::chain(frames, stream::pending()));
         let [account] = accounts(1 << 30);
         let mut values = Values::new(body.boxed_unsync(), 100, account.charge(Kind::Requests));
-        assert!(poll_fn(|cx| values.poll_next(cx)).now_or_never().is_none());
+        assert!(values.next().now_or_never().is_none());
         assert_eq!((values.dropped, values.text.capacity()), (1001, 0));
-    }
-
-    #[tokio::test]
-    async fn a_request_stays_charged_as_text_and_as_a_message() {
-        let text = Bytes::from(format!(r#"{{"key":"{}"}}"#, "a".repeat(40_000)));
-        let [account] = accounts(1 << 30);
-        let values = || {
-            let body = StreamBody::new(stream::iter([Ok(Frame::data(text.clone()))]));
-            Values::new(body.boxed_unsync(), 1 << 20, account.charge(Kind::Requests))
-        };
-        let value = values().first().await.expect("a value");
-        assert_eq!(account.used(Kind::Requests), text.len());
-        drop(value);
-        let route = kv_net::rpc::paths::find("/v3/kv/range").expect("a route");
-        let frame = super::super::first(route, &mut values())
-            .await
-            .expect("a frame");
-        assert_eq!(account.used(Kind::Requests), frame.len());
     }
 
     #[test]
@@ -230,19 +190,5 @@ mod tests {
         // A JSON value that never ends must cause an error instead of being read forever.
         let endless = std::iter::repeat_n(piece("["), 1000);
         assert!(values(endless.collect(), 100)[0].is_err());
-    }
-
-    #[tokio::test]
-    async fn a_buffer_stays_charged_until_it_is_freed() {
-        let text = Bytes::from("{}".repeat(30_000));
-        let body = StreamBody::new(stream::iter([Ok(Frame::data(text))])).boxed_unsync();
-        let [account] = accounts(1 << 30);
-        let mut values = Values::new(body, 1 << 20, account.charge(Kind::Requests));
-        for charged in [60_000, 29_998] {
-            for _ in 0..10_000 {
-                values.first().await.expect("a value");
-            }
-            assert_eq!(account.used(Kind::Requests), charged);
-        }
     }
 }
