@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::harness::process::peak;
 use crate::harness::v2::{ask, poll, send};
-use crate::harness::{Server, TempDir, binary, wait_within};
+use crate::harness::{Server, TempDir, binary};
 
 /// Starts a member that finds its peers through a discovery service.
 fn spawn_with_discovery(dir: &Path, number: usize, flags: &[String]) -> Server {
@@ -264,33 +264,6 @@ fn key_may_start_with_the_api_prefix() {
     assert!(found.contains(r#""value":"one""#), "{found}");
 }
 
-/// The key is so long that each charge exceeds the 64 KiB per connection that the metric does not show.
-#[test]
-fn open_calls_and_watches_are_charged() {
-    let dir = TempDir::new("v2-charged");
-    let server = Server::start(dir.path(), &[]);
-    let wait_for_charge = |kind: &str| {
-        let name = format!("\"{kind}\"}} ");
-        wait_within(Duration::from_secs(30), kind, || {
-            let page = ask(&server, "GET /metrics", "");
-            let mut lines = page.lines();
-            match lines
-                .find(|line| line.starts_with("kv_budget_used_bytes") && line.contains(&name))
-            {
-                Some(line) if !line.ends_with(" 0") => Ok(()),
-                line => Err(format!("{line:?}")),
-            }
-        });
-    };
-    let key = "k".repeat(63_000);
-    let mut unfinished = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
-    let head = format!("POST /v2/keys/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n");
-    unfinished.write_all(head.as_bytes()).expect("sent");
-    wait_for_charge("requests");
-    let _watch = send(&server, &format!("GET /v2/keys/{key}?wait=true"), "").expect("a server");
-    wait_for_charge("watches");
-}
-
 #[test]
 fn path_that_is_both_long_and_deep_is_rejected() {
     let dir = TempDir::new("v2-deep");
@@ -303,7 +276,7 @@ fn path_that_is_both_long_and_deep_is_rejected() {
 }
 
 #[test]
-fn roles_and_their_lists_have_size_limits() {
+fn large_roles_and_long_lists_of_them_are_served() {
     let dir = TempDir::new("v2-roles");
     let server = Server::start(dir.path(), &[]);
     let put = |name: &str, field: &str, pattern: &str| {
@@ -318,13 +291,12 @@ fn roles_and_their_lists_have_size_limits() {
     };
     let long = "a".repeat(60_000);
     expect(put("r", "permissions", &long), "201");
-    expect(put("r", "grant", &"b".repeat(10_000)), "413");
-    expect(put("r", "revoke", &"b".repeat(70_000)), "413");
+    expect(put("r", "grant", &"b".repeat(10_000)), "200");
     expect(ask(&server, "GET /v2/auth/roles", ""), "200");
     for number in 0..70 {
         expect(put(&format!("r{number}"), "permissions", &long), "201");
     }
-    expect(ask(&server, "GET /v2/auth/roles", ""), "500");
+    expect(ask(&server, "GET /v2/auth/roles", ""), "200");
     expect(ask(&server, "GET /v2/auth/roles/r", ""), "200");
 }
 

@@ -11,28 +11,8 @@ use kv_api::kvpb::{V2Action, V2Event, V2Node};
 use super::nodes::Walk;
 use super::{NodePath, shown};
 
-/// The JSON of a v2 directory listing is sent in chunks. A chunk ends once its nodes have this many [`text_bytes`].
-const CHUNK_BYTES: usize = 32 << 10;
-
-/// The most bytes of JSON that one byte of text can become, as in `\u0001`.
-pub const MAX_EXPANSION: usize = 6;
-
-/// An upper bound on the JSON of a node without its path and value, in bytes.
-const FIELD_BYTES: usize = 192;
-
-/// Measures a node without reading its text. Its JSON has at most [`MAX_EXPANSION`] times as many bytes.
-fn text_bytes(path: &[u8], node: &V2Node) -> usize {
-    path.len() + node.value.as_ref().map_or(0, String::len) + FIELD_BYTES / MAX_EXPANSION
-}
-
-/// The [`text_bytes`] of the nodes in an event.
-pub fn event_bytes(event: &V2Event) -> usize {
-    let (path, nodes) = (
-        event.path.as_bytes(),
-        event.node.iter().chain(&event.previous),
-    );
-    nodes.map(|node| text_bytes(path, node)).sum()
-}
+/// A listing is serialized in pieces. A piece ends after the node with which it reaches this many bytes.
+const PIECE_BYTES: usize = 32 << 10;
 
 /// Serializes an event, for the response to a write or a watch.
 pub fn event(event: &V2Event) -> String {
@@ -118,11 +98,7 @@ fn seconds_left(expires_ms: i64, now_ms: i64) -> i64 {
 /// The response to a get. It is serialized in chunks, because a directory can be large and the client slow.
 #[derive(Clone)]
 pub struct Listing {
-    /// `None` after the last node.
-    nodes: Option<Walk>,
-    /// The nodes of the next chunk, and their [`text_bytes`].
-    due: Vec<(NodePath, Arc<V2Node>)>,
-    due_bytes: usize,
+    nodes: Walk,
     /// The nodes whose JSON object is still open, and whether each has started its list of children.
     open: Vec<(NodePath, Arc<V2Node>, bool)>,
     now_ms: i64,
@@ -134,9 +110,7 @@ impl Listing {
     /// Starts the response to a get. `nodes` yields the requested node and then the nodes to list below it, in order.
     pub(crate) fn new(nodes: Walk, now_ms: i64) -> Listing {
         Listing {
-            nodes: Some(nodes),
-            due: Vec::new(),
-            due_bytes: 0,
+            nodes,
             open: Vec::new(),
             now_ms,
             started: false,
@@ -148,24 +122,6 @@ impl Listing {
     pub fn with_values_of_children(mut self, shows: bool) -> Listing {
         self.shows_values_of_children = shows;
         self
-    }
-
-    /// Returns true if the last chunk has been returned.
-    pub fn is_done(&self) -> bool {
-        self.started && self.open.is_empty()
-    }
-
-    /// Selects the nodes of the next chunk, and returns their [`text_bytes`].
-    pub fn next_bytes(&mut self) -> usize {
-        while self.due_bytes < CHUNK_BYTES {
-            let Some((node_path, node)) = self.nodes.as_mut().and_then(Iterator::next) else {
-                self.nodes = None;
-                break;
-            };
-            self.due_bytes += text_bytes(node_path.as_bytes(), &node);
-            self.due.push((node_path, node));
-        }
-        self.due_bytes
     }
 
     fn add(&mut self, out: &mut String, node_path: NodePath, mut node: Arc<V2Node>) {
@@ -205,14 +161,13 @@ impl Iterator for Listing {
         } else if self.open.is_empty() {
             return None;
         }
-        self.next_bytes();
-        self.due_bytes = 0;
-        for (node_path, node) in std::mem::take(&mut self.due) {
+        while out.len() < PIECE_BYTES {
+            let Some((node_path, node)) = self.nodes.next() else {
+                self.close(&mut out, |_| true);
+                out.push_str("}\n");
+                break;
+            };
             self.add(&mut out, node_path, node);
-        }
-        if self.nodes.is_none() {
-            self.close(&mut out, |_| true);
-            out.push_str("}\n");
         }
         Some(out)
     }

@@ -264,13 +264,8 @@ impl Store {
             .take(limit)
             .cloned()
             .collect();
-        let mut registration = None;
-        if watch_options.stream || past.is_empty() {
-            registration = self.watchers.register(watch_options, since, sink);
-            if registration.is_none() {
-                return Err(self.refuse(Code::RaftInternal, "too many clients are waiting".into()));
-            }
-        }
+        let waits = watch_options.stream || past.is_empty();
+        let registration = waits.then(|| self.watchers.register(watch_options, since, sink));
         Ok(Watch {
             index: self.index,
             past,

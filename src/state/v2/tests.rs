@@ -90,7 +90,6 @@ impl World {
             recursive,
             stream: true,
             since,
-            group: 0,
         };
         let notes = received.clone();
         let sink = move |event: &Arc<kv_api::kvpb::V2Event>| {
@@ -309,7 +308,6 @@ fn watch_replays_history_until_it_is_evicted() {
         recursive: true,
         stream: false,
         since: 5,
-        group: 0,
     };
     let refused = world
         .store
@@ -368,44 +366,25 @@ fn unused_store_writes_nothing() {
     assert!(table.expect("readable").is_empty());
 }
 
-/// Starts a watch of `/a` for a client in this address group.
-fn watch_from(world: &World, group: usize) -> Result<Watch, Refusal> {
+/// Starts a watch of `/a`.
+fn watch_from(world: &World) -> Result<Watch, Refusal> {
     let watch_options = watchers::WatchOptions {
         node_path: NodePath::new("/1/a"),
         recursive: false,
         stream: false,
         since: 0,
-        group,
     };
     world.store.watch(&watch_options, Box::new(|_| true))
 }
 
 #[test]
-fn one_address_cannot_take_all_watchers() {
-    let mut world = World::new();
-    // The second round checks that an event frees the slots of the watchers that it ends.
-    for _ in 0..2 {
-        let held: Vec<Watch> = std::iter::from_fn(|| watch_from(&world, 0).ok()).collect();
-        assert_eq!(held.len(), watchers::MAX_WATCHERS / 5 * 4);
-        assert!(watch_from(&world, 1).is_ok());
-        world.run("set /a");
-    }
-}
-
-/// The store accepts the maximum number of watchers, rejects one more, and removes them as fast as it added them.
-#[test]
-fn one_path_supports_the_maximum_number_of_watchers() {
+fn many_watchers_of_one_path_are_added_and_removed_quickly() {
     let world = World::new();
-    let watch = |group| watch_from(&world, group);
-    let mut waiting: Vec<Watch> = (0..watchers::MAX_WATCHERS)
-        .map(|group| watch(group).expect("a watch"))
-        .collect();
-    let refusal = watch(watchers::MAX_WATCHERS).err().expect("over the limit");
-    assert_eq!(refusal.code, Code::RaftInternal);
+    let watch = |_| watch_from(&world).expect("a watch");
+    let mut waiting: Vec<Watch> = (0..150_000).map(watch).collect();
     // Remove the newest first, which is the worst case for a linear search.
     while waiting.pop().is_some() {}
     assert!(world.store.stats().ends_with(r#""watchers":0}"#));
-    watch(0).expect("a watch");
 }
 
 /// A listing is serialized while it is sent, but shows the state at the time of the request.

@@ -11,9 +11,6 @@ use parking_lot::Mutex;
 use super::NodePath;
 use super::history::Change;
 
-/// Maximum number of concurrent watchers.
-pub(crate) const MAX_WATCHERS: usize = 100_000;
-
 /// Receives an event without blocking. Returns false if the watcher's queue is full.
 pub type EventSink = Box<dyn Fn(&Arc<V2Event>) -> bool + Send + Sync>;
 
@@ -27,8 +24,6 @@ pub struct WatchOptions {
     pub stream: bool,
     /// The first index to report; 0 means from now on.
     pub since: u64,
-    /// The group of the client's address. One group cannot use all of [`MAX_WATCHERS`].
-    pub group: usize,
 }
 
 /// A started watch.
@@ -48,15 +43,12 @@ type Key = (bool, u64, u64);
 struct Waiter {
     stream: bool,
     sink: EventSink,
-    _group: Arc<()>,
 }
 
 #[derive(Default)]
 struct Waiting {
     paths: HashMap<NodePath, BTreeMap<Key, Waiter>>,
     count: usize,
-    /// Counts the watchers of each address group: each watcher holds one more reference.
-    groups: HashMap<usize, Arc<()>>,
     last: u64,
 }
 
@@ -73,38 +65,30 @@ pub struct Registration {
 }
 
 impl Watchers {
-    /// Registers a watcher. Returns `None` if there are too many. An address must leave a quarter as many slots free as
-    /// it holds, so that it cannot lock out other clients.
     pub(crate) fn register(
         self: &Arc<Self>,
         watch_options: &WatchOptions,
         since: u64,
         sink: EventSink,
-    ) -> Option<Registration> {
+    ) -> Registration {
         let mut waiting = self.0.lock();
-        let group = waiting.groups.entry(watch_options.group).or_default();
-        let (own, group) = (Arc::strong_count(group) - 1, Arc::clone(group));
-        if waiting.count + own.div_ceil(4) >= MAX_WATCHERS {
-            return None;
-        }
         waiting.count += 1;
         waiting.last += 1;
         let key = (watch_options.recursive, since, waiting.last);
         let waiter = Waiter {
             stream: watch_options.stream,
             sink,
-            _group: group,
         };
         let here = waiting
             .paths
             .entry(watch_options.node_path.clone())
             .or_default();
         here.insert(key, waiter);
-        Some(Registration {
+        Registration {
             watchers: Arc::downgrade(self),
             node_path: watch_options.node_path.clone(),
             key,
-        })
+        }
     }
 
     pub(crate) fn count(&self) -> usize {

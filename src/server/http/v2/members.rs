@@ -14,9 +14,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::auth::Login;
-use super::{
-    BufferedRequest, auth, check_json_size, error_response, method_not_allowed, no_credentials,
-};
+use super::{BufferedRequest, auth, error_response, method_not_allowed, no_credentials};
 use crate::body::Body;
 use crate::http;
 use crate::http::{JSON, TEXT, answer};
@@ -108,7 +106,6 @@ fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let body = request.into_body().unwrap_or_default();
-    check_json_size(&body)?;
     parse(&body).map_err(|reason| (StatusCode::BAD_REQUEST, reason))
 }
 

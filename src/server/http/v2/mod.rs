@@ -42,14 +42,10 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 /// Go's size limit for a form body.
 pub(crate) const MAX_FORM_BYTES: usize = 10 << 20;
 
-/// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short
-/// strings takes many times its size when it is parsed.
-const MAX_JSON_BYTES: usize = 64 << 10;
-
 /// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
 pub(crate) type BufferedRequest = Request<Option<Bytes>>;
 
-/// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
+/// Reads the body of a request. This can take long, so permissions are checked afterwards.
 pub(crate) async fn read_request(
     request: Request<RequestBody>,
     remote: &Remote,
@@ -59,18 +55,7 @@ pub(crate) async fn read_request(
         Method::GET | Method::HEAD => None,
         _ => remote.read(body, MAX_FORM_BYTES).await,
     };
-    let body = body.and_then(|body| charge_invalid_text(body, &remote.account()));
     Request::from_parts(head, body)
-}
-
-/// Charges a body that is not UTF-8 for two decoded copies, in which each invalid byte becomes three bytes. Returns
-/// `None` if the budget has no memory for them.
-fn charge_invalid_text(body: Bytes, account: &Arc<Account>) -> Option<Bytes> {
-    if str::from_utf8(&body).is_ok() {
-        return Some(body);
-    }
-    let charge = account.try_charge(Kind::Requests, 2 * 3 * body.len());
-    Some(charge.ok()?.attach(body))
 }
 
 /// Routes requests under `/v2`.
@@ -81,7 +66,6 @@ pub(crate) async fn route(
     path: &str,
 ) -> Response<Body> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let mut memory = remote.account().charge(Kind::Responses);
     request.extensions_mut().insert(remote);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
@@ -108,15 +92,6 @@ pub(crate) async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // Reserve memory for the response only after it is built. Responses about keys can be large, so `keys` reserves
-    // their memory itself.
-    let size = http_body::Body::size_hint(response.body()).lower() as usize;
-    if is_read
-        && page != "keys"
-        && let Err(error) = memory.reserve(size, size)
-    {
-        return unavailable(error);
-    }
     let id = format!("{:x}", member.identity().cluster_id);
     let id = HeaderValue::try_from(id).expect("hex digits make a header value");
     response.headers_mut().insert(CLUSTER_ID, id);
@@ -141,15 +116,6 @@ fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     answer(status, JSON, text)
 }
 
-/// Returns an error if the JSON of a user, a role or a member has more than [`MAX_JSON_BYTES`].
-fn check_json_size(json: &[u8]) -> Result<(), (StatusCode, String)> {
-    if json.len() > MAX_JSON_BYTES {
-        let text = format!("a user, a role or a member has at most {MAX_JSON_BYTES} bytes of JSON");
-        return Err((StatusCode::PAYLOAD_TOO_LARGE, text));
-    }
-    Ok(())
-}
-
 /// Builds the response to a request for which the memory budget has no memory.
 pub(crate) fn unavailable(error: impl std::fmt::Display) -> Response<Body> {
     error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
@@ -161,11 +127,10 @@ fn no_credentials() -> Response<Body> {
 
 /// Like [`propose_for`], with the member's own account.
 async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
-    propose_for(member, request, &member.node.limits().memory).await
+    propose_for(member, request, &Arc::default()).await
 }
 
-/// Proposes a write to the v2 store and waits until it is applied. If memory is short, the write waits behind the other
-/// writes from the address of `account`.
+/// Proposes a write to the v2 store and waits until it is applied.
 async fn propose_for(
     member: &Member,
     request: V2Request,
@@ -191,26 +156,4 @@ async fn propose_for(
 
 fn raft_refusal(error: &Error) -> Refusal {
     Refusal::of_request(Code::RaftInternal, error.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_net::testing::accounts;
-
-    use super::*;
-
-    #[test]
-    fn invalid_text_is_charged_for_its_decoded_size() {
-        // The share for requests is 2 MB.
-        let [account] = accounts(10_000_000);
-        let cases = [
-            (b'a', 1_000_000, true),
-            (0xff, 1000, true),
-            (0xff, 1_000_000, false),
-        ];
-        for (byte, length, fits) in cases {
-            let body = charge_invalid_text(Bytes::from(vec![byte; length]), &account);
-            assert_eq!(body.is_some(), fits, "{byte} {length}");
-        }
-    }
 }

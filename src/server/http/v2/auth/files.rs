@@ -5,7 +5,7 @@ use kv_api::kvpb::{V2Action, V2Request};
 use kv_state::v2::store::auth_path;
 use kv_state::v2::{Code, Refusal};
 
-use super::super::{check_json_size, propose};
+use super::super::propose;
 use super::HttpError;
 use crate::member::Member;
 
@@ -74,10 +74,6 @@ pub(crate) async fn write(
     before: Option<&str>,
     text: String,
 ) -> Result<bool, HttpError> {
-    // An imported file may exceed the limit. It must remain possible to revoke its permissions or change its password.
-    if text.len() > before.map_or(0, str::len) {
-        check_json_size(text.as_bytes())?;
-    }
     prepare(member).await?;
     let action = match before {
         Some(_) => V2Action::CompareAndSwap,

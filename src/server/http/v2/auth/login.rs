@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderValue, header};
 use kv_net::Remote;
-use kv_net::flow::Account;
+use kv_net::flow::{Account, Priority};
 use kv_state::auth::Secret;
 
 use super::super::{BufferedRequest, passes_v3};
@@ -27,6 +27,8 @@ pub(crate) struct Login {
     /// The v3 credentials, which are checked while v2 authentication is off.
     v3: Credentials,
     client: Arc<Account>,
+    /// The connection, whose calls count for the user once that is verified. `None` for a call of the v3 API.
+    remote: Option<Arc<Remote>>,
 }
 
 enum Claim {
@@ -90,7 +92,10 @@ impl Login {
     pub(crate) fn of(request: &BufferedRequest) -> Login {
         let v3 = Credentials::new(request.headers(), request.extensions().get());
         let header = request.headers().get(header::AUTHORIZATION);
-        Login::new(header, v3, account(request))
+        Login {
+            remote: request.extensions().get().cloned(),
+            ..Login::new(header, v3, account(request))
+        }
     }
 
     fn new(header: Option<&HeaderValue>, v3: Credentials, client: Arc<Account>) -> Login {
@@ -99,7 +104,12 @@ impl Login {
             (None, Some(name)) => Claim::Certificate(name.into()),
             (None, None) => Claim::Anonymous,
         };
-        Login { user, v3, client }
+        Login {
+            user,
+            v3,
+            client,
+            remote: None,
+        }
     }
 
     async fn has_root_role(&self, member: &Member) -> bool {
@@ -131,6 +141,9 @@ impl Login {
                 user.filter(|_| checked)?
             }
         };
+        if let Some(remote) = &self.remote {
+            remote.enter(&user.user, Priority::Normal);
+        }
         Some(user.roles.unwrap_or_default())
     }
 }

@@ -7,35 +7,26 @@ mod files;
 mod login;
 mod roles;
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
-use kv_net::Permits;
-use kv_net::flow::Account;
-use kv_runtime::blocking::blocking;
+use kv_net::flow::{Account, convert};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 pub(crate) use self::files::is_enabled;
 use self::files::{ENABLED_FILE, file, is_name, names, read, remove, write};
-use self::login::account;
-pub(crate) use self::login::{Login, Use, is_root, is_v2_root, may_use};
+pub(crate) use self::login::{Login, Use, account, is_root, is_v2_root, may_use};
 use self::roles::{Permissions, Role, User};
-use super::{
-    BufferedRequest, check_json_size, error_response, form, method_not_allowed, no_credentials,
-};
+use super::{BufferedRequest, error_response, form, method_not_allowed, no_credentials};
 use crate::body::Body;
 use crate::http::{JSON, answer, not_found};
 use crate::member::Member;
 
 const ROOT: &str = "root";
 const GUEST: &str = "guest";
-
-/// Maximum bytes of users and roles in one response: enough for thousands of users. A list repeats a role for each of
-/// its users, so it can be far larger than the stored files.
-const MAX_LISTED_BYTES: usize = 4 << 20;
 
 /// An HTTP status and an error text, which is sent as `{"message":…}`.
 type HttpError = (StatusCode, String);
@@ -68,7 +59,7 @@ trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
 
     fn name(&self) -> &str;
     fn find(member: &Member, name: &str) -> Option<Self>;
-    fn show(self, member: &Member) -> Result<Response<Body>, HttpError>;
+    fn show(self, member: &Member) -> Response<Body>;
     /// Returns an error if the user or role `name` must not be removed.
     fn check_removal(member: &Member, name: &str) -> Result<(), HttpError>;
     async fn put(self, member: &Member) -> Result<(StatusCode, Self), HttpError>;
@@ -96,8 +87,8 @@ impl Entry for User {
         Some(user)
     }
 
-    fn show(self, member: &Member) -> Result<Response<Body>, HttpError> {
-        Ok(page(StatusCode::OK, &shown(member, self, &mut 0)?))
+    fn show(self, member: &Member) -> Response<Body> {
+        page(StatusCode::OK, &shown(member, self))
     }
 
     fn check_removal(member: &Member, name: &str) -> Result<(), HttpError> {
@@ -145,8 +136,8 @@ impl Entry for Role {
         }
     }
 
-    fn show(self, _: &Member) -> Result<Response<Body>, HttpError> {
-        Ok(page(StatusCode::OK, &self))
+    fn show(self, _: &Member) -> Response<Body> {
+        page(StatusCode::OK, &self)
     }
 
     fn check_removal(_: &Member, name: &str) -> Result<(), HttpError> {
@@ -215,9 +206,9 @@ pub(crate) async fn serve(
     }
     let served = match (kind, name.as_str()) {
         ("enable", _) => switch(member, &method).await,
-        ("users", "") => read_many(member, &account(&request), all_users).await,
+        ("users", "") => Ok(read_many(member, &account(&request), all_users).await),
         ("users", name) => entry::<User>(member, request, name).await,
-        (_, "") => read_many(member, &account(&request), all_roles).await,
+        (_, "") => Ok(read_many(member, &account(&request), all_roles).await),
         (_, name) => entry::<Role>(member, request, name).await,
     };
     served.unwrap_or_else(|(status, text)| error_response(status, &text))
@@ -273,69 +264,46 @@ struct Roles {
     roles: Vec<Role>,
 }
 
-/// Runs work that reads many users, roles or discovery entries on a blocking thread. Only one runs at a time, because
-/// its memory is not charged.
+/// Runs work that reads many users, roles or discovery entries on a blocking thread.
 pub(crate) async fn read_many<T: Send + 'static>(
     member: &Arc<Member>,
-    client: &Account,
+    client: &Arc<Account>,
     work: impl FnOnce(&Member) -> T + Send + 'static,
 ) -> T {
-    static V2_LONG_READS: LazyLock<Permits> = LazyLock::new(|| Permits::new(1));
-    let (member, permit) = (member.clone(), V2_LONG_READS.acquire_shared(client).await);
-    blocking(move || {
-        let _permit = permit;
-        work(&member)
-    })
-    .await
+    let member = member.clone();
+    convert(client, true, move || work(&member)).await
 }
 
-/// Returns the users or roles with these names, and adds the size of their files to `bytes`.
-fn find_all<E: Entry>(
-    member: &Member,
-    names: impl IntoIterator<Item = String>,
-    bytes: &mut usize,
-) -> Result<Vec<E>, HttpError> {
-    let mut found = Vec::new();
-    for name in names {
-        *bytes += read(member, &file(E::DIRECTORY, &name)).map_or(0, |text| text.len());
-        if *bytes > MAX_LISTED_BYTES {
-            let text = format!(
-                "the response exceeds {MAX_LISTED_BYTES} bytes; read users and roles one by one"
-            );
-            return Err(refuse(StatusCode::INTERNAL_SERVER_ERROR, text));
-        }
-        found.extend(E::find(member, &name));
-    }
-    Ok(found)
+/// Returns the users or roles with these names.
+fn find_all<E: Entry>(member: &Member, names: impl IntoIterator<Item = String>) -> Vec<E> {
+    let found = names.into_iter().filter_map(|name| E::find(member, &name));
+    found.collect()
 }
 
-fn shown(member: &Member, user: User, bytes: &mut usize) -> Result<UserResponse, HttpError> {
-    Ok(UserResponse {
-        roles: find_all(member, user.roles.unwrap_or_default(), bytes)?,
+fn shown(member: &Member, user: User) -> UserResponse {
+    UserResponse {
+        roles: find_all(member, user.roles.unwrap_or_default()),
         user: user.user,
-    })
-}
-
-fn all_users(member: &Member) -> Result<Response<Body>, HttpError> {
-    let (mut users, mut bytes) = (Vec::new(), 0);
-    for user in find_all::<User>(member, names(member, "users"), &mut bytes)? {
-        users.push(shown(member, user, &mut bytes)?);
     }
-    let users = Some(users).filter(|users| !users.is_empty());
-    Ok(page(StatusCode::OK, &Users { users }))
 }
 
-fn all_roles(member: &Member) -> Result<Response<Body>, HttpError> {
+fn all_users(member: &Member) -> Response<Body> {
+    let users = find_all(member, names(member, "users")).into_iter();
+    let users: Vec<_> = users.map(|user| shown(member, user)).collect();
+    let users = Some(users).filter(|users| !users.is_empty());
+    page(StatusCode::OK, &Users { users })
+}
+
+fn all_roles(member: &Member) -> Response<Body> {
     let mut names = names(member, "roles");
     names.push(ROOT.into());
     names.sort();
-    let roles = find_all(member, names, &mut 0)?;
-    Ok(page(StatusCode::OK, &Roles { roles }))
+    let roles = find_all(member, names);
+    page(StatusCode::OK, &Roles { roles })
 }
 
 fn parse<E: Entry>(request: BufferedRequest) -> Result<E, HttpError> {
     let body = request.into_body().unwrap_or_default();
-    check_json_size(&body)?;
     serde_json::from_slice(&body).map_err(|_| bad("Invalid JSON in request body."))
 }
 
@@ -356,7 +324,7 @@ async fn entry<E: Entry>(
         Method::GET => {
             let name = name.to_string();
             let show = move |member: &Member| match E::find(member, &name) {
-                Some(entry) => entry.show(member),
+                Some(entry) => Ok(entry.show(member)),
                 None => Err(unknown(E::KIND, &name, "does not exist.")),
             };
             read_many(member, &account(&request), show).await
@@ -414,7 +382,7 @@ async fn update<E: Entry>(
 
 async fn hash(member: &Member, password: String) -> Result<String, HttpError> {
     // Only root can do this while there are logins to protect, so all clients share the member's account.
-    let account = &member.node.limits().memory;
+    let account = &Arc::<Account>::default();
     let hashed = member.logins.passwords.hash(account, password);
     // The permission is not checked again, so the request must not wait for long.
     let hashed = tokio::time::timeout(member.node.timing().request(), hashed).await;
