@@ -1,7 +1,6 @@
 //! The body of an HTTP response: a complete text, a unary gRPC response, a gRPC stream, or any other stream.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
@@ -9,7 +8,7 @@ use http::{HeaderMap, HeaderValue};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
-use kv_net::flow::{Account, Kind, SMALL_BYTES};
+use kv_net::flow::Charge;
 use kv_net::rpc::head;
 use kv_net::rpc::shared_bytes::Data;
 use tonic::Status;
@@ -56,22 +55,24 @@ impl Body {
         Body::Text(None)
     }
 
-    /// Charges the body to the memory budget of a connection until the client has read it. Not used for gRPC responses,
-    /// which their calls charge. Frames below `SMALL_BYTES` are not charged.
-    pub(crate) fn charged(self, account: &Arc<Account>) -> Body {
-        let account = account.clone();
-        let charge = move |data: Data| match data.remaining() {
-            ..SMALL_BYTES => data,
-            _ => data.charged(account.charge(Kind::Responses)),
-        };
+    /// Keeps the charge of a call until the client has read the body. It grows by the size of a text that has no charge.
+    pub(crate) fn charged(self, call: Charge) -> Body {
         match self {
-            Body::Text(text) => Body::Text(text.map(charge)),
-            Body::Stream(stream) => {
-                let charged = stream.map_frame(move |frame| frame.map_data(&charge));
-                Body::Stream(charged.boxed_unsync())
-            }
-            other => other,
+            Body::Text(Some(text)) if !text.is_charged() => Body::Text(Some(text.charged(call))),
+            other => other.holding(call),
         }
+    }
+
+    /// Keeps `held` until a streamed body has ended.
+    pub(crate) fn holding(self, held: impl Send + 'static) -> Body {
+        let Body::Stream(frames) = self else {
+            return self;
+        };
+        let frames = frames.map_frame(move |frame| {
+            let _held = &held;
+            frame
+        });
+        Body::Stream(frames.boxed_unsync())
     }
 
     pub(crate) fn text(text: impl Into<Bytes>) -> Body {
@@ -114,28 +115,5 @@ impl http_body::Body for Body {
             // fail the call.
             Body::Unary(_) | Body::Grpc(_) | Body::Stream(_) => SizeHint::default(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::{StreamExt, stream};
-    use http_body_util::StreamBody;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_stream_is_charged_until_it_is_read() {
-        let account = Arc::<Account>::default();
-        let bits = vec![Bytes::from(vec![7; 1 << 20]); 200];
-        let frames = stream::iter(bits).map(|bit| Ok(Frame::data(bit.into())));
-        let mut body = Body::Stream(StreamBody::new(frames).boxed_unsync()).charged(&account);
-        let mut unread = Vec::new();
-        while let Some(frame) = body.frame().await {
-            unread.push(frame);
-        }
-        assert_eq!(account.used(Kind::Responses), 200 << 20);
-        drop(unread);
-        assert_eq!(account.used(Kind::Responses), 0);
     }
 }

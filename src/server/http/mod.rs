@@ -11,12 +11,11 @@ mod v2;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use bytes::Buf;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::ext::ReasonPhrase;
 use kv_api::error::ApiError;
 use kv_base::release::VERSION;
-use kv_net::flow::{Account, Charge, Kind, SMALL_BYTES};
+use kv_net::flow::Account;
 use kv_net::{Remote, RequestBody, Service};
 
 use self::checks::Root;
@@ -27,9 +26,6 @@ use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
 use crate::http::cors::{allow_origin, host_allowed, without_port};
-
-/// About the size of the metrics in bytes.
-const METRICS_BYTES: usize = 256 << 10;
 
 /// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +99,7 @@ impl Http {
         };
         let has_cors = is_client && refusal.is_none();
         // Health checks and metrics are charged too. They fit into the bytes that each connection always gets.
-        let mut response = match remote.account().open_call(head_bytes(&request)) {
+        let mut response = match remote.account().open_call(0) {
             Err(error) => overloaded(&request, error),
             Ok(call) => {
                 let response = match refusal {
@@ -113,7 +109,7 @@ impl Http {
                     }
                     None => self.route(request, remote).await,
                 };
-                response.map(|body| keep_charge(body, call))
+                response.map(|body| body.charged(call))
             }
         };
         if has_cors {
@@ -182,10 +178,10 @@ impl Http {
             None => request.uri().path().to_string(),
         };
         if let Cow::Owned(clean) = clean_path(&path) {
-            return moved(&request, &clean, &remote.account());
+            return moved(&request, &clean);
         }
         if path == "/v3" && self.gateway.is_some() {
-            return moved(&request, "/v3/", &remote.account());
+            return moved(&request, "/v3/");
         }
         if self.surface == Surface::Peer {
             return peer::serve(self.member.clone(), request, remote, path).await;
@@ -194,76 +190,43 @@ impl Http {
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
             return gateway::serve(gateway, path, request, remote).await;
         }
-        let answer = match self.surface {
+        match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
                 let request = v2::read_request(request, &remote).await;
-                v2::route(&self.member, request, remote.clone(), &path).await
+                v2::route(&self.member, request, remote, &path).await
             }
             Surface::Client if self.member.config.serves_discovery && registry::has(&path) => {
-                registry::serve(&self.member, request, remote.clone()).await
+                registry::serve(&self.member, request, remote).await
             }
-            surface => self.route_client(&request, &path, surface).await,
-        };
-        // The size of the metrics is known only now. A connection without unread responses always gets them.
-        let memory = &remote.account();
-        if path == "/metrics"
-            && memory.used(Kind::Responses) > 0
-            && memory.try_charge(Kind::Responses, METRICS_BYTES).is_err()
-        {
-            let text = ApiError::TooManyRequests.to_string();
-            return error(StatusCode::SERVICE_UNAVAILABLE, &text);
+            _ => self.route_client(&request, &path, &remote.account()).await,
         }
-        answer.map(|body| body.charged(memory))
     }
 
     async fn route_client(
         &self,
         request: &Request<RequestBody>,
         path: &str,
-        surface: Surface,
+        account: &Arc<Account>,
     ) -> Response<Body> {
-        let client = surface == Surface::Client;
+        let client = self.surface == Surface::Client;
         match path {
             "/version" | "/debug/vars" if client && request.method() != Method::GET => {
                 method_not_allowed("GET")
             }
             "/version" if client => version(&self.member),
             "/debug/vars" if client => self.variables(),
-            _ => pages(Some(&self.member), request, path).await,
+            _ => pages(Some(&self.member), request, path, account).await,
         }
     }
 }
 
-/// Rejects a call that does not fit into the memory budget. With HTTP/2, the response has no body, because a client
-/// could leave thousands of uncharged bodies unread.
+/// Rejects a call that does not fit into the memory budget.
 fn overloaded<B>(request: &Request<B>, error: ApiError) -> Response<Body> {
-    let response = if request.uri().path().starts_with("/v2/") {
+    if request.uri().path().starts_with("/v2/") {
         v2::unavailable(error)
     } else {
         gateway::refuse(&error.into())
-    };
-    match request.version() {
-        Version::HTTP_2 => response.map(|_| Body::empty()),
-        _ => response,
     }
-}
-
-/// Moves the charge of a call to a response that is small or has no charge yet, until the client has read it.
-fn keep_charge(body: Body, call: Charge) -> Body {
-    match body {
-        Body::Text(Some(text)) if text.remaining() < SMALL_BYTES || !text.is_charged() => {
-            Body::Text(Some(text.charged(call)))
-        }
-        body => body,
-    }
-}
-
-/// Returns the size in bytes of a request's URL and headers.
-fn head_bytes<B>(request: &Request<B>) -> usize {
-    let url = request.uri().path_and_query();
-    let headers = request.headers().iter();
-    let headers = headers.map(|(name, value)| name.as_str().len() + value.len());
-    url.map_or(0, |url| url.as_str().len()) + headers.sum::<usize>()
 }
 
 /// Returns true for metrics and health checks ([`pages`]). Their handlers never block on the store's lock or a disk.
@@ -276,10 +239,11 @@ pub(crate) async fn pages(
     member: Option<&Arc<Member>>,
     request: &Request<RequestBody>,
     path: &str,
+    account: &Arc<Account>,
 ) -> Response<Body> {
     // In etcd, `/metrics` accepts any method.
     if path == "/metrics" {
-        return monitoring::metrics(member, request.headers()).await;
+        return monitoring::metrics(member.cloned(), request.headers(), account).await;
     }
     let root = Root::of(path);
     if root.is_none() && path != "/health" {
@@ -348,7 +312,7 @@ fn method_not_allowed(allowed: &'static str) -> Response<Body> {
 }
 
 /// Like Go's `http.Redirect`, which sends a body only for `GET`.
-fn moved<B>(request: &Request<B>, path: &str, account: &Arc<Account>) -> Response<Body> {
+fn moved<B>(request: &Request<B>, path: &str) -> Response<Body> {
     let location = match request.uri().query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_string(),
@@ -363,10 +327,7 @@ fn moved<B>(request: &Request<B>, path: &str, account: &Arc<Account>) -> Respons
         Method::HEAD => answer(StatusCode::TEMPORARY_REDIRECT, kind, ""),
         _ => empty(StatusCode::TEMPORARY_REDIRECT),
     };
-    // HTTP/2 queues the header while the client does not read, and a compressed request for it can have a few bytes.
-    let mut charge = account.charge(Kind::Requests);
-    charge.set(location.len());
-    if let Ok(location) = HeaderValue::from_maybe_shared(charge.attach(location.into())) {
+    if let Ok(location) = HeaderValue::try_from(location) {
         response.headers_mut().insert(header::LOCATION, location);
     }
     response
@@ -440,29 +401,5 @@ mod tests {
         assert_eq!(parameters(query, "exclude").collect::<Vec<_>>(), ["A", "B"]);
         assert_eq!(parameters(query, "verbose").count(), 1);
         assert_eq!(parameters("", "verbose").count(), 0);
-    }
-
-    #[test]
-    fn an_unread_redirect_is_charged() {
-        let [account] = kv_net::testing::accounts(1 << 30);
-        let request = Request::get(format!("/./?{}", "&".repeat(4000)));
-        let request = request.body(()).expect("a request");
-        let call = account.open_call(0).expect("memory");
-        let (head, body) = moved(&request, "/", &account).into_parts();
-        let body = keep_charge(body, call);
-        assert!(account.used(Kind::Requests) > 24_000);
-        drop(body);
-        assert_eq!(account.used(Kind::Requests), 4002);
-        drop(head);
-        assert_eq!(account.used(Kind::Requests), 0);
-    }
-
-    #[test]
-    fn a_call_without_memory_leaves_no_body_in_an_http2_stream() {
-        for (version, is_empty) in [(Version::HTTP_11, false), (Version::HTTP_2, true)] {
-            let request = Request::get("/v3/kv/put").version(version).body(());
-            let response = overloaded(&request.expect("a request"), ApiError::TooManyRequests);
-            assert_eq!(matches!(response.body(), Body::Text(None)), is_empty);
-        }
     }
 }

@@ -1,18 +1,15 @@
 //! Serves `/metrics` for Prometheus, and Go's expvar variables.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use kv_api::etcdserverpb::AlarmType;
 use kv_base::metrics;
-use kv_runtime::blocking::blocking;
-use kv_runtime::threads::run_on;
+use kv_net::flow::{Account, Workers};
 use kv_state::machine::Machine;
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::Semaphore;
 
 use super::super::body::Body;
 use super::super::member::Member;
@@ -22,53 +19,41 @@ use crate::tasks::resource_usage;
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Renders the metrics, one scrape at a time and on a blocking thread: it takes milliseconds, and any client can send
-/// many requests. All requests that `arrived` before a scrape started share its page, so a flood of them delays none.
-async fn scrape(member: Option<Arc<Member>>, is_zipped: bool, arrived: Instant) -> Bytes {
-    static SCRAPES: Semaphore = Semaphore::const_new(1);
-    /// The last plain page and the last compressed page, each with the start time of its scrape.
-    static PAGES: [Mutex<Option<(Instant, Bytes)>>; 2] = [Mutex::new(None), Mutex::new(None)];
-    let permit = SCRAPES.acquire().await;
-    let (slot, started) = (&PAGES[usize::from(is_zipped)], Instant::now());
-    let last = slot.lock().clone();
-    if let Some((_, page)) = last.filter(|(started, _)| *started >= arrived) {
-        return page;
-    }
-    if let Some(member) = &member {
+/// Renders the metrics. It takes milliseconds.
+fn scrape(member: Option<&Member>, is_zipped: bool) -> Vec<u8> {
+    /// A scrape resets some gauges before it sets them, so another scrape must not read them meanwhile.
+    static GAUGES: Mutex<()> = Mutex::new(());
+    let _gauges = GAUGES.lock();
+    if let Some(member) = member {
         measure(member);
     }
-    let render = move || {
-        resource_usage::measure();
-        metrics::SCRAPES_IN_FLIGHT.inc();
-        let text = metrics::text();
-        metrics::SCRAPES_IN_FLIGHT.dec();
-        let page = if is_zipped {
-            Bytes::from(gzip(text.as_bytes()))
-        } else {
-            Bytes::from(text)
-        };
-        *slot.lock() = Some((started, page.clone()));
-        // The blocking thread holds the permit, because it continues if the request is cancelled.
-        drop(permit);
-        page
-    };
-    blocking(render).await
+    resource_usage::measure();
+    metrics::SCRAPES_IN_FLIGHT.inc();
+    let text = metrics::text();
+    metrics::SCRAPES_IN_FLIGHT.dec();
+    if is_zipped {
+        gzip(text.as_bytes())
+    } else {
+        text.into()
+    }
 }
 
-pub(crate) async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
+pub(crate) async fn metrics(
+    member: Option<Arc<Member>>,
+    headers: &HeaderMap,
+    client: &Arc<Account>,
+) -> Response<Body> {
+    /// Scrapes have their own workers, so that they never wait for the jobs of calls.
+    static SCRAPERS: LazyLock<Workers> = LazyLock::new(|| Workers::new(1));
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let is_zipped = headers
         .get_all(header::ACCEPT_ENCODING)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .any(|value| value.split(',').any(|item| item.trim().starts_with("gzip")));
-    let scraped = scrape(member.cloned(), is_zipped, Instant::now());
-    let page = match member {
-        // Scrape on the monitor thread. Any other thread could block while it holds the only scrape permit, and so stop
-        // all scrapes.
-        Some(member) => run_on(&member.node.threads().monitor, scraped).await,
-        None => scraped.await,
-    };
+    let page = SCRAPERS
+        .run(client, move || scrape(member.as_deref(), is_zipped))
+        .await;
     good.inc();
     if !is_zipped {
         return answer(StatusCode::OK, EXPOSITION, page);
@@ -229,14 +214,5 @@ mod tests {
             "b",
         ];
         assert_eq!(shown, expected);
-    }
-
-    #[tokio::test]
-    async fn waiting_requests_share_a_scrape_and_later_ones_do_not() {
-        let arrived = Instant::now();
-        let first = scrape(None, true, arrived).await;
-        assert_eq!(scrape(None, true, arrived).await.as_ptr(), first.as_ptr());
-        let later = scrape(None, true, Instant::now()).await;
-        assert_ne!(later.as_ptr(), first.as_ptr());
     }
 }

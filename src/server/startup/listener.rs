@@ -124,7 +124,6 @@ impl kv_net::Service for Probes {
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         remote.account().flow().note_call();
-        let page = pages(None, &request, request.uri().path()).await;
-        page.map(|body| body.charged(&remote.account()))
+        pages(None, &request, request.uri().path(), &remote.account()).await
     }
 }
