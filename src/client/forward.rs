@@ -1,6 +1,5 @@
 //! Forwards plain HTTP requests for the proxy: health pages and JSON gateway calls.
 
-use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -27,10 +26,7 @@ impl Client {
     }
 
     /// Forwards a request to the best server that accepts it. The response may begin before the request body has ended.
-    pub async fn forward(
-        &self,
-        request: Request<impl ForwardedBody>,
-    ) -> io::Result<Response<Forwarded>> {
+    pub async fn forward(&self, request: Request<Incoming>) -> io::Result<Response<Forwarded>> {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
@@ -100,33 +96,22 @@ fn relayed(
     answer
 }
 
-/// The body of a request that can be forwarded.
-pub trait ForwardedBody:
-    http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static
-{
-}
-
-impl<B: http_body::Body<Data = Bytes, Error: Error + Send + Sync> + Send + Unpin + 'static>
-    ForwardedBody for B
-{
-}
-
 /// A request body that can be offered to several servers in sequence.
-struct SharedBody<B> {
+struct SharedBody {
     /// The body, shared by all attempts. Only the attempt that reaches a server reads it.
-    body: Arc<Mutex<B>>,
+    body: Arc<Mutex<Incoming>>,
     /// True if a server may have received part of the request.
     is_started: Arc<AtomicBool>,
 }
 
-impl<B: ForwardedBody> http_body::Body for SharedBody<B> {
+impl http_body::Body for SharedBody {
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = hyper::Error;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         self.is_started.store(true, Ordering::Relaxed);
         Pin::new(&mut *self.body.lock()).poll_frame(cx)
     }

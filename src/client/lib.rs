@@ -38,7 +38,7 @@ pub use concurrency::{Observer, QueueEntry, Session};
 pub use discovery::discover;
 pub use endpoint::{Endpoint, Keepalive, Meter, ResponseBody};
 pub use error::Error;
-pub use forward::{Forwarded, ForwardedBody};
+pub use forward::Forwarded;
 pub use kv::Kv;
 use kv_api::etcdserverpb::{AuthenticateRequest, MemberListRequest};
 use kv_net::Dialer;

@@ -32,8 +32,8 @@ impl Client {
     pub async fn relay(
         &self,
         method: Method,
-        headers: HeaderMap,
-        frame: Bytes,
+        headers: &HeaderMap,
+        frame: &Bytes,
     ) -> Result<Relayed, Status> {
         if let Some(token) = headers.get("token") {
             self.channel.probe_token.remember(token);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderValue, Request};
 use kv_client::Client;
 use kv_net::flow::Charge;
-use kv_net::rpc::{Encoding, Inbound};
+use kv_net::rpc::{Encoding, Inbound, head};
 use kv_net::{Remote, RequestBody};
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -20,12 +20,9 @@ pub(crate) struct Caller {
 impl Caller {
     /// Reads the metadata of a call. As in etcd, the first value of a repeated header is used.
     pub(crate) fn of(headers: &HeaderMap) -> Caller {
-        let token = headers.get("token").or(headers.get("authorization"));
         Caller {
-            token: token.cloned(),
-            needs_leader: headers
-                .get("hasleader")
-                .is_some_and(|value| value == "true"),
+            token: head::token(headers).cloned(),
+            needs_leader: head::needs_leader(headers),
         }
     }
 

@@ -1,19 +1,20 @@
 //! Routes each call: most are forwarded to the cluster unchanged; watches and lease renewals are combined first.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
-use http_body_util::Full;
-use kv_api::error::{Detailed, Unlisted};
+use kv_api::encoded::Encoded;
+use kv_api::error::Detailed;
 use kv_api::etcdserverpb::RangeRequest;
-use kv_api::txn;
 use kv_cli::headers;
 use kv_client::Client;
-use kv_net::flow::Kind;
+use kv_net::flow::{Kind, call_bytes};
+use kv_net::rpc::body::{refuse, reply};
+use kv_net::rpc::message::unpack_any;
 use kv_net::rpc::{Encoding, Method, head, message};
-use kv_net::{Permits, Remote, RequestBody, Service, keyed_methods, keyless_methods};
+use kv_net::{Remote, RequestBody, Service, keyed_methods, keyless_methods};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::info;
@@ -24,7 +25,7 @@ use super::pages::Pages;
 use super::registry::Registry;
 use super::renewals::Renewals;
 use super::watch::Hub;
-use super::{body, caller, namespaced, pages, watch};
+use super::{body, caller, namespaced, watch};
 
 /// The service that handles all client connections of the proxy.
 pub(crate) struct Front {
@@ -38,8 +39,6 @@ pub(crate) struct Front {
     pub(crate) renewals: Arc<Renewals>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) pages: Pages,
-    /// Permits to forward a login. A member sees one client, so its own queue would be unfair to the others.
-    pub(crate) logins: Permits,
     /// True if the proxy turns serializable reads into linearizable reads, so that a client never sees older data than
     /// before.
     pub(crate) is_ordered: bool,
@@ -56,13 +55,11 @@ impl Service for Front {
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
-        let kind = request.headers().get(http::header::CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        if is_grpc && request.version() == http::Version::HTTP_2 {
+        if head::is_grpc(request.headers()) && request.version() == http::Version::HTTP_2 {
             self.answer(request, &remote).await
         } else {
             // Box the future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            Box::pin(self.answer_http(request, &remote)).await
+            Box::pin(self.pages.answer(request)).await
         }
     }
 }
@@ -80,28 +77,10 @@ impl Service for MetricsService {
 }
 
 impl Front {
-    async fn answer_http(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
-        if request.uri().path() != "/v3/auth/authenticate" || !self.pages.has_gateway {
-            return self.pages.answer(request).await;
-        }
-        // Read the body first, so that a request that never ends holds no permit.
-        let (head, body) = request.into_parts();
-        let Some(body) = remote.read(body, self.max_send).await else {
-            return pages::unreadable();
-        };
-        let _permit = self.logins.acquire(&remote.account()).await;
-        self.pages
-            .forward(Request::from_parts(head, Full::new(body)))
-            .await
-    }
-
     async fn answer(&self, request: Request<RequestBody>, remote: &Arc<Remote>) -> Response<Body> {
-        let timeout = match head::check(&request) {
-            Ok(timeout) => timeout,
-            Err(refusal) => return refusal.map(|()| Body::Done),
-        };
-        let Some(method) = Method::find(request.uri().path()) else {
-            return body::refuse(&head::unknown(request.uri().path()));
+        let (method, timeout) = match head::start(&request) {
+            Ok(started) => started,
+            Err(refusal) => return refusal,
         };
         if self.logs {
             info!(method = method.path(), from = remote.address, "a call");
@@ -123,10 +102,12 @@ impl Front {
             | Method::HealthWatch
             | keyed_methods!()
             | keyless_methods!() => {
-                within(timeout, Box::pin(self.call_single(method, request, remote))).await
+                let deadline = timeout.map(|timeout| Instant::now() + timeout);
+                let mut call = Box::pin(self.call_single(method, request, remote));
+                head::until(deadline, call.as_mut()).await
             }
         };
-        answered.unwrap_or_else(|status| body::refuse(&status))
+        answered.unwrap_or_else(|status| refuse(&status))
     }
 
     /// Handles a call that has a single request message.
@@ -136,12 +117,11 @@ impl Front {
         request: Request<RequestBody>,
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
-        let (head, mut body) = request.into_parts();
+        let ((head, mut body), account) = (request.into_parts(), remote.account());
+        let mut call = account.open_call(0)?;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
-        // Drop the request body now. While the body exists, the client's connection counts this call as having unread
-        // data.
         drop(body);
-        let _request = remote.account().open_call(frame.len())?;
+        call.resize(call_bytes(frame.len()))?;
         let (length, limit) = (frame.len() - message::PREFIX, self.max_send);
         if length > limit {
             return Err(Detailed::TooLargeToSend { length, limit }.into());
@@ -149,121 +129,76 @@ impl Front {
         if method == Method::MemberList && self.registry.answers() {
             let members = self.registry.members().await;
             let encoding = Encoding::of(&head.headers)?;
-            return body::reply(method, message::write(&members)?, encoding, remote).await;
+            return own_reply(message::write(&members)?, encoding, remote).await;
         }
         let frame = if self.is_ordered && method == Method::Range {
             linearizable(frame, &head.headers, remote).await?
         } else {
             frame
         };
-        if let Some(namespaced_client) = self
-            .namespaced_client
-            .as_ref()
-            .filter(|_| namespaced::concerns(method))
+        if let Some(client) = &self.namespaced_client
+            && namespaced::concerns(method)
         {
-            return self
-                .call_namespaced(namespaced_client, method, &head.headers, frame, remote)
-                .await;
+            let encoding = Encoding::of(&head.headers)?;
+            let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
+            let client = Caller::of(&head.headers).client(client);
+            let client = client.with_meter(body::meter(method, &account));
+            let response = namespaced::answer(&client, method, &message).await?;
+            drop(client);
+            return own_reply(response, encoding, remote).await;
         }
-        match method {
-            Method::Range => self.range(head.headers, frame, remote).await,
-            Method::Authenticate => {
-                let _permit = self.logins.acquire(&remote.account()).await;
-                let answer = self.client.relay(method, head.headers, frame);
-                body::relay(method, answer.await?, self.max_receive, remote).await
-            }
-            Method::RangeStream | Method::Snapshot => {
-                let answer = self.bulk_client.relay(method, head.headers, frame);
-                body::relay(method, answer.await?, self.max_receive, remote).await
-            }
-            Method::Observe | Method::HealthWatch => {
-                let (client, ticket) = if method == Method::HealthWatch {
-                    self.hub.anonymous_lane()
-                } else {
-                    self.hub.lane()
-                };
-                let answer = client.relay(method, head.headers, frame);
-                Ok(body::follow(
-                    method,
-                    answer.await?,
-                    self.max_receive,
-                    ticket,
-                ))
-            }
-            Method::Watch | Method::LeaseKeepAlive | keyed_methods!() | keyless_methods!() => {
-                let waits = matches!(method, Method::Lock | Method::Campaign);
-                let lane = waits.then(|| self.hub.lane());
-                let client = lane.as_ref().map_or(&self.client, |(client, _)| client);
-                let answer = client.relay(method, head.headers, frame);
-                body::relay(method, answer.await?, self.max_receive, remote).await
-            }
+        // Calls that can wait for hours use separate connections too, because members limit the streams of each.
+        let lane = match method {
+            Method::HealthWatch => Some(self.hub.anonymous_lane()),
+            Method::Observe | Method::Lock | Method::Campaign => Some(self.hub.lane()),
+            _ => None,
+        };
+        let client = match (&lane, method) {
+            (Some((client, _)), _) => client,
+            (None, Method::RangeStream | Method::Snapshot) => &self.bulk_client,
+            (None, Method::Range) if !is_single_key_range(&frame) => &self.bulk_client,
+            (None, _) => &self.client,
+        };
+        if matches!(method, Method::Observe | Method::HealthWatch) {
+            // These streams never end, so each message is passed on when it arrives.
+            let answer = client.relay(method, &head.headers, &frame).await?;
+            return Ok(
+                answer.map(|rest| body::follow(Vec::new(), rest, &account).holding((call, lane)))
+            );
         }
-    }
-
-    async fn range(
-        &self,
-        headers: HeaderMap,
-        frame: Bytes,
-        remote: &Arc<Remote>,
-    ) -> Result<Response<Body>, Status> {
-        let client = if is_single_key_range(&frame) {
-            &self.client
-        } else {
-            &self.bulk_client
-        };
-        let answer = client.relay(Method::Range, headers, frame);
-        body::relay(Method::Range, answer.await?, self.max_receive, remote).await
-    }
-
-    /// Handles a call whose keys need the `--namespace` prefix.
-    async fn call_namespaced(
-        &self,
-        client: &Client,
-        method: Method,
-        headers: &HeaderMap,
-        frame: Bytes,
-        remote: &Arc<Remote>,
-    ) -> Result<Response<Body>, Status> {
-        let encoding = Encoding::of(headers)?;
-        let message = unpack(frame, encoding, remote).await?;
-        // Charge extra memory for decompressing and decoding the request. The result can be many times larger than the
-        // received bytes, which are already charged.
-        let decoded = if method == Method::Txn {
-            txn::decoded_bytes(usize::MAX, &message).unwrap_or_default()
-        } else {
-            0
-        };
-        let unpacked = match encoding {
-            Encoding::Identity => 0,
-            Encoding::Gzip => message.len(),
-        };
-        let _decoded = remote
-            .account()
-            .try_charge(Kind::Requests, unpacked + decoded)?;
-        let client = Caller::of(headers).client(client);
-        let client = client.with_meter(body::meter(method, remote));
-        let response = namespaced::answer(&client, method, &message).await?;
-        drop(client);
-        body::reply(method, response, encoding, remote).await
+        body::relay(
+            client,
+            method,
+            &head.headers,
+            &frame,
+            self.max_receive,
+            &account,
+        )
+        .await
     }
 }
 
-async fn unpack(frame: Bytes, encoding: Encoding, remote: &Remote) -> Result<Bytes, Status> {
-    match encoding {
-        Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES),
-        Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await,
-    }
+/// Builds a response with one message that the proxy has encoded itself.
+async fn own_reply(
+    response: Encoded,
+    encoding: Encoding,
+    remote: &Remote,
+) -> Result<Response<Body>, Status> {
+    let mut charge = remote.account().charge(Kind::Responses);
+    charge.set(response.message().len());
+    let (frame, charge) = message::pack(response, encoding, charge).await?;
+    Ok(reply(frame, encoding, charge))
 }
 
 async fn linearizable(frame: Bytes, headers: &HeaderMap, remote: &Remote) -> Result<Bytes, Status> {
     let encoding = Encoding::of(headers)?;
-    let mut request: RangeRequest = message::decode(&unpack(frame, encoding, remote).await?)?;
+    let message = unpack_any(frame, encoding, MAX_REQUEST_BYTES, remote).await?;
+    let mut request: RangeRequest = message::decode(&message)?;
     request.serializable = false;
-    let encoded = message::write(&request)?;
-    drop(request);
-    let bytes = encoded.message().len();
-    let charge = remote.account().try_charge(Kind::Requests, bytes)?;
-    Ok(message::pack(encoded, encoding, charge).await?.0)
+    let charge = remote.account().charge(Kind::Requests);
+    Ok(message::pack(message::write(&request)?, encoding, charge)
+        .await?
+        .0)
 }
 
 /// Returns true if the framed range request has a key and no range end. Returns false if in doubt.
@@ -276,19 +211,6 @@ fn is_single_key_range(frame: &[u8]) -> bool {
     };
     rest.get(usize::from(length)..)
         .is_some_and(|rest| rest.first() != Some(&RANGE_END))
-}
-
-/// Applies the client's timeout, if it sent one.
-async fn within<T>(
-    timeout: Option<Duration>,
-    answer: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
-    match timeout {
-        Some(timeout) => tokio::time::timeout(timeout, answer)
-            .await
-            .unwrap_or_else(|_| Err(Unlisted::ContextDeadline.into())),
-        None => answer.await,
-    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use kv_base::metrics;
-use kv_client::{Client, Config, ForwardedBody};
+use kv_client::{Client, Config};
 use kv_net::RequestBody;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -67,7 +67,7 @@ impl Pages {
     }
 
     /// Forwards the request to a member. Each request uses its own connection.
-    pub(crate) async fn forward(&self, request: Request<impl ForwardedBody>) -> Response<Body> {
+    async fn forward(&self, request: Request<RequestBody>) -> Response<Body> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return page(
@@ -77,10 +77,7 @@ impl Pages {
             );
         };
         match self.client.forward(request).await {
-            Ok(answer) => answer.map(|body| Body::Page {
-                body,
-                _permit: permit,
-            }),
+            Ok(answer) => answer.map(|body| Body::forwarded(body).holding(permit)),
             Err(error) => page(StatusCode::BAD_GATEWAY, TEXT, format!("{error}\n")),
         }
     }
@@ -110,14 +107,6 @@ impl Pages {
             Err(_) => Err("WATCH TIMEOUT".into()),
         }
     }
-}
-
-pub(crate) fn unreadable() -> Response<Body> {
-    page(
-        StatusCode::BAD_REQUEST,
-        TEXT,
-        "cannot read the request body\n",
-    )
 }
 
 fn is_below(path: &str, page: &str) -> bool {
@@ -159,7 +148,7 @@ fn health(checked: Result<(), String>) -> Response<Body> {
 }
 
 fn page(status: StatusCode, kind: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::Bytes(Some(text.into())));
+    let mut response = Response::new(Body::text(text));
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response

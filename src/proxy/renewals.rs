@@ -17,6 +17,7 @@ use kv_api::error::{ApiError, Unlisted};
 use kv_api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use kv_client::Client;
 use kv_net::flow::{Charge, Kind};
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Encoding, message, renewals};
 use kv_runtime::task;
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::body;
-use super::body::{Body, Piece};
+use super::body::Body;
 use super::caller::{Caller, Requests};
 use super::watch::Hub;
 
@@ -98,7 +99,7 @@ impl Renewals {
             }
         });
         task::detach("proxied renewals", remote.in_turns(answering));
-        body::stream(pieces, open)
+        body::stream(ReceiverStream::new(pieces), open)
     }
 
     /// Answers the requests in order, until the client closes its stream.
@@ -106,7 +107,7 @@ impl Renewals {
         &self,
         caller: &Caller,
         mut requests: Requests,
-        answers: &mpsc::Sender<Result<Piece, Status>>,
+        answers: &mpsc::Sender<Result<Data, Status>>,
     ) -> Result<(), Status> {
         if caller.has_token() {
             let Some(request) = requests.message::<LeaseKeepAliveRequest>().await? else {
@@ -115,14 +116,14 @@ impl Renewals {
             let (renewal, answer) = Renewal::new(request.id);
             let _ = self.open(caller).send(renewal).await;
             let frame = message::encode(&wait(answer).await?, Encoding::Identity)?;
-            let _ = answers.send(Ok(body::piece(frame))).await;
+            let _ = answers.send(Ok(frame.into())).await;
         }
         let charge = requests.remote.account().charge(Kind::Requests);
         let renew = |id| self.renew(caller, id);
         let mut renewed = pin!(renewals::in_order(renewals::ids(requests), charge, renew));
         while let Some(answer) = renewed.next().await {
             let frame = message::encode(&answer?, Encoding::Identity)?;
-            if answers.send(Ok(body::piece(frame))).await.is_err() {
+            if answers.send(Ok(frame.into())).await.is_err() {
                 break;
             }
         }

@@ -36,10 +36,6 @@ const FORWARDED_SHARE: usize = 4;
 /// How long shutdown waits for calls in progress.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many logins are forwarded at the same time, in total and for one address.
-const MAX_LOGINS: usize = 256;
-const LOGINS_PER_ADDRESS: usize = 8;
-
 pub(crate) fn gateway(gateway: Gateway) -> ExitCode {
     kv_net::raise_file_limit();
     let run = async {
@@ -252,7 +248,6 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         hub: hub.clone(),
         renewals: Renewals::new(hub),
         bulk_client,
-        logins: kv_net::Permits::with_share(MAX_LOGINS, LOGINS_PER_ADDRESS),
         is_ordered: start.experimental_serializable_ordering,
         logs: start.experimental_enable_grpc_logging,
         registry: Arc::new(Registry::new(

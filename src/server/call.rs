@@ -164,9 +164,7 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     pub(crate) fn new(headers: &HeaderMap, remote: Option<&Arc<Remote>>) -> Credentials {
-        let token = headers
-            .get(head::TOKEN)
-            .or_else(|| headers.get(http::header::AUTHORIZATION));
+        let token = head::token(headers);
         let has_name = remote.is_some_and(|remote| remote.common_name.is_some());
         Credentials {
             token: token.cloned(),

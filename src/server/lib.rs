@@ -10,12 +10,11 @@
 //! | services for clients and peers | `router`, `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
 //! | leases, compaction and checks in the background | `tasks` |
-//! | shared by all of these | `member`, `body`, `traces` |
+//! | shared by all of these | `member`, `traces` |
 //! | `--proxy on`, which starts no member | `v2_proxy` |
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-mod body;
 mod call;
 pub mod config;
 pub mod discovery;
@@ -42,6 +41,7 @@ use std::time::Duration;
 use kv_base::release::{ARCH, VERSION};
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
+use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};
 use kv_storage::engine;

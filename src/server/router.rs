@@ -5,6 +5,7 @@ use std::sync::Arc;
 use ::http::{Request, Response};
 use kv_cli::terminal::Terminal;
 use kv_cli::{headers, terminal};
+use kv_net::rpc::head;
 use kv_net::{Remote, RequestBody, Settings, Url};
 use kv_runtime::telemetry;
 
@@ -32,7 +33,7 @@ impl kv_net::Service for Router {
         remote.account().flow().note_call();
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2
-            && (!remote.is_secure || is_grpc(&request));
+            && (!remote.is_secure || head::is_grpc(request.headers()));
         match (&self.grpc, &self.http) {
             (Some(service), _) if grpc => service.call(request, remote).await,
             // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
@@ -40,11 +41,6 @@ impl kv_net::Service for Router {
             _ => http::empty(::http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
         }
     }
-}
-
-fn is_grpc(request: &Request<RequestBody>) -> bool {
-    let kind = request.headers().get(::http::header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Returns the connection settings for a listener, without TLS.

@@ -383,12 +383,11 @@ fn add_forwarded_for(headers: &mut HeaderMap, address: &str) {
 fn pass_back(response: Response<Incoming>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     remove_hop_headers(&mut head.headers);
-    let body = body.map_frame(|frame| frame.map_data(Into::into));
     let body = body.map_err(|error| {
         let reason = error.to_string();
         Status::from(Detailed::ForwardedBodyFailed { reason })
     });
-    Response::from_parts(head, Body::Stream(body.boxed_unsync()))
+    Response::from_parts(head, Body::forwarded(body))
 }
 
 #[cfg(test)]

@@ -368,7 +368,7 @@ impl FaultyProxy {
             .await
             .expect("a message");
         self.wait().await;
-        let answer = self.client.relay(method, head.headers, asked).await;
+        let answer = self.client.relay(method, &head.headers, &asked).await;
         let (head, body) = answer.expect("an answer").into_parts();
         let answer = body.collect().await.expect("all of it");
         let trailers = answer.trailers().cloned();

@@ -195,6 +195,7 @@ refusals! {
     OtherRevision Aborted "etcdserver: this cluster is at another revision than the step expects; read the revision again",
     OtherHistory FailedPrecondition "etcdserver: the changes do not continue the history of this cluster; follow again with a new cluster with empty data directories",
     ServerSilent Unavailable "the server does not respond, or it has lost contact with the leader; try another endpoint",
+    ResponseDropped ResourceExhausted "the proxy has no memory for this response; read fewer keys at a time, or raise the --memory-limit of the proxy",
     StreamClosed Unavailable "the server closed the stream; open it again",
 }
 
@@ -229,7 +230,6 @@ refusals_with_values! {
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
     // Errors of the proxy and of the load generator.
     ClusterUnreachable { problem: String } Unavailable "no server of the cluster can be reached: {problem}",
-    ResponseDropped { reason: String } ResourceExhausted "the proxy dropped this response: {reason}",
     MethodWithoutKeys { method: &'static str } Internal "internal error: {method} does not contain keys",
     WatchEnded { reason: String } Cancelled "the watch was canceled: {reason}",
     // Errors of a library or of another service. Each gets a gRPC code here, and keeps its original text.

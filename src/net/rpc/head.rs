@@ -1,13 +1,16 @@
 //! The headers of gRPC requests and responses: validation, timeouts and error statuses. Error texts match grpc-go.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use kv_api::error::{Detailed, Unlisted};
+use tokio::time::Instant;
 use tonic::Status;
 
+use super::body::Body;
 use super::message::Encoding;
-use super::method::is_service;
+use super::method::{Method, is_service};
 
 // The headers that every call looks up. A name that is given as text is parsed for each lookup.
 pub const API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
@@ -22,8 +25,49 @@ pub const SNAPSHOT_FORMAT: &str = "kv-snapshot-format";
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
+/// Returns true if the content type is that of gRPC.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Returns true if the client wants an immediate error while there is no leader. Only the first `hasleader` counts.
+pub fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get(HAS_LEADER).is_some_and(|value| value == "true")
+}
+
+/// Returns the header with the auth token. As in etcd, the first value of a repeated header counts.
+pub fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers
+        .get(TOKEN)
+        .or_else(|| headers.get(header::AUTHORIZATION))
+}
+
+/// Returns the method and the timeout of a gRPC call, or else the error response.
+pub fn start<B>(request: &Request<B>) -> Result<(Method, Option<Duration>), Response<Body>> {
+    let path = request.uri().path();
+    let started = check(request).and_then(|timeout| match Method::find(path) {
+        Some(method) => Ok((method, timeout)),
+        None => Err(refuse(&unknown(path))),
+    });
+    started.map_err(|refusal| refusal.map(|()| Body::empty()))
+}
+
+/// Cancels a call at its deadline. `work` is passed pinned: passing it by value would triple this future's size.
+pub async fn until<T>(
+    deadline: Option<Instant>,
+    work: Pin<&mut impl Future<Output = Result<T, Status>>>,
+) -> Result<T, Status> {
+    match deadline {
+        Some(deadline) => tokio::time::timeout_at(deadline, work)
+            .await
+            .unwrap_or_else(|_| Err(Unlisted::ContextDeadline.into())),
+        None => work.await,
+    }
+}
+
 /// Checks that a request is a valid gRPC call. Returns its timeout, or else the error response.
-pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
+fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
     let text = |name| {
         let value: Option<&HeaderValue> = request.headers().get(name);
         value.map(|value| String::from_utf8_lossy(value.as_bytes()))
@@ -104,7 +148,7 @@ fn refuse_with(code: StatusCode, status: &Status) -> Response<()> {
 }
 
 /// Adds the status of a call to headers or trailers.
-pub fn put_status(headers: &mut HeaderMap, status: &Status) {
+pub(super) fn put_status(headers: &mut HeaderMap, status: &Status) {
     headers.insert(STATUS, HeaderValue::from(status.code() as i32));
     let text = HeaderValue::try_from(escape(status.message()));
     headers.insert(
@@ -126,7 +170,7 @@ fn escape(text: &str) -> String {
 }
 
 /// Returns the error for a path that matches no method.
-pub fn unknown(path: &str) -> Status {
+fn unknown(path: &str) -> Status {
     let parts = path
         .strip_prefix('/')
         .and_then(|rest| rest.rsplit_once('/'));

@@ -71,6 +71,16 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let frame = receive_frame(body, limit, remote).await?;
+    unpack_any(frame, encoding, limit, remote).await
+}
+
+/// Removes the prefix of a frame, and decompresses the message if needed: on a blocking thread if it is large.
+pub async fn unpack_any(
+    frame: Bytes,
+    encoding: Encoding,
+    limit: usize,
+    remote: &Remote,
+) -> Result<Bytes, Status> {
     match encoding {
         Encoding::Identity => unpack(frame, encoding, limit),
         Encoding::Gzip => unpack_compressed(frame, limit, remote).await,
@@ -246,11 +256,7 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
 
 /// Like [`unpack`], for a call that uses gzip. A message can grow a thousandfold, so a large one is decompressed on a
 /// blocking thread.
-pub fn unpack_compressed(
-    frame: Bytes,
-    limit: usize,
-    remote: &Remote,
-) -> Boxed<Result<Bytes, Status>> {
+fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Result<Bytes, Status>> {
     if frame.len() <= SHORT_BYTES || frame[0] != 1 {
         match unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES)) {
             Err(status) if status.code() == Code::ResourceExhausted => {}

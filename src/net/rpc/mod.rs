@@ -2,6 +2,7 @@
 //!
 //! The server, the proxy and the client all use these definitions.
 
+pub mod body;
 pub mod head;
 pub mod message;
 mod method;

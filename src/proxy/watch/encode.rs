@@ -1,47 +1,34 @@
 //! Encodes watch responses. Events that go to many watchers are encoded only once.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kv_api::mvccpb::Event;
 use kv_api::mvccpb::event::EventType;
-use kv_net::rpc::message::PREFIX;
+use kv_net::rpc::shared_bytes::{Data, Joined};
 use prost::Message;
 
 use super::recent_events::{Batch, revision};
-use crate::body::{Piece, piece};
 
 /// Larger responses are split if the watcher asked for fragments. The size is etcd's: its 1.5 MiB request limit plus
 /// 512 KiB of gRPC overhead.
 const FRAGMENT_BYTES: usize = (3 << 19) + (512 << 10);
 
-/// Encoded events below this size are copied instead of shared, because a second buffer would cost more than the copy.
-const MIN_SHARED_BYTES: usize = 512;
-
 /// Encodes a response as one gRPC frame.
-pub(crate) fn whole(response: &WatchResponse) -> Piece {
+pub(crate) fn whole(response: &WatchResponse) -> Data {
     joined(response, &Bytes::new())
 }
 
 /// Builds a gRPC frame from a response without events and the already encoded events.
-fn joined(head: &WatchResponse, events: &Bytes) -> Piece {
-    let length = head.encoded_len();
-    let copied = if events.len() < MIN_SHARED_BYTES {
-        events.len()
-    } else {
-        0
-    };
-    let mut frame = BytesMut::with_capacity(PREFIX + length + copied);
-    frame.put_u8(0);
-    frame.put_u32((length + events.len()) as u32);
-    head.encode_raw(&mut frame);
-    match copied {
-        0 => frame.freeze().chain(events.clone()),
-        _ => {
-            frame.extend_from_slice(events);
-            piece(frame.freeze())
-        }
-    }
+fn joined(head: &WatchResponse, events: &Bytes) -> Data {
+    let mut frame = Joined::default();
+    frame.small().put_u8(0);
+    frame
+        .small()
+        .put_u32((head.encoded_len() + events.len()) as u32);
+    head.encode_raw(frame.small());
+    frame.share(events.clone());
+    frame.finish()
 }
 
 /// Encodes the events of the batch from revision `next` on that pass the watcher's filters. The result may be empty.
@@ -50,7 +37,7 @@ pub(crate) fn of_batch(
     id: i64,
     next: i64,
     batch: &Batch,
-) -> Vec<Piece> {
+) -> Vec<Data> {
     let head = WatchResponse {
         header: Some(batch.header),
         watch_id: id,
@@ -74,7 +61,7 @@ pub(crate) fn of_batch(
 }
 
 /// Encodes a response for one watcher. Splits a large response if the watcher asked for fragments.
-pub(crate) fn of_response(watcher: &WatchCreateRequest, mut response: WatchResponse) -> Vec<Piece> {
+pub(crate) fn of_response(watcher: &WatchCreateRequest, mut response: WatchResponse) -> Vec<Data> {
     if !watcher.fragment || response.events.len() < 2 || response.encoded_len() < FRAGMENT_BYTES {
         return vec![whole(&response)];
     }
@@ -111,6 +98,7 @@ fn is_wanted(watcher: &WatchCreateRequest, event: &Event) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Buf;
     use kv_api::etcdserverpb::ResponseHeader;
     use kv_api::mvccpb::KeyValue;
 
@@ -141,7 +129,7 @@ mod tests {
         }
     }
 
-    fn decode(mut piece: Piece) -> WatchResponse {
+    fn decode(mut piece: Data) -> WatchResponse {
         assert_eq!(piece.get_u8(), 0);
         assert_eq!(piece.get_u32() as usize, piece.remaining());
         WatchResponse::decode(piece).expect("a message")
@@ -177,7 +165,7 @@ mod tests {
             (&[FilterType::Nodelete], 6, &[8]),
             (&[FilterType::Nodelete, FilterType::Noput], 1, &[]),
         ];
-        for size in [0, MIN_SHARED_BYTES] {
+        for size in [0, 512] {
             for (filters, next, want) in cases {
                 let responses = encoded_responses(&only(filters), *next, size);
                 assert_eq!(responses.len(), usize::from(!want.is_empty()));

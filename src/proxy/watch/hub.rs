@@ -76,7 +76,7 @@ impl Hub {
         let nothing = Bytes::from_static(&[0; PREFIX]);
         let answer = self
             .client
-            .relay(Method::AuthStatus, headers, nothing)
+            .relay(Method::AuthStatus, &headers, &nothing)
             .await;
         let refusal = Status::from_header_map(answer.ok()?.headers())?;
         Some(refusal).filter(|status| ApiError::from_status(status) == Some(ApiError::NoLeader))

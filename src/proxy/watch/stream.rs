@@ -7,6 +7,7 @@ use http::Response;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchRequest;
 use kv_net::flow::Charge;
+use kv_net::rpc::shared_bytes::Data;
 use kv_runtime::task;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -17,7 +18,7 @@ use super::hub::Hub;
 use super::notifier::Notifier;
 use super::watchers::Watchers;
 use crate::body;
-use crate::body::{Body, Piece};
+use crate::body::Body;
 use crate::caller::{Caller, Requests};
 
 /// Maximum number of responses queued for the connection: enough to batch writes, and little memory for a client that
@@ -67,7 +68,7 @@ pub(crate) fn call(
         "proxied watch",
         remote.in_turns(task::boxed(stream.run(stop, leaderless))),
     );
-    body::stream(pieces, open)
+    body::stream(tokio_stream::wrappers::ReceiverStream::new(pieces), open)
 }
 
 struct Stream {
@@ -77,7 +78,7 @@ struct Stream {
     requests: Option<Requests>,
     /// No request is read before this time. See [`Watchers::pause_after`].
     paused_until: Option<Instant>,
-    responses: mpsc::Sender<Result<Piece, Status>>,
+    responses: mpsc::Sender<Result<Data, Status>>,
     share_pause: Duration,
     share_at: Instant,
 }

@@ -5,9 +5,7 @@ use std::sync::Arc;
 
 use bytes::Buf;
 use kv_net::flow::{Account, Charge, Kind};
-use kv_net::rpc::message::BUFFERED_FRAME_BYTES;
-
-use crate::body::Piece;
+use kv_net::rpc::shared_bytes::Data;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
@@ -16,7 +14,7 @@ pub(crate) const MAX_UNREAD: usize = 16;
 pub(crate) const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 pub(crate) struct Unread {
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<Data>,
     /// The memory charge for the queued responses. It equals their total size.
     charge: Charge,
 }
@@ -41,26 +39,23 @@ impl Unread {
         self.pieces.front().map(Buf::remaining)
     }
 
-    pub(crate) fn push(&mut self, piece: Piece) {
+    pub(crate) fn push(&mut self, piece: Data) {
         self.charge.set(self.charge.bytes() + piece.remaining());
         self.pieces.push_back(piece);
     }
 
     /// Takes the next response. It stays charged until the connection has sent it.
-    pub(crate) fn pop(&mut self) -> Option<Piece> {
+    pub(crate) fn pop(&mut self) -> Option<Data> {
         let piece = self.pieces.pop_front()?;
         self.charge.set(self.charge.bytes() - piece.remaining());
         let charge = self.charge.account().charge(Kind::Events);
-        let charge = charge.unsent(BUFFERED_FRAME_BYTES + piece.remaining());
-        let (head, events) = piece.into_inner();
-        Some(charge.attach(head).chain(events))
+        Some(piece.charged_frame(charge))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::body::piece;
 
     #[test]
     fn queue_is_bounded_by_count_and_bytes() {
@@ -68,7 +63,7 @@ mod tests {
             let mut unread = Unread::new(&Arc::default());
             let mut count = 0;
             while !unread.is_full() {
-                unread.push(piece(vec![7; size].into()));
+                unread.push(bytes::Bytes::from(vec![7; size]).into());
                 count += 1;
             }
             assert_eq!(count, most, "of {size} bytes");
@@ -82,7 +77,7 @@ mod tests {
     fn responses_are_charged_until_they_are_sent() {
         let [account] = kv_net::testing::accounts(1 << 20);
         let mut unread = Unread::new(&account);
-        unread.push(piece(vec![7; 1 << 20].into()));
+        unread.push(bytes::Bytes::from(vec![7; 1 << 20]).into());
         let unsent = unread.pop();
         assert!(unread.is_full());
         drop(unsent);

@@ -18,6 +18,7 @@ use kv_api::error::ApiError;
 use kv_api::etcdserverpb::RangeRequest;
 use kv_base::{metrics, text};
 use kv_net::flow::Charge;
+use kv_net::rpc::body::trailers;
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Method, Shape, head};
 use parking_lot::RwLock;
@@ -409,55 +410,56 @@ impl CountedResponse {
         }
     }
 
-    pub(crate) fn is_done(&self) -> bool {
+    /// Ends the stream with this status.
+    fn finish(&mut self, status: &Status) -> Option<Result<Frame<Data>, Status>> {
+        self.inner = None;
+        self.call.end(status.code());
+        Some(Ok(trailers(Some(status))))
+    }
+}
+
+impl http_body::Body for CountedResponse {
+    type Data = Data;
+    type Error = Status;
+
+    fn is_end_stream(&self) -> bool {
         self.inner.is_none()
     }
 
-    pub(crate) fn poll_frame(
-        &mut self,
+    fn poll_frame(
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Data>, Status>>> {
-        let Some(inner) = &mut self.inner else {
+        let this = self.get_mut();
+        let Some(inner) = &mut this.inner else {
             return Poll::Ready(None);
         };
-        if let Some(cut) = &mut self.cut
+        if let Some(cut) = &mut this.cut
             && let Poll::Ready(status) = cut.as_mut().poll(cx)
         {
-            return Poll::Ready(self.finish(&status));
+            return Poll::Ready(this.finish(&status));
         }
         let frame = match std::task::ready!(Pin::new(inner).poll_frame(cx)) {
             Some(Ok(frame)) => frame,
-            Some(Err(status)) => return Poll::Ready(self.finish(&status)),
+            Some(Err(status)) => return Poll::Ready(this.finish(&status)),
             None => {
-                self.inner = None;
+                this.inner = None;
                 return Poll::Ready(None);
             }
         };
         if let Some(data) = frame.data_ref() {
-            let method = self.call.method;
+            let method = this.call.method;
             data.each(&mut |piece| {
-                self.prefixes
+                this.prefixes
                     .scan(piece, |length| note_sent(method, length));
             });
         }
         if let Some(trailers) = frame.trailers_ref() {
             let code = Status::from_header_map(trailers).map_or(Code::Ok, |status| status.code());
-            self.call.end(code);
-            self.inner = None;
+            this.call.end(code);
+            this.inner = None;
         }
         Poll::Ready(Some(Ok(frame)))
-    }
-
-    /// Ends the stream with this status.
-    fn finish(&mut self, status: &Status) -> Option<Result<Frame<Data>, Status>> {
-        self.inner = None;
-        self.call.end(status.code());
-        let mut trailers = HeaderMap::new();
-        Some(
-            status
-                .add_header(&mut trailers)
-                .map(|()| Frame::trailers(trailers)),
-        )
     }
 }
 

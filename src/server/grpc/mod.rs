@@ -20,7 +20,7 @@ mod snapshot;
 mod streams;
 mod watch;
 
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_api::follow::decoded_bytes;
 use kv_net::flow::convert;
 use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes};
-use kv_net::rpc::shared_bytes::Data;
+use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
 use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
 use kv_raft::Node;
@@ -41,7 +41,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::body::{Body, Unary};
+use super::body::{Body, refuse, reply};
 use super::call::Call;
 use super::member::Member;
 use crate::grpc::call_metrics::CallMetrics;
@@ -97,12 +97,9 @@ impl Grpc {
         request: Request<RequestBody>,
         remote: Arc<Remote>,
     ) -> Response<Body> {
-        let timeout = match head::check(&request) {
-            Ok(timeout) => timeout,
-            Err(refusal) => return refusal.map(|()| Body::empty()),
-        };
-        let Some(method) = Method::find(request.uri().path()) else {
-            return refuse(&head::unknown(request.uri().path()));
+        let (method, timeout) = match head::start(&request) {
+            Ok(started) => started,
+            Err(refusal) => return refusal,
         };
         let (parts, body) = request.into_parts();
         let headers = parts.headers;
@@ -111,10 +108,7 @@ impl Grpc {
             return Box::pin(self.stream(method, headers, body, timeout, &remote)).await;
         }
         match self.unary(method, headers, body, timeout, &remote).await {
-            Ok((frame, encoding, charge)) => {
-                let message = Unary::Message(Data::from(frame).charged(charge));
-                head::reply(encoding).map(|()| Body::Unary(message))
-            }
+            Ok((frame, encoding, charge)) => reply(frame, encoding, charge),
             Err(status) => refuse(&status),
         }
     }
@@ -353,33 +347,9 @@ fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
     })
 }
 
-/// Cancels a call at its deadline. `work` is passed pinned: passing it by value would triple this future's size.
-async fn until<T>(
-    deadline: Option<Instant>,
-    work: Pin<&mut impl Future<Output = Result<T>>>,
-) -> Result<T> {
-    match deadline {
-        Some(deadline) => tokio::time::timeout_at(deadline, work)
-            .await
-            .unwrap_or_else(|_| Err(Unlisted::ContextDeadline.into())),
-        None => work.await,
-    }
-}
-
-/// Returns true if the client wants an immediate error while there is no leader. Only the first `hasleader` counts.
-fn needs_leader(headers: &HeaderMap) -> bool {
-    headers
-        .get(head::HAS_LEADER)
-        .is_some_and(|value| value == "true")
-}
-
 fn unimplemented(method: Method) -> Status {
     let method = method.name();
     Detailed::NotImplemented { method }.into()
-}
-
-fn refuse(status: &Status) -> Response<Body> {
-    head::refuse(status).map(|()| Body::empty())
 }
 
 #[cfg(test)]

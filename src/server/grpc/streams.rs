@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
 use http::{HeaderMap, Response};
 use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::BodyExt;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Unlisted};
 use kv_net::flow::{Charge, Kind, call_bytes};
@@ -18,7 +18,7 @@ use kv_net::{Remote, keyed_methods, keyless_methods};
 use tonic::Status;
 
 use super::{Failure, Grpc, Result, decode, election, health, kv, lease, snapshot, watch};
-use crate::body::{Body, trailers};
+use crate::body::{Body, with_trailers};
 use crate::call::Call;
 use crate::grpc::call_metrics::{CountedResponse, EarlyEnd, Messages, Received};
 
@@ -58,9 +58,7 @@ impl Grpc {
             status.into_http()
         });
         response.map(|messages| {
-            Body::Grpc(Box::new(CountedResponse::new(
-                messages, metrics, cut, charge,
-            )))
+            Body::Stream(CountedResponse::new(messages, metrics, cut, charge).boxed_unsync())
         })
     }
 }
@@ -166,6 +164,5 @@ fn frames(
         let (frame, charge) = message::pack(encoded, encoding, charge).await?;
         Ok::<_, Status>(Frame::data(Data::from(frame).charged(charge)))
     });
-    let frames = frames.chain(stream::once(async { Ok(trailers()) }));
-    head::reply(encoding).map(|()| StreamBody::new(frames).boxed_unsync())
+    head::reply(encoding).map(|()| with_trailers(frames))
 }

@@ -11,6 +11,7 @@ use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use kv_net::Remote;
 use kv_net::flow::Charge;
+use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{WatchIds, charge_watch, reduce_filters};
 use tonic::Status;
 
@@ -20,7 +21,6 @@ use super::hub::{Group, Hub};
 use super::notifier::{Notifier, Reason};
 use super::recent_events::revision;
 use super::unread::{MAX_UNREAD, MAX_UNREAD_BYTES, Unread};
-use crate::body::Piece;
 use crate::caller::Caller;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
@@ -160,7 +160,7 @@ impl Watchers {
         self.unread.is_full()
     }
 
-    pub(crate) fn next_piece(&mut self) -> Option<Piece> {
+    pub(crate) fn next_piece(&mut self) -> Option<Data> {
         self.unread.pop()
     }
 
