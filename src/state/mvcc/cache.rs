@@ -267,6 +267,7 @@ impl ReadCache {
 
 /// Reads records for one request, and adds them to the read cache. One request may fill at most half of that cache, so
 /// that a full scan does not evict all records of other clients.
+#[derive(Clone)]
 pub(crate) struct Reader {
     reread: Arc<ReadCache>,
     room: usize,

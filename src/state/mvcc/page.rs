@@ -32,7 +32,7 @@ const KVS: u8 = 2 << 3 | 2;
 /// The tag of `RangeStreamResponse.range_response`, length-delimited.
 const RANGE_RESPONSE: u8 = 1 << 3 | 2;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Page {
     /// The encoded response: [`HEADROOM_BYTES`] unused bytes, then a `kvs` field for each key whose value was cached.
     bytes: Vec<u8>,
@@ -45,6 +45,7 @@ pub(super) struct Page {
 }
 
 /// A key of the response whose value was not cached. It is left out of the encoded bytes, and loaded from disk later.
+#[derive(Clone)]
 struct Gap {
     item: usize,
     at: Revision,
@@ -90,10 +91,20 @@ impl Page {
     pub(crate) fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
-        let bytes = more.saturating_mul(average).min(MAX_EXPECTED_BYTES);
+        // Add a quarter, because later keys may be a little longer.
+        let bytes = more.saturating_mul(average + average / 4);
+        let bytes = bytes.min(MAX_EXPECTED_BYTES);
         // Ignore a failed reservation: it is only an estimate, and the buffers grow on demand.
         let _ = self.bytes.try_reserve_exact(bytes);
         let _ = self.ends.try_reserve_exact(more);
+        if self.missing > 0 {
+            let _ = self.gaps.try_reserve_exact(more);
+        }
+    }
+
+    /// Reserves `bytes` for further keys. A buffer that grows instead is twice in memory while it is copied.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve_exact(bytes);
     }
 
     pub(crate) fn len(&self) -> usize {

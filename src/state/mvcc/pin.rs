@@ -47,6 +47,16 @@ impl Pin {
     }
 }
 
+impl Clone for Pin {
+    fn clone(&self) -> Pin {
+        *self.pins.held.lock().entry(self.revision).or_default() += 1;
+        Pin {
+            revision: self.revision,
+            pins: self.pins.clone(),
+        }
+    }
+}
+
 impl Drop for Pin {
     fn drop(&mut self) {
         let mut held = self.pins.held.lock();

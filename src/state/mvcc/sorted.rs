@@ -13,6 +13,9 @@ use super::cache::Reader;
 use super::index::Version;
 use super::page::Page;
 
+/// An upper bound for the encoded size of a row without its key and value.
+const ROW_BYTES: usize = 64;
+
 #[derive(Clone, Copy)]
 pub(super) struct Sort {
     target: SortTarget,
@@ -51,6 +54,7 @@ impl Sort {
     }
 }
 
+#[derive(Clone)]
 struct Row {
     key: Box<[u8]>,
     version: Version,
@@ -60,7 +64,7 @@ struct Row {
     missing: bool,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Rows {
     rows: Vec<Row>,
     bytes: usize,
@@ -81,6 +85,12 @@ impl Rows {
             value: Bytes::copy_from_slice(value),
             missing: found.is_none(),
         });
+    }
+
+    /// Reserves memory for `keys` keys, so that the list is not copied while the store is locked.
+    pub(crate) fn expect(&mut self, keys: usize) {
+        // Ignore a failed reservation: the list grows on demand.
+        let _ = self.rows.try_reserve_exact(keys.saturating_sub(self.len()));
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -117,6 +127,8 @@ impl Rows {
         self.rows.sort_by(|left, right| sort.compare(left, right));
         self.rows.truncate(limit);
         self.load(longest, admit, !reader.keys_only, view, reader)?;
+        let shown = |row: &Row| row.key.len() + usize::from(!reader.keys_only) * row.value.len();
+        let bytes = self.rows.iter().map(|row| shown(row) + ROW_BYTES).sum();
         let mut page = Page::default();
         for row in self.rows {
             let value = if reader.keys_only {
@@ -126,6 +138,9 @@ impl Rows {
             };
             let found = (!row.missing).then_some((row.lease, value));
             page.push(&row.key, row.version, found);
+            if page.len() == 1 {
+                page.reserve(bytes);
+            }
         }
         Ok(page)
     }

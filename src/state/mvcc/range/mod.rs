@@ -89,6 +89,7 @@ fn is_custom(request: &RangeRequest) -> bool {
 }
 
 /// The request's limits on the mod and create revisions of a key. Zero means no limit.
+#[derive(Clone)]
 struct Bounds {
     min_mod: i64,
     max_mod: i64,
@@ -122,6 +123,7 @@ impl Bounds {
 }
 
 /// The state of a running Range.
+#[derive(Clone)]
 pub struct RangeScan {
     range: KeyRange,
     /// The revision that is read, and the store's revision when the read began.
@@ -304,12 +306,15 @@ impl RangeScan {
             self.keys() <= most,
             "a scan finds no more keys than it needs"
         );
-        if keys == 0 && next.is_some() && self.sort.is_none() {
+        if keys == 0 && next.is_some() {
             let passing = match self.bounds {
                 Some(_) => all.saturating_mul(self.keys()) / visited.max(1),
                 None => all,
             };
-            self.page.expect(passing.min(self.fetch));
+            match self.sort {
+                None => self.page.expect(passing.min(self.fetch)),
+                Some(_) => self.rows.expect(passing),
+            }
         }
         self.next = next;
         self.hold(store);
