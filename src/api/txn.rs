@@ -335,45 +335,27 @@ fn merge<T: Nesting>(
 }
 
 /// Estimates the memory that decoding adds to a request: a comparison or an operation of two bytes grows a
-/// hundredfold. Returns `None` if there are more than `max` of them, including nested ones, or if a malformed field
-/// could hide that many. Other malformed input is left for the decoder to reject.
-pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
-    let mut is_malformed = false;
-    let mut parts = max - take_parts(request, 0, max, &mut is_malformed)?;
-    if is_malformed {
-        // prost checks a nested length only against the whole request. It can decode all the rest before it fails.
-        parts = request.len() / 2;
-    }
+/// hundredfold. Malformed input is left for the decoder to reject.
+pub fn decoded_bytes(request: &[u8]) -> usize {
     // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
-    (parts <= max).then(|| parts * 2 * size_of::<RequestOp>())
+    count_parts(request, 0) * 2 * size_of::<RequestOp>()
 }
 
-/// Subtracts the number of comparisons and operations in the encoded transaction `txn` from `left`. Returns `None` if
-/// there are more than `left`.
-/// Sets `is_malformed` if an operation or a nested transaction cannot be read to its end.
-fn take_parts(
-    mut txn: &[u8],
-    depth: usize,
-    mut left: usize,
-    is_malformed: &mut bool,
-) -> Option<usize> {
+/// Counts the comparisons and operations in the encoded transaction `txn`, including nested ones.
+fn count_parts(mut txn: &[u8], depth: usize) -> usize {
+    let mut parts = 0;
     while let Some((tag, mut part)) = next_bytes(&mut txn) {
-        if !matches!(tag, 1..=3) {
-            continue;
-        }
-        left = left.checked_sub(1)?;
-        if tag == 1 || depth == MAX_DEPTH {
-            continue;
-        }
-        while let Some((tag, inner)) = next_bytes(&mut part) {
+        parts += 1;
+        while matches!(tag, 2 | 3)
+            && depth < MAX_DEPTH
+            && let Some((tag, inner)) = next_bytes(&mut part)
+        {
             if tag == INNER {
-                left = take_parts(inner, depth + 1, left, is_malformed)?;
+                parts += count_parts(inner, depth + 1);
             }
         }
-        *is_malformed |= !part.is_empty();
     }
-    *is_malformed |= depth > 0 && !txn.is_empty();
-    Some(left)
+    parts
 }
 
 /// Advances to the next length-delimited field, and returns its number and content. Stops before a malformed field, so
@@ -510,30 +492,13 @@ mod tests {
         // The innermost transaction has a comparison and a put. Each outer level has a put and a transaction.
         for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {
             let bytes = request(depth).encode_to_vec();
-            assert!(has_more_than(count - 1, &bytes), "{depth}");
-            assert!(!has_more_than(count, &bytes), "{depth}");
+            assert_eq!(count_parts(&bytes, 0), count, "{depth}");
         }
-        let empty = [0x12, 0].repeat(1000);
-        assert!(has_more_than(999, &empty));
-        assert!(!has_more_than(1000, &empty));
+        assert_eq!(count_parts(&[0x12, 0].repeat(1000), 0), 1000);
         // Truncated or too deeply nested input is left for the decoder to reject.
-        assert!(!has_more_than(0, &[0x12, 9, 0x22]));
+        assert_eq!(count_parts(&[0x12, 9, 0x22], 0), 0);
         let deep = request(2000).encode_to_vec();
-        assert!(!has_more_than(2 * MAX_DEPTH + 2, &deep));
-    }
-
-    #[test]
-    fn operations_behind_a_wrong_nested_length_are_charged_and_limited() {
-        let hidden = [0x12, 0].repeat(1000);
-        let honest = decoded_bytes(usize::MAX, &hidden);
-        // Each start ends with a key whose length, 2007, is outside the enclosing message.
-        for start in [&[0x12_u8, 1, 0x22][..], &[0x12, 3, 0x22, 1, 0x12][..]] {
-            let request = [start, &[0xd7, 0x0f][..], &hidden[..], &[0; 7][..]].concat();
-            assert!(decoded_bytes(usize::MAX, &request) >= honest, "{start:?}");
-            assert!(has_more_than(999, &request), "{start:?}");
-        }
-        // The decoder rejects a truncated request before it builds the truncated operation.
-        assert_eq!(decoded_bytes(0, &[0x12, 9, 0x22]), Some(0));
+        assert_eq!(count_parts(&deep, 0), 2 * MAX_DEPTH + 2);
     }
 
     /// Protobuf groups are obsolete. Unknown groups are discarded, and do not bypass the depth limit.
@@ -575,9 +540,5 @@ mod tests {
         assert_eq!(read(&[&range, &success, &failure]), both);
         let last = read(&[&success, &range]);
         assert!(matches!(last, Some(Request::RequestRange(_))), "{last:?}");
-    }
-
-    fn has_more_than(max: usize, request: &[u8]) -> bool {
-        decoded_bytes(max, request).is_none()
     }
 }

@@ -165,13 +165,6 @@ impl SoleVoter {
 /// Guard for a proposal that waits for its response.
 pub(crate) struct InFlight<'a>(&'a SoleVoter);
 
-impl InFlight<'_> {
-    /// The number of all proposals in flight.
-    pub(crate) fn count(&self) -> usize {
-        self.0.in_flight.load(Ordering::Relaxed)
-    }
-}
-
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let before = self.0.in_flight.fetch_sub(1, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kv_base::tables::{Batch, Budget, Engine, Pair, Removed, Table, View};
 use kv_base::{Fault, tables};
-use kv_runtime::testing::wait::{holds_within, inject_delay};
+use kv_runtime::testing::wait::holds_within;
 use kv_storage::disk::{DirLock, Disk, File, RealDisk};
 use kv_storage::engine::memory::Memory;
 use kv_storage::engine::upkeep::{Condition, Upkeep};
@@ -37,8 +37,6 @@ pub struct Held {
     /// True if the last flush had to wait until the test released it.
     pub is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
-    /// While this flag is set, each read takes a millisecond.
-    pub slow_reads: Arc<AtomicBool>,
     /// While this flag is set, writes to files block, such as those of the log.
     pub writes: Arc<AtomicBool>,
     /// Set when a read from the engine blocks because of the flag `reads`.
@@ -127,9 +125,6 @@ fn wait_for_release(held: &AtomicBool) -> bool {
 
 impl HeldEngine {
     fn readable(&self) -> tables::Result<&Memory> {
-        if self.1.slow_reads.load(Ordering::SeqCst) {
-            inject_delay(Duration::from_millis(1));
-        }
         let waits = self.1.reads.load(Ordering::SeqCst);
         self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
         if wait_for_release(&self.1.reads) {

@@ -4,10 +4,7 @@
 //! and must be deterministic. There, [`SimScheduler`] schedules the same work between the other tasks. The thread on which a
 //! member starts determines the mode: see `testing/scheduler.rs`.
 
-use std::sync::Arc;
-
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
 
 #[cfg(any(test, feature = "testing"))]
 pub use crate::testing::scheduler::SimScheduler;
@@ -34,9 +31,6 @@ impl SimScheduler {
         match *self {}
     }
 }
-
-/// A permit that blocking work holds until it ends, even if the client cancels the call.
-pub type Permit = Option<Arc<OwnedSemaphorePermit>>;
 
 /// Runs `work` on a blocking thread, like `tokio::task::spawn_blocking`. A panic is resumed in the caller. If the
 /// runtime shuts down before the work runs, the future never completes.

@@ -13,7 +13,7 @@ use kv_base::Fault;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 
@@ -171,17 +171,6 @@ impl Tasks {
         let task = boxed(task.map(|outcome| outcome.into_result()));
         let handle = self.start(name, thread, task);
         self.state().graceful.lock().push(handle);
-    }
-
-    /// Spawns a task for a client's call on the current thread. The task keeps running if the call is cancelled, and
-    /// shutdown waits for it. Its result goes to the caller, not to the supervisor. The task must end by itself when
-    /// `stop` is cancelled.
-    pub fn spawn_for_call<T: Send + 'static>(
-        &self,
-        name: &'static str,
-        task: impl Future<Output = T> + Send + 'static,
-    ) -> JoinHandle<T> {
-        self.state().tracker.spawn(name, task)
     }
 
     /// Waits until all tasks of this group have ended. The caller must first cancel the `stop` token.

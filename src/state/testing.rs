@@ -9,13 +9,13 @@ use kv_storage::engine::memory::Memory;
 use prost::Message;
 
 use crate::mvcc::txn::Fill;
-use crate::mvcc::{Chunks, RangeScan, Store, Values, txn};
+use crate::mvcc::{Chunks, RangeScan, Store, Stored, Values, txn};
 
 /// Loads the values on which a command depends.
 pub(crate) fn load_values(
     store: &Store,
     tables: &Memory,
-    stored: &[(&[u8], &[u8])],
+    stored: &[Stored<'_>],
 ) -> Result<Values, Error> {
     let mut values = store.values(stored).load(tables);
     match values.take_refused().pop_first() {
@@ -30,8 +30,12 @@ pub(crate) fn read_txn(
     tables: &Memory,
     request: &TxnRequest,
 ) -> Result<TxnResponse, Error> {
-    let values = store.values(&txn::stored(request)).load(tables);
-    let begun = store.read_txn(request, values)?;
+    let mut values = store.values(&txn::stored(request)).load(tables);
+    let mut succeeded = true;
+    for compare in &request.compare {
+        succeeded = succeeded && store.compare(compare, &mut values)?;
+    }
+    let begun = store.read_txn(request, succeeded, values)?;
     let (mut response, ranges) = begun.expect("the same store");
     response.fill(&mut read_ranges(store, tables, ranges)?.into_iter());
     Ok(response)

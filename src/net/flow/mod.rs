@@ -132,6 +132,11 @@ impl Flow {
         })
     }
 
+    /// No other flow has this ID, also after this one has ended.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     pub fn identity(&self) -> &Identity {
         &self.identity
     }

@@ -2,17 +2,15 @@
 //!
 //! Both have a timeout and fail with etcd's errors.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_api::error::{ApiError, Error, Succeeded, Unlisted};
+use kv_api::error::{ApiError, Detailed, Error, Succeeded, Unlisted};
 use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use kv_api::kvpb::{Proposal, V2Action};
 use kv_base::metrics;
 use kv_net::flow::{Account, BUDGET, Charge, Kind};
-use kv_runtime::blocking::Permit;
 use kv_runtime::process_memory;
 use kv_state::auth::Caller;
 use kv_state::lease::{KEYS_AT_ONCE, LeaseId};
@@ -26,10 +24,8 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 use super::Node;
-use super::pacing::MAX_STORED_VALUES;
 use crate::log::entry;
 use crate::log::entry::Batch;
-use crate::propose::admission;
 use crate::propose::queue::Pending;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
@@ -42,20 +38,17 @@ const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 /// The maximum bytes of all v2 paths. One deletion can copy and compare them all while it locks the store.
 const MAX_V2_PATH_BYTES: usize = 64 << 20;
 
-/// A smaller proposal usually needs no admission. A full queue of them takes 16 MiB, also after their calls were cancelled.
-const SMALL_PROPOSAL_BYTES: usize = 2 << 10;
+/// A smaller proposal is not charged: the charge of its call covers it.
+const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
 
-/// With more proposals in flight, small ones need admission too, so that one address cannot fill the queue.
-const MAX_UNADMITTED: usize = 2048;
+/// A put with `ignore_value` holds this many copies of the stored value, until the storage engine has written it.
+const KEPT_COPIES: usize = 3;
 
-/// The memory in bytes for the event and the record of a put in a transaction, without its key and value.
-const PUT_BYTES: u64 = 512;
+/// Comparing a key of a range takes about as long as copying this many bytes.
+const COMPARED_KEY_BYTES: usize = 64;
 
 /// The largest request that is accepted while the disks are nearly full. Transactions of many deletions still fit.
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
-
-/// While it waits, a deletion may grow by its own size, and by these bytes for 2048 keys.
-const DELETION_SLACK_BYTES: usize = 1 << 20;
 
 /// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
 const LIMIT_PER_LEASE: usize = 512;
@@ -65,10 +58,6 @@ const MAX_LEASES: usize = 1 << 21;
 
 /// The expiry of a lease is one step too, and cannot be rejected. This many keys take nearly 2 s.
 const MAX_LEASE_KEYS: usize = 1 << 20;
-
-/// A write with a higher [weight](command::weight) needs admission, because fewer than 64 of them fit into a log entry.
-/// Such a request can be tiny, and thousands of them in the queue would delay all later writes by as many commits.
-const LIGHT_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 64;
 
 /// Kubernetes writes a revision to this key before each compaction. A member whose memory is full needs that compaction.
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
@@ -97,34 +86,7 @@ impl Node {
         caller: Caller,
         memory: &mut Charge,
     ) -> Result<Reply, Error> {
-        let (permits, client) = (&self.0.limits.heavy_writes, &**memory.account());
-        // The limits depend on the stored data, which a follower that lags does not know yet. For a deletion, a single
-        // missing entry can matter.
-        let is_far_behind =
-            self.0.is_far_behind.load(Ordering::Relaxed) && command::cost(&command) > 0;
-        if (is_far_behind || deletes_range(&command)) && !self.is_leader() {
-            Box::pin(self.read_index()).await?;
-        }
-        self.count_values(&command)?;
-        let measured_at =
-            matches!(command, Command::Txn(_)).then(|| self.machine().store.revision());
-        let is_heavy = self.is_heavy(&command, &caller);
-        let permit = if let Command::Txn(txn) = &command {
-            self.acquire_heavy_permit(txn, is_heavy, permits, client)
-                .await?
-        } else if is_heavy {
-            self.acquire_in_time(permits, client).await?
-        } else {
-            None
-        };
-        let submitted = match permit {
-            None => {
-                self.submit(command, caller, Some(client), measured_at)
-                    .await
-            }
-            permit => Box::pin(self.submit_with(permit, command, caller)).await,
-        };
-        let Unfilled { mut reply, ranges } = submitted?;
+        let Unfilled { mut reply, ranges } = self.submit(command, caller, memory.account()).await?;
         if !ranges.is_empty() {
             // Box this future, so that the futures of calls that read no ranges stay small.
             let mut found = Box::pin(self.read_reply(ranges, memory)).await;
@@ -136,53 +98,6 @@ impl Node {
             reply.fill(found?);
         }
         Ok(reply)
-    }
-
-    /// Counts the stored values that a command depends on, or fails if there are too many. Returns 0 only if it cannot
-    /// depend on any, because keys can be created before it is applied.
-    fn count_values(&self, command: &Command) -> Result<usize, ApiError> {
-        let stored = command::stored(command);
-        if stored.is_empty() {
-            return Ok(0);
-        }
-        match self.machine().store.count_values(&stored) {
-            count if count > MAX_STORED_VALUES => Err(ApiError::TooManyOps),
-            count => Ok(count.max(1)),
-        }
-    }
-
-    /// Returns true if a command must run alone, because its permission check is slow, or because a short request
-    /// needs much memory. Thousands of these would block the admission of other writes from the same address.
-    fn is_heavy(&self, command: &Command, caller: &Caller) -> bool {
-        let bytes = self.deletion_bytes(command) + self.kept_bytes(command);
-        // Calls without a user do not take the store's lock.
-        bytes > self.0.max_request_bytes && bytes > admission::share_bytes() / 16
-            || !caller.who.name().is_empty() && self.machine().has_heavy_check(&caller.who, command)
-    }
-
-    /// An upper bound for the stored values that a command writes again, in bytes.
-    fn kept_bytes(&self, command: &Command) -> usize {
-        let bytes = (command::kept(command) as usize).saturating_mul(self.0.max_request_bytes);
-        bytes.min(mvcc::values::MAX_BYTES)
-    }
-
-    /// Submits a command that is applied even if the client cancels the call. Holds `permit` until the command is
-    /// applied.
-    async fn submit_with(
-        &self,
-        permit: Permit,
-        command: Command,
-        caller: Caller,
-    ) -> Result<Unfilled, Error> {
-        let node = self.clone();
-        let submitted = self.tasks().spawn_for_call("heavy write", async move {
-            let submitted = node.submit(command, caller, None, None);
-            let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
-            drop(permit);
-            submitted
-        });
-        let submitted = submitted.await.ok().flatten();
-        submitted.unwrap_or_else(|| Err(ApiError::Stopped.into()))
     }
 
     /// Fails if this member is stopping, is too far behind, or lacks the disk space or memory for the command.
@@ -243,21 +158,16 @@ impl Node {
             && self.0.compaction_key_second.swap(second, Ordering::Relaxed) != second
     }
 
-    /// Returns the proposal for a command, and an upper bound on its bytes in memory. Fails if it is too large.
+    /// Returns the proposal for a command, and its bytes in memory. Fails if it is too large.
     fn build_proposal(
         &self,
         command: Command,
         caller: Caller,
     ) -> Result<(Proposal, usize), ApiError> {
         let inner = &self.0;
-        let kept = self.kept_bytes(&command);
-        let copied = match command::class(&command) {
-            Class::V2(request) => self.machine().v2.copied_bytes(request),
-            // The queue keeps the decoded transaction, even after its call is cancelled.
-            Class::Txn(request) => {
-                request.allocated_bytes() + mvcc::txn::sum_puts(request, |_| PUT_BYTES) as usize
-            }
-            Class::Put(_) | Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
+        let decoded = match &command {
+            Command::Txn(request) => request.allocated_bytes(),
+            _ => 0,
         };
         let is_step = matches!(command, Command::Follow(_));
         let extra = if is_step {
@@ -274,99 +184,83 @@ impl Node {
         if length > MAX_BYTES_WITHOUT_SPACE && self.lacks_space() {
             return Err(ApiError::NoSpace);
         }
-        Ok((proposal, length + copied + kept))
+        Ok((proposal, length + decoded))
     }
 
-    /// Proposes a command, and waits until it is applied. A heavy write passes no `client`: it holds the only permit, so
-    /// it must not wait for the other writes of its address. `light_at` is the revision at which a transaction was light.
+    /// Estimates the stored data that applying a command handles, in bytes, apart from deleted keys and kept values.
+    fn visited_bytes(&self, command: &Command) -> usize {
+        match command::class(command) {
+            Class::V2(request) => self.machine().v2.copied_bytes(request),
+            Class::Txn(request) => {
+                self.machine().store.compared_keys(request) as usize * COMPARED_KEY_BYTES
+            }
+            Class::Put(_) | Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
+        }
+    }
+
+    /// Preloads the stored values of a command, and returns the bytes of those that it writes again. Fails if these do not
+    /// fit into memory. Such a command stops every member, also after a restart.
+    async fn admit_values(&self, command: &Command, client: &Arc<Account>) -> Result<usize, Error> {
+        let loaded = self.load_stored(command, client);
+        let loaded = tokio::time::timeout(self.0.timing.request(), loaded).await;
+        let kept = loaded.map_err(|_| ApiError::Timeout)??;
+        let (needed, free) = (KEPT_COPIES * kept, BUDGET.largest());
+        if needed > free && kept > self.0.max_request_bytes {
+            return Err(Detailed::KeptValuesTooLarge { needed, free }.into());
+        }
+        Ok(kept)
+    }
+
+    /// Proposes a command in the turn of `client`, and waits until it is applied.
     async fn submit(
         &self,
         command: Command,
         caller: Caller,
-        client: Option<&Account>,
-        light_at: Option<i64>,
+        client: &Arc<Account>,
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
+        let mut memory = client.charge(Kind::Requests);
+        // The limits depend on the stored data, which a follower that lags does not know yet. For a deletion, a single
+        // missing entry can matter.
+        let is_far_behind =
+            inner.is_far_behind.load(Ordering::Relaxed) && command::cost(&command) > 0;
+        if (is_far_behind || deletes_range(&command)) && !self.is_leader() {
+            memory.set(command.encoded_len());
+            // Box the futures that few commands need, so that those of ordinary puts stay small.
+            Box::pin(self.read_index()).await?;
+        }
         if let Some(damage) = self.rejects_changes()
             && command::changes_data(&command)
         {
             return Err(damage.into());
         }
         self.admit(&command, &caller)?;
-        // Count again, because keys may have been added while a heavy write waited.
-        let values = self.count_values(&command)?;
-        if values > 0 {
-            let loaded = Box::pin(self.load_stored(&command, client));
-            let loaded = tokio::time::timeout(inner.timing.request(), loaded);
-            loaded.await.map_err(|_| ApiError::Timeout)??;
+        let (mut proposal, bytes) = self.build_proposal(command, caller)?;
+        let command = command::of(&proposal).expect("it was built from a command");
+        memory.set(bytes - bytes % SMALL_PROPOSAL_BYTES);
+        let mut stored = self.visited_bytes(command);
+        if !command::stored(command).is_empty() {
+            stored += Box::pin(self.admit_values(command, client)).await?;
         }
-        let deletion = self.deletion_bytes(&command);
-        let (mut proposal, written) = self.build_proposal(command, caller)?;
-        // Charge deletions like large writes, so that they wait for each other and do not add up in one log entry.
-        let (written, weight) = (written + deletion, command::weight(&proposal));
-        let in_flight = inner.log.sole_voter.in_flight();
-        let is_crowded = in_flight.count() > MAX_UNADMITTED;
+        self.check_size(command)?;
+        let deletion = self.deletion_bytes(command);
+        let min_keys = self.admit_deletion(deletion)?;
+        memory.set(memory.bytes() + deletion);
+        let request = proposal.request.as_mut();
+        if let Some(header) = request.and_then(|request| request.header.as_mut()) {
+            header.min_keys = min_keys;
+        }
+        let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
+        let pending = Pending::new(proposal, waiter).charged(memory, stored + deletion);
+        // If the proposer has stopped, `answer` fails.
+        inner.queues.proposals.send(pending).ok();
         let start = inner.clock.uptime();
-        let done = tokio::time::timeout(inner.timing.request(), async {
-            let client = client.unwrap_or(&inner.limits.memory);
-            // Wait for the other members before the admission, for which large puts wait too. Box these futures, so that
-            // those of small writes stay small.
-            let _paced = match values {
-                0 => None,
-                _ => Some(Box::pin(inner.limits.pacing.admit(client, values)).await),
-            };
-            // The queue and this call share the admission, because a cancelled proposal stays in the queue.
-            let mut admitted = None;
-            if written >= SMALL_PROPOSAL_BYTES || weight > LIGHT_WEIGHT || values > 0 || is_crowded
-            {
-                let admission = Box::pin(inner.limits.writes.admit(client, written, weight));
-                admitted = Some(Arc::new(admission.await));
-            }
-            let command = command::of(&proposal).expect("it was built from a command");
-            if values > 0
-                && let (Command::Txn(txn), Some(revision)) = (command, light_at)
-                && let Err(error) = Box::pin(self.check_still_light(txn, revision)).await
-            {
-                return Some(Err(error.into()));
-            }
-            // Check this after the wait, so that waiting proposals cannot all pass at once.
-            let checked = self.check_size(command);
-            // A deletion that has grown during the wait lacks the admission for its size.
-            let recounted = admitted
-                .as_ref()
-                .map_or(deletion, |_| self.deletion_bytes(command));
-            if recounted > 2 * deletion + DELETION_SLACK_BYTES {
-                return Some(Err(ApiError::TooManyRequests.into()));
-            }
-            let min_keys = match checked.and_then(|()| self.admit_deletion(recounted)) {
-                Ok(min_keys) => min_keys,
-                Err(refusal) => return Some(Err(refusal.into())),
-            };
-            if let Some(header) = proposal
-                .request
-                .as_mut()
-                .and_then(|request| request.header.as_mut())
-            {
-                header.min_keys = min_keys;
-            }
-            let pending = Pending {
-                proposal,
-                waiter,
-                admitted: admitted.clone(),
-            };
-            inner.queues.proposals.send(pending).await.ok()?;
-            // A removed member may never learn the outcome. A result that has already arrived is still returned.
-            let mut answer = pin!(inner.removed.run_until_cancelled(answer));
-            match admitted {
-                // Other connections may wait for its permits. The limits of a log entry bound the calls that it wakes.
-                Some(_) => answer.as_mut().await?.ok(),
-                None => answer.await?.ok(),
-            }
-        });
-        let result = match done.await {
-            Ok(Some(result)) => return result,
-            Ok(None) => ApiError::Stopped.into(),
+        // A removed member may never learn the outcome. A result that has already arrived is still returned.
+        let answer = inner.removed.run_until_cancelled(answer);
+        let result = match tokio::time::timeout(inner.timing.request(), answer).await {
+            Ok(Some(Ok(result))) => return result,
+            Ok(_) => ApiError::Stopped.into(),
             Err(_) => inner.leaders.timed_out(start),
         };
         metrics::PROPOSALS_FAILED.inc();

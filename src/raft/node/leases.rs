@@ -11,7 +11,7 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb;
 use kv_api::kvpb::LeaseCheckpointRequest;
 use kv_base::{Uptime, metrics};
-use kv_net::flow::{Account, Charge};
+use kv_net::flow::Charge;
 use kv_state::auth::{Caller, Who};
 use kv_state::lease::{LeaseId, Renewal};
 use kv_state::machine::Command;
@@ -53,8 +53,7 @@ impl LateRenewals {
 impl Node {
     /// Like [`Node::renew_for`], for this member itself.
     pub async fn renew(&self, id: LeaseId) -> Result<i64, Error> {
-        self.renew_for(id, None, &Who::Member, &self.limits().memory)
-            .await
+        self.renew_for(id, None, &Who::Member).await
     }
 
     /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
@@ -64,7 +63,6 @@ impl Node {
         id: LeaseId,
         epoch: Option<u64>,
         who: &Who,
-        client: &Account,
     ) -> Result<i64, Error> {
         let renewal = kvpb::Renewal {
             id: id.0,
@@ -72,10 +70,7 @@ impl Node {
             user: Some(who.header(0)),
         };
         let here = || async { self.renew_here(&renewal).await.map(Answer::Renewed) };
-        match self
-            .ask_leader(Ask::Renew(renewal.clone()), client, here)
-            .await?
-        {
+        match self.ask_leader(Ask::Renew(renewal.clone()), here).await? {
             Answer::Renewed(response) => Ok(response.ttl),
             _ => Err(ApiError::LeaderChanged.into()),
         }
@@ -91,9 +86,7 @@ impl Node {
             let answered = self.time_to_live_here(&request).await;
             answered.map(Answer::TimeToLive)
         };
-        let answer = self
-            .ask_leader(Ask::TimeToLive(request), memory.account(), here)
-            .await?;
+        let answer = self.ask_leader(Ask::TimeToLive(request), here).await?;
         let Answer::TimeToLive(mut response) = answer else {
             return Err(ApiError::LeaderChanged.into());
         };
@@ -110,7 +103,6 @@ impl Node {
     pub(super) async fn ask_leader<F>(
         &self,
         ask: Ask,
-        client: &Account,
         here: impl Fn() -> F,
     ) -> Result<Answer, Error>
     where
@@ -129,7 +121,7 @@ impl Node {
             loop {
                 let is_remote = matches!(target(*route.borrow()), Route::To { .. });
                 let permit = if is_remote {
-                    Some(self.limits().forwarded.acquire_shared(client).await)
+                    Some(self.limits().forwarded.acquire().await)
                 } else {
                     None
                 };

@@ -13,7 +13,6 @@ mod leases;
 mod local_writes;
 mod members;
 mod origins;
-mod pacing;
 mod pings;
 mod ranges;
 mod reads;
@@ -28,7 +27,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use kv_api::kvpb::Introduction;
 use kv_base::Fault;
-use kv_net::flow::BUDGET;
 use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::{Group, Supervisor, Tasks};
@@ -53,6 +51,7 @@ use self::reads::LastQuorum;
 pub use self::stalls::Stall;
 pub use self::watches::Arrival;
 use self::watches::WatchStarts;
+use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;
 use super::identity::Identity;
@@ -75,7 +74,6 @@ use super::state::install::Installer;
 use super::state::purger::Purger;
 #[cfg(test)]
 use super::state::recent_changes::RecentChanges;
-use super::{config, propose};
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]
@@ -147,7 +145,7 @@ struct Inner {
 
 /// The senders of the queues that this member's background tasks read.
 struct Queues {
-    proposals: mpsc::Sender<Pending>,
+    proposals: mpsc::UnboundedSender<Pending>,
     forwarded: mpsc::Sender<Forwarded>,
     reads: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -157,7 +155,7 @@ struct Startup {
     plan: Option<Plan>,
     placement: Arc<Placement>,
     components: Components,
-    proposals: mpsc::Receiver<Pending>,
+    proposals: mpsc::UnboundedReceiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
     reads: mpsc::Receiver<oneshot::Sender<()>>,
 }
@@ -267,7 +265,7 @@ impl Node {
             fatal: environment.fatal.clone(),
             stop: tasks.stop.clone(),
         };
-        let (send_proposals, proposals) = mpsc::channel(propose::QUEUED_PROPOSALS);
+        let (send_proposals, proposals) = mpsc::unbounded_channel();
         let (send_forwarded, forwarded) = mpsc::channel(queue::MAX_FORWARDED);
         let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
         let node = Node(Arc::new(Inner {
@@ -312,7 +310,7 @@ impl Node {
                 forwarded: send_forwarded,
                 reads: send_reads,
             },
-            limits: Limits::new(BUDGET.limit()),
+            limits: Limits::new(),
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
@@ -366,6 +364,7 @@ impl Node {
         let proposer = Proposer {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
+            tables: inner.state.tables.clone(),
             waiters: components.applier.waiters.clone(),
             terms: inner.state.term.subscribe(),
             role: inner.role.clone(),
@@ -401,7 +400,6 @@ impl Node {
         }
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);
-        tasks.spawn("pace writes", self.clone().pace_writes());
         tasks.spawn("free space", self.clone().watch_free_space());
     }
 
@@ -465,7 +463,7 @@ impl Node {
     }
 
     /// Queues a proposal without any checks.
-    pub(crate) async fn inject(&self, waiting: Pending) -> bool {
-        self.0.queues.proposals.send(waiting).await.is_ok()
+    pub(crate) fn inject(&self, waiting: Pending) -> bool {
+        self.0.queues.proposals.send(waiting).is_ok()
     }
 }

@@ -1,6 +1,8 @@
 //! Reads the origin of a change: when it was made, by which client, and by which kind of request. Origins are stored
 //! only in the records, so each request reads from disk.
 
+use std::sync::Arc;
+
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::Origin;
 use kv_api::kvpb::origins_request::Change;
@@ -19,7 +21,7 @@ impl Node {
         &self,
         who: &Who,
         changes: &[Change],
-        client: &Account,
+        client: &Arc<Account>,
     ) -> Result<(Vec<Origin>, i64), Error> {
         let find =
             |machine: &Machine| Ok((machine.changes(who, changes)?, machine.store.revision()));
@@ -30,7 +32,12 @@ impl Node {
     }
 
     /// Returns the revision that the store had at the wall clock time `time_ms`. Any authenticated user may ask.
-    pub async fn moment(&self, who: &Who, time_ms: i64, client: &Account) -> Result<Moment, Error> {
+    pub async fn moment(
+        &self,
+        who: &Who,
+        time_ms: i64,
+        client: &Arc<Account>,
+    ) -> Result<Moment, Error> {
         let find = |machine: &Machine| {
             machine
                 .auth
@@ -53,24 +60,14 @@ impl Node {
 
     /// Runs `find` as a linearizable query on the state machine. Then passes its result to `read`, which reads the
     /// stored records on a blocking thread.
-    ///
-    /// A permit from `Limits::origins` is acquired before `find`, because `find` pins records and so delays their
-    /// deletion by a compaction. The thread holds the permit, because it continues if the call is cancelled.
     async fn read_for_client<F: Send + 'static, T: Send + 'static>(
         &self,
-        client: &Account,
+        client: &Arc<Account>,
         find: impl FnOnce(&Machine) -> Result<F, ApiError>,
         read: impl FnOnce(F, &dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.read_index().await?;
-        let permit = self.0.limits.origins.acquire_shared(client);
-        let permit = tokio::time::timeout(self.timing().request(), permit).await;
-        let permit = permit.map_err(|_| ApiError::TooManyRequests)?;
-        let (found, tables) = (self.query_local(find)?, self.tables().clone());
-        blocking(move || {
-            let _permit = permit;
-            read(found, &*tables)
-        })
-        .await
+        let (found, tables) = (self.query(find).await??, self.tables().clone());
+        let read = move || read(found, &*tables);
+        self.0.limits.disk.run(client, read).await
     }
 }

@@ -184,8 +184,6 @@ impl Node {
             disk_room: self.free_space().deletion_room(),
             slow: self.is_slow() || self.lags(),
             damaged: self.tables().damage().is_some(),
-            load_micros: self.0.state.load_micros.load(Ordering::Relaxed),
-            loaded: self.0.state.loaded.load(Ordering::Relaxed),
         }
     }
 
@@ -567,7 +565,7 @@ impl Connection {
                 for command in &commands {
                     // Preload the stored values that the command depends on. Ignore a damaged value: other members may
                     // still be able to apply the command.
-                    let _ = node.load_stored(command, None).await;
+                    let _ = node.load_stored(command, &node.limits().memory).await;
                 }
             });
             // Limit the preloading to half an election timeout, so that the forwarding member does not time out.

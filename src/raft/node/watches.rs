@@ -21,9 +21,8 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb;
 use kv_base::Uptime;
-use kv_net::Permits;
-use kv_net::flow::Account;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::peers::link::{Answer, Ask};
@@ -86,7 +85,7 @@ impl LeaderAnswer {
 pub(super) struct WatchStarts {
     /// One permit: one request to the leader is in flight at a time. The watch requests that wait meanwhile can often
     /// use its response.
-    request: Permits,
+    request: Semaphore,
     /// The leader's last responses, newest first. Only the holder of the permit reads or writes them.
     answers: Mutex<VecDeque<LeaderAnswer>>,
 }
@@ -94,7 +93,7 @@ pub(super) struct WatchStarts {
 impl WatchStarts {
     pub(super) fn new() -> WatchStarts {
         WatchStarts {
-            request: Permits::new(1),
+            request: Semaphore::new(1),
             answers: Mutex::default(),
         }
     }
@@ -127,7 +126,7 @@ impl Node {
 
     /// Returns the revision after which a watch without a start revision reports changes. This member has applied that
     /// revision.
-    pub async fn watch_start(&self, request: Arrival, client: &Account) -> i64 {
+    pub async fn watch_start(&self, request: Arrival) -> i64 {
         let (limit, missed) = (self.timing().request(), &self.0.missed);
         let newest = if self.is_leader() && self.has_recent_quorum() {
             // Wait for the entries that were committed when the request arrived. Followers may have applied them before
@@ -137,7 +136,7 @@ impl Node {
             let last = recent_changes.last(|change| change.index <= request.committed);
             last.map_or(0, |last| last.revision)
         } else {
-            let leader = self.leader_before(request.at, client).await;
+            let leader = self.leader_before(request.at).await;
             self.apply_within(limit, leader.index, missed).await;
             if self.0.state.index() >= leader.index {
                 leader.revision
@@ -150,9 +149,9 @@ impl Node {
 
     /// Returns what the leader had applied shortly before `at`, or zeros if no leader responds. Watch requests that
     /// arrive together share one request to the leader.
-    async fn leader_before(&self, at: Uptime, client: &Account) -> kvpb::Applied {
+    async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
         let starts = &self.0.watch_starts;
-        let _one_at_a_time = starts.request.acquire(client).await;
+        let _one_at_a_time = starts.request.acquire().await;
         if let Some(answer) = starts.find(at) {
             return answer.applied.unwrap_or_default();
         }
@@ -183,9 +182,7 @@ impl Node {
             let sent = self.clock().uptime();
             let ago = (sent.saturating_sub(at) + margin).as_micros() as u64;
             let here = || async move { self.applied_before(ago).await.map(Answer::Applied) };
-            let answer = self
-                .ask_leader(Ask::AppliedBefore(ago), &self.limits().memory, here)
-                .await?;
+            let answer = self.ask_leader(Ask::AppliedBefore(ago), here).await?;
             let Answer::Applied(applied) = answer else {
                 return Err(ApiError::LeaderChanged.into());
             };

@@ -9,7 +9,6 @@
 //!
 //! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
-pub(crate) mod admission;
 pub(crate) mod queue;
 pub(crate) mod request;
 
@@ -22,13 +21,15 @@ use futures_util::{FutureExt, StreamExt};
 use kv_api::error::ApiError;
 use kv_api::kvpb;
 use kv_runtime::clock::Clock;
+use kv_storage::buffer::Tables;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
 use openraft::impls::OneshotResponder;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::queue::{Forwarded, Pending, Queue, Taken};
+use self::queue::{Forwarded, Pending, Queue, TICK, Taken};
 use super::log::entry::{Batch, Types};
 use super::log::{Log, entry};
 use super::peers::link::{Answer, Ask, Links};
@@ -36,10 +37,6 @@ use super::peers::wire::Lane;
 use super::role::{Role, Route};
 use super::state::adapter::Adapter;
 use super::state::waiters::Waiters;
-
-/// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
-/// to the memory budget.
-pub(crate) const QUEUED_PROPOSALS: usize = 8192;
 
 /// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
 /// entries, not more throughput.
@@ -82,13 +79,15 @@ enum Sending {
 pub(crate) struct Proposer {
     pub(crate) raft: Raft<Types, Adapter>,
     pub(crate) log: Arc<Log>,
+    pub(crate) tables: Arc<Tables>,
     pub(crate) waiters: Arc<Waiters>,
     /// The term of the last applied entry.
     pub(crate) terms: watch::Receiver<u64>,
     pub(crate) role: Arc<Role>,
     pub(crate) links: Arc<Links>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) queue: mpsc::Receiver<Pending>,
+    /// Unbounded, because its proposals are charged to the memory budget.
+    pub(crate) queue: mpsc::UnboundedReceiver<Pending>,
     pub(crate) forwarded: mpsc::Receiver<Forwarded>,
     pub(crate) stop: CancellationToken,
 }
@@ -112,6 +111,10 @@ impl Proposer {
             } else {
                 ENTRIES_IN_FLIGHT_TO_OTHERS
             };
+            while let Ok(waiting) = self.queue.try_recv() {
+                queue.push(waiting);
+            }
+            queue.tick(Instant::now());
             queue.refuse_outdated(to);
             if !is_paused {
                 let sending = self.send_entries(to, &mut queue, &mut in_flight, max_in_flight);
@@ -121,7 +124,15 @@ impl Proposer {
                     Sending::Stopped => return,
                 }
             }
-            let can_receive = queue.is_empty() && in_flight.len() < max_in_flight;
+            // New proposals wake this task only if it can send them.
+            let can_receive = !is_paused && in_flight.len() < max_in_flight;
+            let timeout = if is_paused {
+                pause
+            } else if queue.is_rationed() {
+                FIRST_PAUSE
+            } else {
+                TICK
+            };
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
@@ -149,7 +160,9 @@ impl Proposer {
                     Ok(()) => (is_paused, pause) = (false, FIRST_PAUSE),
                     Err(_) => return,
                 },
-                () = tokio::time::sleep(pause), if is_paused => (is_paused, pause) = (false, PAUSE.min(2 * pause)),
+                () = tokio::time::sleep(timeout), if !(can_receive && queue.is_empty()) => if is_paused {
+                    (is_paused, pause) = (false, PAUSE.min(2 * pause));
+                },
             }
         }
     }
@@ -169,12 +182,8 @@ impl Proposer {
             if leads_others && self.log.has_backlog() {
                 return Sending::Backlog;
             }
-            while queue.has_capacity()
-                && let Ok(waiting) = self.queue.try_recv()
-            {
-                queue.push(waiting);
-            }
-            let Some((batch, taken)) = queue.next_entry(self.clock.wall_ms()) else {
+            let (now_ms, is_buffer_short) = (self.clock.wall_ms(), self.tables.is_nearly_full());
+            let Some((batch, taken)) = queue.next_entry(now_ms, is_buffer_short) else {
                 break;
             };
             let sent = match to {

@@ -1,45 +1,83 @@
 //! Queues proposals, and selects those for the next log entry.
 //!
-//! The order is first in, first out. Local and forwarded proposals have separate, equal limits in each entry. A
-//! different fairness policy would need changes only in this file.
+//! Repeated proposals go first. The other local ones wait in a [`FairQueue`], where each costs its part of an entry.
+//! Forwarded proposals have a separate, equal part of each entry, in the order of their arrival.
+//!
+//! A full write buffer blocks apply, and so all clients. While the buffer is nearly full, each flow therefore gets only
+//! an [`ALLOWANCE`]. The flows that fill the buffer then wait here, and the others use the rest of it.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use kv_api::kvpb;
+use kv_net::flow::{Charge, FairQueue};
 use kv_state::machine::command;
 use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use prost::Message;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::admission::Admitted;
 use crate::log::entry::{Batch, Waiter};
 use crate::role::Route;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
-pub(crate) const ENTRY_PROPOSALS: usize = 256;
-pub(crate) const ENTRY_BYTES: usize = 256 * 1024;
+const ENTRY_PROPOSALS: usize = 256;
+const ENTRY_BYTES: usize = 256 * 1024;
+
+/// A proposal fills an entry if it handles this many bytes of stored data. That takes a few milliseconds.
+const ENTRY_STORED_BYTES: usize = 4 << 20;
+
+/// The [`cost`] that a flow may propose in each [`TICK`] while the write buffer is nearly full.
+const ALLOWANCE: usize = ENTRY_BYTES;
+
+/// At this interval, cancelled proposals are freed and allowances are renewed. So a storage engine that hangs still
+/// fills the write buffer, and counts as a stall.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
 
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
 pub(crate) const MAX_FORWARDED: usize = 64;
 
+/// Returns the part of an entry that `proposals` take, by their number, `bytes` or weight. A whole entry costs
+/// [`ENTRY_BYTES`].
+fn cost(proposals: &[kvpb::Proposal], bytes: usize) -> usize {
+    let weight: usize = proposals.iter().map(command::weight).sum();
+    bytes
+        .max(proposals.len() * (ENTRY_BYTES / ENTRY_PROPOSALS))
+        .max(weight * (ENTRY_BYTES / ENTRY_WEIGHT))
+}
+
+/// Returns true if `cost` may be added to an entry of which `used` is taken. An empty entry takes any cost.
+fn fits(used: usize, cost: usize) -> bool {
+    used == 0 || used + cost <= ENTRY_BYTES
+}
+
 /// A proposal and its waiter.
 pub(crate) struct Pending {
-    pub(crate) proposal: kvpb::Proposal,
-    pub(crate) waiter: Waiter,
-    /// The queue holds this until the proposal is in an entry, and the caller until the response.
-    pub(crate) admitted: Option<Arc<Admitted>>,
+    proposal: kvpb::Proposal,
+    waiter: Waiter,
+    cost: usize,
+    since: Instant,
+    /// Charges the proposal to its client until it is in an entry. `None` if it is repeated.
+    memory: Option<Charge>,
 }
 
 impl Pending {
-    /// A proposal that needs no admission.
     pub(crate) fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
         Pending {
+            cost: cost(std::slice::from_ref(&proposal), proposal.encoded_len()),
             proposal,
             waiter,
-            admitted: None,
+            since: Instant::now(),
+            memory: None,
         }
+    }
+
+    /// Assigns the proposal to the client of `memory`. Applying it will handle `stored_bytes` that it does not contain.
+    pub(crate) fn charged(mut self, memory: Charge, stored_bytes: usize) -> Pending {
+        let stored = stored_bytes / (ENTRY_STORED_BYTES / ENTRY_BYTES);
+        (self.cost, self.memory) = (self.cost.max(stored), Some(memory));
+        self
     }
 
     /// Pairs the proposals of an entry with their waiters, and skips those without one.
@@ -68,19 +106,33 @@ pub(crate) struct Forwarded {
 
 #[derive(Default)]
 pub(crate) struct Queue {
-    own: VecDeque<Pending>,
+    repeated: VecDeque<Pending>,
+    own: FairQueue<Pending>,
     forwarded: VecDeque<Forwarded>,
+    /// The cost that each flow has proposed in this tick, since the write buffer is nearly full.
+    rationed: BTreeMap<u64, usize>,
+    last_tick: Option<Instant>,
 }
 
 impl Queue {
     /// Returns true if no local proposal is queued.
     pub(crate) fn is_empty(&self) -> bool {
-        self.own.is_empty()
+        self.repeated.is_empty() && self.own.is_empty()
     }
 
-    /// Returns false once the local proposals fill an entry.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.own.len() < ENTRY_PROPOSALS
+    /// Returns true if proposals may wait for the write buffer.
+    pub(crate) fn is_rationed(&self) -> bool {
+        !self.rationed.is_empty()
+    }
+
+    /// Frees the cancelled proposals and renews the allowances, if a [`TICK`] has passed.
+    pub(crate) fn tick(&mut self, now: Instant) {
+        if self.last_tick.is_none_or(|last| now >= last + TICK) {
+            self.last_tick = Some(now);
+            self.repeated.retain(|pending| !pending.waiter.is_closed());
+            self.own.retain(|pending| !pending.waiter.is_closed());
+            self.rationed.clear();
+        }
     }
 
     pub(crate) fn can_queue_forwarded(&self) -> bool {
@@ -88,7 +140,10 @@ impl Queue {
     }
 
     pub(crate) fn push(&mut self, pending: Pending) {
-        self.own.push_back(pending);
+        match &pending.memory {
+            Some(memory) => self.own.push(memory.account().clone(), pending),
+            None => self.repeated.push_back(pending),
+        }
     }
 
     pub(crate) fn push_forwarded(&mut self, forwarded: Forwarded) {
@@ -102,7 +157,7 @@ impl Queue {
     /// Puts proposals back to the front, in their old order.
     pub(crate) fn put_back(&mut self, pending: Vec<Pending>) {
         for pending in pending.into_iter().rev() {
-            self.own.push_front(pending);
+            self.repeated.push_front(pending);
         }
     }
 
@@ -119,51 +174,55 @@ impl Queue {
         }
     }
 
+    /// Takes the next local proposal for an entry of which `used` is taken.
+    fn pop(&mut self, used: usize, is_buffer_short: bool, now: Instant) -> Option<Pending> {
+        if !self.repeated.is_empty() {
+            return self.repeated.pop_front_if(|next| fits(used, next.cost));
+        }
+        let (account, next) = self.own.pop_if(|account, next| {
+            let rationed = self.rationed.get(&account.flow().id());
+            fits(used, next.cost) && rationed.is_none_or(|cost| *cost < ALLOWANCE)
+        })?;
+        self.own.spend(&account, next.cost as u64);
+        account.flow().note_wait(now - next.since);
+        if is_buffer_short {
+            *self.rationed.entry(account.flow().id()).or_default() += next.cost;
+        }
+        Some(next)
+    }
+
     /// Returns the next entry, and the result senders of the forwarded batches in it. Cancelled proposals are left out.
     ///
     /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
-    pub(crate) fn next_entry(&mut self, now_ms: i64) -> Option<(Batch, Vec<Taken>)> {
-        let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
-        let (mut bytes, mut weight) = (0, 0);
-        while let Some(next) = self.own.front() {
-            if next.waiter.is_closed() {
-                self.own.pop_front();
-                continue;
-            }
-            bytes += next.proposal.encoded_len();
-            weight += command::weight(&next.proposal);
-            let full =
-                proposals.len() == ENTRY_PROPOSALS || bytes > ENTRY_BYTES || weight > ENTRY_WEIGHT;
-            if full && !proposals.is_empty() {
-                break;
-            }
-            let next = self.own.pop_front().expect("it has a front");
-            drop(next.admitted);
-            proposals.push(next.proposal);
-            waiters.push(Some(next.waiter));
+    pub(crate) fn next_entry(
+        &mut self,
+        now_ms: i64,
+        is_buffer_short: bool,
+    ) -> Option<(Batch, Vec<Taken>)> {
+        if !is_buffer_short {
+            self.rationed.clear();
         }
-        let own = proposals.len();
-        debug_assert!(own <= ENTRY_PROPOSALS);
-        let (mut taken, mut bytes, mut weight) = (Vec::new(), 0, 0);
+        let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
+        let (mut used, now) = (0, Instant::now());
+        while let Some(next) = self.pop(used, is_buffer_short, now) {
+            if !next.waiter.is_closed() {
+                used += next.cost;
+                proposals.push(next.proposal);
+                waiters.push(Some(next.waiter));
+            }
+        }
+        let (mut taken, mut used) = (Vec::new(), 0);
         while let Some(next) = self.forwarded.front() {
-            let count = proposals.len() - own + next.proposals.len();
-            weight += next.proposals.iter().map(command::weight).sum::<usize>();
-            let full = count > ENTRY_PROPOSALS
-                || bytes + next.bytes > ENTRY_BYTES
-                || weight > ENTRY_WEIGHT;
-            if full && !taken.is_empty() {
+            let cost = cost(&next.proposals, next.bytes);
+            if !fits(used, cost) {
                 break;
             }
             let next = self.forwarded.pop_front().expect("it has a front");
+            used += cost;
             waiters.extend(next.proposals.iter().map(|_| None));
             proposals.extend(next.proposals);
-            bytes += next.bytes;
             taken.push(next.taken);
         }
-        debug_assert!(
-            taken.len() <= 1 || (proposals.len() - own <= ENTRY_PROPOSALS && bytes <= ENTRY_BYTES),
-            "only a single forwarded batch may exceed the limits of an entry"
-        );
         if proposals.is_empty() {
             return None;
         }
@@ -179,10 +238,14 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use kv_api::error::Error;
     use kv_api::etcdserverpb::request_op::Request;
     use kv_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
     use kv_api::kvpb::internal_raft_request::Command;
+    use kv_net::flow::{Account, Kind};
+    use kv_net::testing::accounts;
     use kv_state::machine::Unfilled;
 
     use super::*;
@@ -191,11 +254,14 @@ mod tests {
 
     type Response = oneshot::Receiver<Result<Unfilled, Error>>;
 
-    fn pending(id: u64, bytes: usize) -> (Pending, Response) {
-        let command = Command::Put(PutRequest {
+    fn put(bytes: usize) -> Command {
+        Command::Put(PutRequest {
             value: vec![0; bytes],
             ..Default::default()
-        });
+        })
+    }
+
+    fn pending(id: u64, command: Command) -> (Pending, Response) {
         let request = kvpb::InternalRaftRequest {
             id,
             command: Some(command),
@@ -209,19 +275,36 @@ mod tests {
         (Pending::new(proposal, waiter), response)
     }
 
+    /// Queues commands of `client`, numbered from `first`.
+    fn add(
+        queue: &mut Queue,
+        client: &Arc<Account>,
+        first: u64,
+        commands: impl IntoIterator<Item = Command>,
+    ) -> Vec<Response> {
+        let push = |(id, command)| {
+            let (pending, response) = pending(id, command);
+            let mut memory = client.charge(Kind::Requests);
+            memory.set(1);
+            queue.push(pending.charged(memory, 0));
+            response
+        };
+        (first..).zip(commands).map(push).collect()
+    }
+
+    fn queue_of(commands: impl IntoIterator<Item = Command>) -> (Queue, Vec<Response>) {
+        let mut queue = Queue::default();
+        let responses = add(&mut queue, &Arc::default(), 0, commands);
+        (queue, responses)
+    }
+
     /// Queues proposals with values of these sizes, numbered from 0.
     fn queue(sizes: impl IntoIterator<Item = usize>) -> (Queue, Vec<Response>) {
-        let numbered = (0..).zip(sizes);
-        let (own, response) = numbered.map(|(id, bytes)| pending(id, bytes)).unzip();
-        let queue = Queue {
-            own,
-            ..Queue::default()
-        };
-        (queue, response)
+        queue_of(sizes.into_iter().map(put))
     }
 
     fn forwarded(term: u64, ids: std::ops::Range<u64>) -> (Forwarded, oneshot::Receiver<bool>) {
-        forward(term, ids.map(|id| pending(id, 1).0.proposal).collect())
+        forward(term, ids.map(|id| pending(id, put(1)).0.proposal).collect())
     }
 
     fn forward(term: u64, proposals: Vec<kvpb::Proposal>) -> (Forwarded, oneshot::Receiver<bool>) {
@@ -245,7 +328,7 @@ mod tests {
     }
 
     fn next_ids(queue: &mut Queue) -> Option<Vec<u64>> {
-        queue.next_entry(NOW).map(|(batch, _)| ids(&batch))
+        queue.next_entry(NOW, false).map(|(batch, _)| ids(&batch))
     }
 
     #[test]
@@ -256,7 +339,7 @@ mod tests {
         batches
             .into_iter()
             .for_each(|batch| queue.push_forwarded(batch));
-        let (batch, taken) = queue.next_entry(NOW).expect("an entry");
+        let (batch, taken) = queue.next_entry(NOW, false).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
         let origins = batch
@@ -302,7 +385,6 @@ mod tests {
     #[test]
     fn entry_is_limited_in_proposals_and_bytes() {
         let (mut many, _responses) = queue([1; 300]);
-        assert!(!many.has_capacity());
         assert_eq!(next_ids(&mut many).expect("an entry").len(), 256);
         assert_eq!(next_ids(&mut many).expect("an entry").len(), 44);
         assert!(many.is_empty() && next_ids(&mut many).is_none());
@@ -315,36 +397,21 @@ mod tests {
 
     #[test]
     fn eight_changes_of_roles_share_an_entry() {
-        let (mut queue, _responses) = queue([0; 10]);
-        for request in queue
-            .own
-            .iter_mut()
-            .flat_map(|queued| &mut queued.proposal.request)
-        {
-            request.command = Some(Command::AuthRoleGrantPermission(Default::default()));
-        }
+        let change = Command::AuthRoleGrantPermission(Default::default());
+        let (mut queue, _responses) = queue_of(vec![change; 10]);
         assert_eq!(next_ids(&mut queue).expect("an entry").len(), 8);
     }
 
     /// A put with `ignore_value` is a small request, but writes the whole stored value again.
     #[test]
     fn puts_that_keep_a_value_are_spread_over_entries() {
-        let keep = |id: u64| {
-            let (mut pending, response) = pending(id, 0);
-            let request = pending.proposal.request.as_mut().expect("a request");
-            request.command = Some(Command::Put(PutRequest {
-                ignore_value: true,
-                ..Default::default()
-            }));
-            (pending, response)
-        };
-        let (own, _responses): (VecDeque<_>, Vec<_>) = (0..200).map(keep).unzip();
-        let mut queue = Queue {
-            own,
-            ..Queue::default()
-        };
+        let keep = Command::Put(PutRequest {
+            ignore_value: true,
+            ..Default::default()
+        });
+        let (mut queue, _responses) = queue_of(vec![keep.clone(); 200]);
         for ids in [1000..1100, 2000..2100] {
-            let proposals = ids.map(|id| keep(id).0.proposal).collect();
+            let proposals = ids.map(|id| pending(id, keep.clone()).0.proposal).collect();
             queue.push_forwarded(forward(7, proposals).0);
         }
         let entries = std::iter::from_fn(|| next_ids(&mut queue));
@@ -359,20 +426,13 @@ mod tests {
             let range = RequestOp {
                 request: Some(Request::RequestRange(RangeRequest::default())),
             };
-            let (mut pending, response) = pending(0, 0);
-            let request = pending.proposal.request.as_mut().expect("a request");
-            request.command = Some(Command::Txn(TxnRequest {
+            Command::Txn(TxnRequest {
                 success: vec![range; ranges],
                 ..Default::default()
-            }));
-            (pending, response)
+            })
         };
         for (ranges, first) in [(1, 256), (4, 256), (128, 8)] {
-            let (own, _responses): (VecDeque<_>, Vec<_>) = (0..300).map(|_| find(ranges)).unzip();
-            let mut queue = Queue {
-                own,
-                ..Queue::default()
-            };
+            let (mut queue, _responses) = queue_of(vec![find(ranges); 300]);
             let taken = next_ids(&mut queue).expect("an entry").len();
             assert_eq!(taken, first, "{ranges} ranges in each");
         }
@@ -382,12 +442,42 @@ mod tests {
     fn cancelled_proposals_are_skipped_and_requeued_ones_come_first() {
         let (mut queue, mut response) = queue([1; 4]);
         response.remove(2);
-        let (batch, _) = queue.next_entry(NOW).expect("an entry");
+        let (batch, _) = queue.next_entry(NOW, false).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 3]);
         response.remove(0);
-        let (late, _responses) = pending(9, 1);
-        queue.push(late);
+        let _late = add(&mut queue, &Arc::default(), 9, [put(1)]);
         queue.put_back(Pending::of(&batch, batch.take_waiters()));
         assert_eq!(next_ids(&mut queue), Some(vec![1, 3, 9]));
+    }
+
+    #[test]
+    fn a_quiet_client_is_in_the_next_entry() {
+        let ([noisy, quiet], mut queue) = (accounts(1 << 30), Queue::default());
+        let _noisy = add(&mut queue, &noisy, 0, vec![put(100_000); 10]);
+        assert_eq!(next_ids(&mut queue), Some(vec![0, 1]));
+        let _quiet = add(&mut queue, &quiet, 99, [put(1)]);
+        assert_eq!(next_ids(&mut queue), Some(vec![99, 2, 3]));
+    }
+
+    #[test]
+    fn only_busy_flows_wait_while_the_write_buffer_is_nearly_full() {
+        let ([noisy, quiet], mut queue) = (accounts(1 << 30), Queue::default());
+        let next = |queue: &mut Queue| queue.next_entry(NOW, true).map(|(batch, _)| ids(&batch));
+        let _noisy = add(&mut queue, &noisy, 0, vec![put(ALLOWANCE); 3]);
+        assert_eq!([next(&mut queue), next(&mut queue)], [Some(vec![0]), None]);
+        let _quiet = add(&mut queue, &quiet, 99, [put(1)]);
+        assert_eq!([next(&mut queue), next(&mut queue)], [Some(vec![99]), None]);
+        queue.tick(Instant::now());
+        assert_eq!([next(&mut queue), next(&mut queue)], [Some(vec![1]), None]);
+        assert_eq!(next_ids(&mut queue), Some(vec![2]));
+    }
+
+    #[test]
+    fn cancelled_proposals_are_charged_until_the_next_tick() {
+        let ([client], mut queue) = (accounts(1 << 30), Queue::default());
+        drop(add(&mut queue, &client, 0, vec![put(1); 3]));
+        assert_eq!(client.used(Kind::Requests), 3);
+        queue.tick(Instant::now());
+        assert!(queue.is_empty() && client.used(Kind::Requests) == 0);
     }
 }

@@ -3,15 +3,14 @@
 //! Entries that were applied on the fast path (`sole_voter.rs`) are skipped when openraft delivers them.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{io, mem};
 
 use futures_util::{FutureExt, Stream, StreamExt};
 use kv_base::Fault;
 use kv_runtime::blocking::{blocking, discard};
-use kv_state::mvcc::Values;
 use kv_storage::buffer::Tables;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder};
@@ -97,24 +96,6 @@ impl Adapter {
         })
     }
 
-    /// Loads the values for an entry, and reports the progress to the members that pace their writes by it.
-    async fn load(&self, missing: Values) -> Values {
-        let (state, clock) = (self.applier.state.clone(), self.applier.clock.clone());
-        // Count the hand-over to the other thread too, because it takes as long as a read from a fast disk.
-        let mut last = clock.uptime();
-        blocking(move || {
-            missing.load_observed(&*state.tables, || {
-                let now = clock.uptime();
-                let took = now.saturating_sub(mem::replace(&mut last, now));
-                state.loaded.fetch_add(1, Ordering::Relaxed);
-                state
-                    .load_micros
-                    .fetch_add(took.as_micros() as u64, Ordering::Relaxed);
-            })
-        })
-        .await
-    }
-
     fn stop(&self, fault: Fault) -> io::Error {
         self.applier.fatal.stop(&fault);
         io::Error::other(fault.to_string())
@@ -152,7 +133,11 @@ impl RaftStateMachine<Types> for Adapter {
                 let state = &self.applier.state;
                 match paused.map_err(|fault| self.stop(fault))? {
                     None => break,
-                    Some(Pause::Load(missing)) => values = Some(self.load(missing).await),
+                    Some(Pause::Load(missing)) => {
+                        // Apply does not queue behind the reads of clients.
+                        let tables = state.tables.clone();
+                        values = Some(blocking(move || missing.load(&*tables)).await);
+                    }
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
                     // Do not wait for the damaged record during startup, which would then never finish: see
                     // `Components::build`.

@@ -76,9 +76,6 @@ pub(crate) struct State {
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
     pub(crate) is_blocked: AtomicBool,
-    /// The stored values that this process has loaded to apply entries, and the time that this has taken.
-    pub(crate) loaded: AtomicU64,
-    pub(crate) load_micros: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
     pub(crate) measured: AtomicU64,
 }
@@ -128,8 +125,6 @@ impl State {
             auth: watch::Sender::new(machine.auth.epoch()),
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
-            loaded: AtomicU64::new(0),
-            load_micros: AtomicU64::new(0),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),

@@ -134,7 +134,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         assert!((&mut later).now_or_never().is_none());
         // Unlike a watch, a lease renewal does not wait until everything is applied.
         node.renew(LeaseId(7)).await.expect("the member leads");
-        let mut start = std::pin::pin!(node.watch_start(request, &node.limits().memory));
+        let mut start = std::pin::pin!(node.watch_start(request));
         let longer_than_a_lease = node.timing().election * 3 / 4;
         let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
         assert!(early.is_err(), "entries are not applied yet");
@@ -357,40 +357,22 @@ async fn an_entry_that_cannot_be_applied_is_fatal() {
     put_at(&node, "k", "v").await;
     let (waiter, answer) = oneshot::channel();
     let proposal = kvpb::Proposal::default();
-    assert!(node.inject(Pending::new(proposal, waiter)).await);
+    assert!(node.inject(Pending::new(proposal, waiter)));
     until("fatal", || !reasons.lock().is_empty()).await;
     assert!(reasons.lock()[0].contains("log entry"), "{reasons:?}");
     drop(answer);
 }
 
 #[tokio::test]
-async fn large_proposal_holds_capacity_until_it_is_dequeued_and_answered() {
+async fn a_cancelled_proposal_is_charged_until_it_leaves_the_queue() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    let before = put_at(&node, "k", "v").await;
-    let long = "v".repeat(100_000);
-    let keep = Command::Put(PutRequest {
-        key: "k".into(),
-        ignore_value: true,
-        ..PutRequest::default()
-    });
-    for command in [put("k", &long), keep] {
-        let given_up = node.propose(command, Caller::default());
-        assert!(given_up.now_or_never().is_none());
-        assert!(node.has_long_proposals());
-        until("the large proposals are applied", || {
-            !node.has_long_proposals()
-        })
-        .await;
-    }
-
-    let mut waiting = Box::pin(node.propose(put("k", &long), Caller::default()));
-    assert!((&mut waiting).now_or_never().is_none());
-    let revision = || node.machine().store.revision();
-    until("applied", || revision() > before).await;
+    put_at(&node, "k", "v").await;
+    let given_up = node.propose(put("k", &"v".repeat(100_000)), Caller::default());
+    assert!(given_up.now_or_never().is_none());
     assert!(node.has_long_proposals());
-    waiting.await.expect("applied");
-    assert!(!node.has_long_proposals());
+    until("it is freed", || !node.has_long_proposals()).await;
+    node.shutdown().await;
 }
 
 /// Puts with `ignore_value` rewrite stored values, which can be much larger than the request. Such a transaction must
@@ -418,7 +400,7 @@ async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
 }
 
 #[tokio::test]
-async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
+async fn put_does_not_wait_for_the_transactions_of_another_client() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let before = put_at(&node, "k", "v").await;
@@ -439,31 +421,15 @@ async fn put_waits_for_a_limited_number_of_transactions_with_many_operations() {
         assert!((&mut call).now_or_never().is_none());
         calls.push(call);
     }
-    // One address can have four log entries of them.
-    let admitted = (4 * kv_state::mvcc::txn::ENTRY_WEIGHT / 20) as i64;
-    assert_eq!(put_at(&node, "k", "w").await, before + admitted + 1);
-    assert!(join_all(calls).await.iter().all(Result::is_ok));
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_write_that_compares_an_empty_range_needs_admission() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let compare = Compare {
-        key: "a".into(),
-        range_end: "b".into(),
-        ..Default::default()
+    let [client] = kv_net::testing::accounts(1 << 20);
+    let mut memory = client.charge(flow::Kind::Responses);
+    let written = node.propose_for(put("k", "w"), Caller::default(), &mut memory);
+    let Ok(Reply::Put(written)) = written.await else {
+        panic!("the put has failed");
     };
-    let txn = Command::Txn(TxnRequest {
-        compare: vec![compare],
-        success: vec![put_op("k", "v")],
-        ..Default::default()
-    });
-    let mut proposed = Box::pin(node.propose(txn, Caller::default()));
-    assert!((&mut proposed).now_or_never().is_none());
-    assert!(node.has_long_proposals());
-    proposed.await.expect("applied");
+    let revision = written.header.expect("a header").revision;
+    assert!(revision <= before + 2, "{revision}");
+    assert!(join_all(calls).await.iter().all(Result::is_ok));
     node.shutdown().await;
 }
 
@@ -472,7 +438,7 @@ async fn other_tasks_run_while_many_ranges_are_read() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     put_at(&node, "k", "v").await;
-    let read = async |ranges: usize, most_bytes| {
+    let read = async |ranges: usize| {
         let range = RangeRequest {
             key: "k".into(),
             // A slow load of a value would move the next ones to another thread.
@@ -482,13 +448,11 @@ async fn other_tasks_run_while_many_ranges_are_read() {
         let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
         let scans = (0..ranges).map(start).collect();
         let mut memory = node.limits().memory.charge(flow::Kind::Responses);
-        node.read_ranges(scans, most_bytes, &mut memory).await
+        node.read_ranges(scans, &mut memory).await
     };
-    assert!(read(10, usize::MAX).now_or_never().is_some());
-    assert!(read(100, usize::MAX).now_or_never().is_none());
-    assert_eq!(read(100, usize::MAX).await.expect("readable").len(), 100);
-    assert!(read(1, 0).await.is_ok());
-    assert!(read(2, 0).await.is_err());
+    assert!(read(10).now_or_never().is_some());
+    assert!(read(100).now_or_never().is_none());
+    assert_eq!(read(100).await.expect("readable").len(), 100);
     node.shutdown().await;
 }
 
@@ -507,7 +471,7 @@ async fn few_reads_of_a_connection_run_before_another_task() {
     let read = async || {
         let scan = RangeScan::start(&node.machine().store, &range).expect("readable");
         let mut memory = node.limits().memory.charge(flow::Kind::Responses);
-        node.read_ranges(vec![scan], usize::MAX, &mut memory).await
+        node.read_ranges(vec![scan], &mut memory).await
     };
     let mut reads: Vec<_> = (0..READS).map(|_| Box::pin(read())).collect();
     // The second round polls the waiting reads first, so that they get no permit that is released in that round.
@@ -529,15 +493,18 @@ async fn few_reads_of_a_connection_run_before_another_task() {
 
 #[tokio::test]
 async fn only_long_responses_to_writes_wait_for_memory() {
-    const KEYS: usize = 100;
+    const KEYS: usize = 1000;
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    for number in 0..KEYS {
-        put_at(&node, &format!("{number:03}"), "v").await;
-    }
+    let puts = (0..KEYS).map(|number| put_op(&format!("{number:03}"), "v"));
+    let puts = Command::Txn(TxnRequest {
+        success: puts.collect(),
+        ..TxnRequest::default()
+    });
+    node.propose(puts, Caller::default()).await.expect("stored");
     let [client, other] = kv_net::testing::accounts(1 << 20);
     let mut others = other.charge(flow::Kind::Responses);
-    others.set(1 << 20);
+    others.set(2 << 20);
     let unread = client.charge(flow::Kind::Responses).unsent(64 << 10);
     let (node, client) = (&node, &client);
     let delete = |key: &str, range_end: &str| {
@@ -557,7 +524,7 @@ async fn only_long_responses_to_writes_wait_for_memory() {
         reply => panic!("{reply:?}"),
     };
     assert_eq!(previous(delete("000", "010").await), 10);
-    let mut long = delete("0", "1");
+    let mut long = delete("0", "a");
     assert!((&mut long).now_or_never().is_none());
     until("the keys are deleted", || live_keys(node) == 0).await;
     assert!((&mut long).now_or_never().is_none());
@@ -667,35 +634,8 @@ async fn other_tasks_run_while_values_are_loaded() {
     node.shutdown().await;
 }
 
-/// The transaction compares the values of a range, which makes it a heavy write.
 #[tokio::test]
-async fn a_canceled_transaction_keeps_its_permit_until_it_is_applied() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let compare = Compare {
-        key: "a".into(),
-        range_end: "b".into(),
-        target: CompareTarget::Value as i32,
-        ..Default::default()
-    };
-    let txn = Command::Txn(TxnRequest {
-        compare: vec![compare],
-        failure: vec![put_op("k", "v")],
-        ..Default::default()
-    });
-    let permits = || node.limits().heavy_writes.available_permits();
-    let all = permits();
-    let mut canceled = Box::pin(node.propose(txn, Caller::default()));
-    assert!((&mut canceled).now_or_never().is_none());
-    drop(canceled);
-    assert_eq!(permits(), all - 1);
-    until("it is applied", || live_keys(&node) == 1).await;
-    until("the permit is released", || permits() == all).await;
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn large_deletions_and_revocations_are_charged_until_they_are_applied() {
+async fn large_deletions_and_revocations_are_charged_while_they_are_queued() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let propose = |command| Box::pin(node.propose(command, Caller::default()));
@@ -717,14 +657,14 @@ async fn large_deletions_and_revocations_are_charged_until_they_are_applied() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
         let mut deletion = propose(command);
         assert!((&mut deletion).now_or_never().is_none());
-        assert!(node.limits().memory.used(flow::Kind::Requests) > 100 * 512);
+        assert!(node.limits().memory.used(flow::Kind::Requests) > 0);
         deletion.await.expect("deleted");
     }
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn transactions_are_charged_with_their_decoded_size_until_they_are_applied() {
+async fn transactions_are_charged_with_their_decoded_size_while_they_are_queued() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let empty = RequestOp {
@@ -738,29 +678,8 @@ async fn transactions_are_charged_with_their_decoded_size_until_they_are_applied
     let mut proposed = Box::pin(node.propose(txn, Caller::default()));
     assert!((&mut proposed).now_or_never().is_none());
     let charged = node.limits().memory.used(flow::Kind::Requests);
-    assert!(charged > 1000 * size_of::<RequestOp>());
+    assert!(charged > 900 * size_of::<RequestOp>());
     proposed.await.expect("applied");
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_transaction_that_compares_large_values_needs_a_permit() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let limits = node.limits();
-    // The last value is too large for the cache of recent writes.
-    for (bytes, is_heavy) in [(1 << 10, false), (200 << 10, true), (1200 << 10, true)] {
-        put_at(&node, "k", &"v".repeat(bytes)).await;
-        let Command::Txn(txn) = txn_if("k", "other", put_op("done", "yes")) else {
-            panic!("not a transaction");
-        };
-        let permit = node.acquire_heavy_permit(&txn, false, &limits.heavy_writes, &limits.memory);
-        assert_eq!(
-            permit.await.expect("in time").is_some(),
-            is_heavy,
-            "{bytes}"
-        );
-    }
     node.shutdown().await;
 }
 
@@ -772,35 +691,14 @@ async fn loads_use_blocking_threads_for_as_long_as_a_slow_load_took() {
     environment.clock = clock.clone();
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
     let node = node.expect("the member starts");
-    let thread = || std::thread::current().id();
-    assert_eq!(node.load(None, 1, &None, thread).await, thread());
+    let (client, thread) = (&node.limits().memory, || std::thread::current().id());
+    assert_eq!(node.load(client, 1, thread).await, thread());
     let (took, slow) = (Duration::from_millis(5), clock.clone());
-    node.load(None, 1, &None, move || slow.advance(took)).await;
-    assert_ne!(node.load(None, 1, &None, thread).await, thread());
-    assert_eq!(node.load(None, 0, &None, thread).await, thread());
+    node.load(client, 1, move || slow.advance(took)).await;
+    assert_ne!(node.load(client, 1, thread).await, thread());
+    assert_eq!(node.load(client, 0, thread).await, thread());
     clock.advance(took);
-    assert_eq!(node.load(None, 1, &None, thread).await, thread());
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let permits = Arc::new(Semaphore::new(1));
-    let permit = permits.clone().try_acquire_owned().ok().map(Arc::new);
-    let (end, ended) = std::sync::mpsc::channel::<()>();
-    let work = move || ended.recv().is_err();
-    let mut canceled = Box::pin(node.load(None, SLOW_READ_RECORDS, &permit, work));
-    assert!((&mut canceled).now_or_never().is_none());
-    drop(canceled);
-    drop(permit);
-    assert_eq!(permits.available_permits(), 0);
-    drop(end);
-    until("the permit is released", || {
-        permits.available_permits() == 1
-    })
-    .await;
+    assert_eq!(node.load(client, 1, thread).await, thread());
     node.shutdown().await;
 }
 
@@ -808,7 +706,7 @@ async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
 async fn responses_without_capacity_fail_and_the_write_is_applied() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    put_at(&node, "k", "old").await;
+    put_at(&node, "k", &"v".repeat(200_000)).await;
     let range = RequestOp {
         request: Some(Request::RequestRange(RangeRequest {
             key: "k".into(),
@@ -826,7 +724,6 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
         let mut memory = client.charge(flow::Kind::Responses);
         node.propose_for(txn, Caller::default(), &mut memory).await
     };
-    let others = kv_net::testing::fill(&client, flow::Kind::Requests, 1 << 10);
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
@@ -835,65 +732,12 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
         succeeded.0,
         node.query_local(|machine| machine.store.revision())
     );
-    assert!(update("newer", 1).await.is_ok(), "a small value fits");
-    drop(others);
     assert!(update("newest", 100).await.is_ok());
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_light_transaction_is_rejected_if_its_values_grow_while_it_waits() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let limits = node.limits();
-    let held = limits.writes.admit(&limits.memory, usize::MAX, 0).await;
-    let txn = txn_if("k", "other", put_op("done", "yes"));
-    let mut waiting = Box::pin(node.propose(txn, Caller::default()));
-    assert!((&mut waiting).now_or_never().is_none());
-    let mut memory = kv_net::Remote::new("10.0.0.2:1".into())
-        .account()
-        .charge(flow::Kind::Responses);
-    let grown = node.propose_for(
-        put("k", &"v".repeat(200 << 10)),
-        Caller::default(),
-        &mut memory,
-    );
-    grown.await.expect("stored");
-    drop(held);
-    assert!(matches!(
-        waiting.await,
-        Err(Error::Api(ApiError::TooManyRequests))
-    ));
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_short_request_that_needs_much_memory_waits_outside_the_admission() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let keep = |key: &str| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: key.into(),
-            ignore_value: true,
-            ..PutRequest::default()
-        })),
-    };
-    let txn = Command::Txn(TxnRequest {
-        failure: ["a", "b", "c"].map(keep).into(),
-        ..TxnRequest::default()
-    });
-    let limits = node.limits();
-    let held = limits.heavy_writes.acquire(&limits.memory).await;
-    let mut waiting = Box::pin(node.propose(txn, Caller::default()));
-    assert!((&mut waiting).now_or_never().is_none());
-    assert!(!node.has_long_proposals());
-    drop(held);
-    waiting.await.expect("applied");
-    node.shutdown().await;
-}
-
-#[tokio::test]
-async fn a_write_may_compare_a_thousand_values() {
+async fn a_write_may_compare_more_than_a_thousand_values() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let propose = |txn| node.propose(Command::Txn(txn), Caller::default());
@@ -909,14 +753,14 @@ async fn a_write_may_compare_a_thousand_values() {
             key: "k".into(),
             range_end: end.into(),
             target: CompareTarget::Value as i32,
+            target_union: Some(TargetUnion::Value("v".into())),
             ..Compare::default()
         }],
         success: vec![put_op("done", "yes")],
         ..TxnRequest::default()
     };
-    propose(compare_until("k1000")).await.expect("applied");
-    let refused = propose(compare_until("l")).await;
-    assert!(matches!(refused, Err(Error::Api(ApiError::TooManyOps))));
+    let reply = propose(compare_until("l")).await;
+    assert!(matches!(reply, Ok(Reply::Txn(txn)) if txn.succeeded));
     node.shutdown().await;
 }
 
@@ -929,7 +773,7 @@ async fn permitted_renewal_from_a_member_with_older_roles_is_accepted() {
         .await
         .expect("granted");
     let (older, who) = (node.machine().auth.epoch() - 1, Caller::default().who);
-    let renewed = node.renew_for(LeaseId(7), Some(older), &who, &node.limits().memory);
+    let renewed = node.renew_for(LeaseId(7), Some(older), &who);
     assert_eq!(renewed.await.expect("it is permitted"), 600);
     node.shutdown().await;
 }

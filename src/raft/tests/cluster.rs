@@ -52,19 +52,14 @@ async fn three_members_agree_and_one_may_fail() {
     }
 }
 
-/// Starts a leader and a follower with the keys `k0` to `k2999`. The one at `cold` has them only on the disk `held`.
-async fn pair_with_a_cold_cache(
-    scratch: &Scratch,
-    net: &Net,
-    held: &Held,
-    cold: usize,
-) -> Vec<Node> {
+/// Starts a leader and a follower with the keys `k0` to `k2999`. The leader has them only on the disk `held`.
+async fn pair_with_a_cold_cache(scratch: &Scratch, net: &Net, held: &Held) -> Vec<Node> {
     let mut nodes = Vec::new();
     for number in 1..=2 {
         let mut options = founder(scratch, number, 2);
         // The leader waits for values for half an election timeout, and other writes must finish sooner.
         options.timing.election = Duration::from_secs(6);
-        let disk: Arc<dyn Disk> = if nodes.len() == cold {
+        let disk: Arc<dyn Disk> = if nodes.is_empty() {
             Arc::new(held.clone())
         } else {
             Arc::new(RealDisk)
@@ -87,10 +82,10 @@ async fn pair_with_a_cold_cache(
             .collect(),
         ..Default::default()
     });
-    let written = nodes[1 - cold].propose(txn, Caller::default()).await;
+    let written = nodes[1].propose(txn, Caller::default()).await;
     written.expect("applied");
     until_equal(&nodes).await;
-    let tables = nodes[cold].tables().clone();
+    let tables = nodes[0].tables().clone();
     let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
     flushed.expect("no panic").expect("flushed");
     nodes
@@ -99,15 +94,13 @@ async fn pair_with_a_cold_cache(
 #[tokio::test]
 async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
-    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 0).await;
+    let nodes = pair_with_a_cold_cache(&scratch, &net, &held).await;
     let (leader, follower) = (&nodes[0], &nodes[1]);
     held.reads.store(true, Ordering::SeqCst);
 
     let txn = txn_if("k0", "v", put_op("done", "yes"));
     let others = async {
-        let loads = &leader.limits().loads;
-        let most = loads.available_permits();
-        until("it is loaded", || loads.available_permits() < most).await;
+        until("it is loaded", || held.has_reader.load(Ordering::SeqCst)).await;
         put_at(leader, "other", "v").await;
         assert_eq!(get(follower, "done"), "");
         // The leader must propose the transaction although its read is blocked. Otherwise the follower would time out.
@@ -117,74 +110,6 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     };
     let (done, ()) = tokio::join!(follower.propose(txn, Caller::default()), others);
     assert!(matches!(done, Ok(Reply::Txn(done)) if done.succeeded));
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-/// Sends 30 transactions that compare 100 values each, and returns by how many entries the follower lags afterwards.
-async fn lag_after_comparisons(nodes: &[Node]) -> u64 {
-    let (leader, follower) = (&nodes[0], &nodes[1]);
-    let id = follower.identity().member_id;
-    until("it answers pings", || leader.peers().is_active(id)).await;
-    for first in (0..3000).step_by(100) {
-        let compare = |number| Compare {
-            key: format!("k{number}").into(),
-            target: CompareTarget::Value as i32,
-            target_union: Some(TargetUnion::Value("v".into())),
-            ..Default::default()
-        };
-        let txn = Command::Txn(TxnRequest {
-            compare: (first..first + 100).map(compare).collect(),
-            success: vec![put_op("done", "yes")],
-            ..Default::default()
-        });
-        let written = leader.propose(txn, Caller::default()).await;
-        written.expect("applied");
-    }
-    leader.state().index() - follower.state().index()
-}
-
-#[tokio::test]
-async fn writes_with_stored_values_wait_for_a_member_that_loads_them_slowly() {
-    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
-    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
-    held.slow_reads.store(true, Ordering::SeqCst);
-    let lag = lag_after_comparisons(&nodes).await;
-    assert!(lag <= 10, "{lag}");
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
-async fn writes_do_not_wait_for_the_whole_backlog_of_a_member() {
-    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
-    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
-    let (leader, follower) = (&nodes[0], &nodes[1]);
-    held.reads.store(true, Ordering::SeqCst);
-    lag_after_comparisons(&nodes).await;
-    held.slow_reads.store(true, Ordering::SeqCst);
-    held.reads.store(false, Ordering::SeqCst);
-    let loaded = || follower.state().loaded.load(Ordering::Relaxed);
-    until("it loads values", || loaded() > 10).await;
-    let (id, index) = (follower.identity().member_id, leader.state().index());
-    leader.wait_while_loading(id, index, 10).await;
-    assert!(follower.state().index() < index);
-    held.slow_reads.store(false, Ordering::SeqCst);
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-#[tokio::test]
-async fn writes_with_stored_values_do_not_wait_for_a_member_whose_disk_hangs() {
-    let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
-    let nodes = pair_with_a_cold_cache(&scratch, &net, &held, 1).await;
-    held.reads.store(true, Ordering::SeqCst);
-    let lag = tokio::time::timeout(Duration::from_secs(5), lag_after_comparisons(&nodes)).await;
-    held.reads.store(false, Ordering::SeqCst);
-    assert_eq!(lag, Ok(30));
     for node in nodes {
         net.stop(node).await;
     }

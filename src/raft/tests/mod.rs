@@ -45,7 +45,6 @@ use kv_state::auth::{Caller, Who};
 use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, Reply};
 use kv_state::mvcc::RangeScan;
-use kv_storage::buffer::SLOW_READ_RECORDS;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::engine;
 use kv_storage::engine::Kind;
@@ -55,7 +54,7 @@ use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::log::entry;

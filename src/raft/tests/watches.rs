@@ -14,7 +14,7 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
     // The watch is created late, when all members have already applied the write.
     until_equal(&nodes).await;
     for (node, request) in nodes.iter().zip(requests) {
-        assert!(node.watch_start(request, &node.limits().memory).await < written);
+        assert!(node.watch_start(request).await < written);
     }
     for node in nodes {
         net.stop(node).await;
@@ -41,10 +41,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     let request = lagging.arrival();
     assert!(request.revision() < old);
     net.1.lock().remove(&id);
-    assert_eq!(
-        lagging.watch_start(request, &lagging.limits().memory).await,
-        old
-    );
+    assert_eq!(lagging.watch_start(request).await, old);
     assert_eq!(lagging.machine().store.revision(), old);
     for node in nodes.into_iter().chain([lagging]) {
         net.stop(node).await;
@@ -60,14 +57,9 @@ async fn only_the_first_watch_waits_for_a_leader() {
         net.stop(other).await;
     }
     let request = node.arrival();
-    assert_eq!(
-        node.watch_start(request, &node.limits().memory).await,
-        request.revision()
-    );
+    assert_eq!(node.watch_start(request).await, request.revision());
     let request = node.arrival();
-    let start = node
-        .watch_start(request, &node.limits().memory)
-        .now_or_never();
+    let start = node.watch_start(request).now_or_never();
     assert_eq!(start, Some(request.revision()));
     net.stop(node).await;
 }

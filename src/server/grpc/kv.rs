@@ -7,9 +7,7 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
-use kv_api::txn::decoded_bytes;
-use kv_net::flow::Charge;
-use kv_net::flow::convert;
+use kv_net::flow::{Charge, convert};
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
 use kv_net::{keyless_methods, stream_methods};
@@ -23,18 +21,6 @@ use super::{Result, expect_reply};
 use crate::call::Call;
 use crate::grpc::call_metrics::{Sizes, describe, log_stats, note_range};
 use crate::tasks::keep_history;
-
-/// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
-/// more. The limit exists because decoding blocks the thread.
-const MAX_TXN_PARTS: usize = 65_536;
-
-/// Rejects a transaction that would take long to decode. A size limit is not enough: half a million operations compress
-/// to 2 KB. Returns the memory that decoding adds.
-pub(crate) fn check_count(call: &Call, txn: &[u8]) -> Result<usize> {
-    // `--max-txn-ops` applies separately to the comparisons and to each of the two branches.
-    let listed = call.member.config.max_txn_ops.saturating_mul(3);
-    Ok(decoded_bytes(listed.max(MAX_TXN_PARTS), txn).ok_or(ApiError::TooManyOps)?)
-}
 
 /// Validates the request of an unauthorised client: as in etcd, an invalid request is reported before a missing
 /// permission.
@@ -216,16 +202,14 @@ pub(crate) async fn compact(
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
-    use std::time::Duration;
 
     use futures_util::FutureExt;
     use kv_base::tables::{Table, View};
-    use kv_net::Remote;
     use kv_net::flow::Kind;
     use kv_net::testing::accounts;
     use kv_raft::testing::Held;
     use kv_runtime::testing::wait::until;
-    use kv_state::auth::{Caller, Who};
+    use kv_state::auth::Who;
     use kv_storage::disk::RealDisk;
 
     use super::*;
@@ -244,44 +228,8 @@ mod tests {
                 until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
                 held.reads.store(false, Ordering::SeqCst);
             };
-            let (read, ()) = tokio::join!(node.load(None, 1, &None, read), release);
+            let (read, ()) = tokio::join!(node.load(&node.limits().memory, 1, read), release);
             assert_eq!(read.expect("the value is loaded"), None);
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn write_that_needs_a_stored_value_does_not_wait_for_loads_of_other_clients() {
-        let held = Held::default();
-        with_member_on(held.clone(), 0, "stored-loads", async |node, _| {
-            let put = PutRequest {
-                key: b"k".to_vec(),
-                ignore_value: true,
-                ..PutRequest::default()
-            };
-            let txn = TxnRequest {
-                success: vec![RequestOp {
-                    request: Some(request_op::Request::RequestPut(put.clone())),
-                }],
-                ..TxnRequest::default()
-            };
-            single_member::put(node, b"k", 100).await;
-            let (limits, remote) = (node.limits(), Remote::new("10.0.0.1:1".into()));
-            let mut taken = Vec::new();
-            for _ in 0..limits.loads.available_permits() / 2 {
-                taken.push(limits.loads.acquire(&limits.memory).await);
-            }
-            for command in [Command::Put(put), Command::Txn(txn)] {
-                let mut memory = remote.account().charge(Kind::Responses);
-                let mut pending =
-                    Box::pin(node.propose_for(command, Caller::default(), &mut memory));
-                // While the engine blocks reads, even a single value needs a permit.
-                held.reads.store(true, Ordering::SeqCst);
-                let early = pending.as_mut().now_or_never();
-                held.reads.store(false, Ordering::SeqCst);
-                assert!(early.is_none());
-                pending.await.expect("applied");
-            }
         })
         .await;
     }
@@ -308,70 +256,6 @@ mod tests {
             assert!(pending.as_mut().now_or_never().is_none());
             assert!(account.used(Kind::Responses) >= 500_000);
             assert_eq!(pending.await.expect("readable").responses.len(), 2);
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn slow_transaction_does_not_delay_compactions_without_limit() {
-        single_member::with_member("txn-deadline", async |node, clock| {
-            single_member::put(node, b"k", 1).await;
-            let read = RequestOp {
-                request: Some(request_op::Request::RequestRange(RangeRequest {
-                    key: "a".into(),
-                    range_end: "z".into(),
-                    serializable: true,
-                    ..RangeRequest::default()
-                })),
-            };
-            let request = TxnRequest {
-                success: vec![read; 2],
-                ..TxnRequest::default()
-            };
-            let (who, mut memory) = (Who::Anonymous, node.limits().memory.charge(Kind::Responses));
-            let mut pending = Box::pin(node.read_txn(&who, &request, &mut memory));
-            assert!(pending.as_mut().now_or_never().is_none());
-            clock.advance(Duration::from_secs(301));
-            assert!(matches!(pending.await, Err(Error::Api(ApiError::Timeout))));
-        })
-        .await;
-    }
-
-    #[tokio::test]
-    async fn writes_do_not_wait_for_the_admission_of_another_address() {
-        single_member::with_member("admission", async |node, _| {
-            let [busy, other] = ["10.0.0.1:1", "10.0.0.2:1"].map(|from| Remote::new(from.into()));
-            let _held = node
-                .limits()
-                .writes
-                .admit(&busy.account(), usize::MAX, 0)
-                .await;
-            let propose = async |remote: &Remote, command| {
-                let mut memory = remote.account().charge(Kind::Responses);
-                node.propose_for(command, Caller::default(), &mut memory)
-                    .await
-            };
-            let put = Command::Put(PutRequest {
-                key: b"k".to_vec(),
-                value: vec![7; 100_000],
-                ..PutRequest::default()
-            });
-            let mut waiting = Box::pin(propose(&busy, put.clone()));
-            assert!(waiting.as_mut().now_or_never().is_none());
-            propose(&other, put).await.expect("stored");
-            // Other addresses wait for the permit of a heavy write, so it does not wait for its own address either.
-            let compare = Compare {
-                key: b"a".to_vec(),
-                range_end: b"b".to_vec(),
-                target: compare::CompareTarget::Value as i32,
-                ..Compare::default()
-            };
-            let heavy = Command::Txn(TxnRequest {
-                compare: vec![compare],
-                ..TxnRequest::default()
-            });
-            propose(&busy, heavy).await.expect("applied");
-            assert!(waiting.as_mut().now_or_never().is_none());
         })
         .await;
     }

@@ -162,11 +162,7 @@ impl Renewals {
             member
                 .allow(|machine| machine.check_renewal(&who, id))
                 .await?;
-            match member
-                .node
-                .renew_for(id, Some(epoch), &who, self.call.account())
-                .await
-            {
+            match member.node.renew_for(id, Some(epoch), &who).await {
                 // The leader's newer users and roles deny it. Catch up, to find the reason.
                 Err(Error::Api(ApiError::AuthOldRevision)) => member.node.read_index().await?,
                 renewed => break renewed?,

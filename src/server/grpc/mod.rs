@@ -29,14 +29,13 @@ use http::{HeaderMap, Request, Response};
 use kv_api::Answer;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
-use kv_api::follow::decoded_bytes;
-use kv_net::flow::convert;
-use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes};
+use kv_net::flow::{Charge, SMALL_BYTES, Workers, call_bytes, convert};
 use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
 use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
 use kv_raft::Node;
 use kv_state::machine::follow;
+use kv_state::mvcc::txn;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -134,26 +133,21 @@ impl Grpc {
             if method == Method::Follow && encoding == Encoding::Identity {
                 limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
             }
-            let mut message = message::receive(&mut body, encoding, limit, remote).await?;
+            let message = message::receive(&mut body, encoding, limit, remote).await?;
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
             call_metrics::note_received(method, message.len());
-            // Lock and Campaign calls can wait for hours. So their request message is charged to the memory budget only
-            // until it is decoded.
-            let is_lock = matches!(method, Method::Lock | Method::Campaign);
-            if is_lock {
-                let undecoded = remote.account().try_charge(Kind::Requests, message.len())?;
-                message = undecoded.attach(message);
-            } else {
-                let decoded = check_size(&call, method, &message)?;
-                let held = call.credentials.bytes() + message.len() + decoded;
-                charge.resize(call_bytes(held))?;
-            }
-            let response = run(&mut call, method, message).await;
+            let held = call.credentials.bytes() + message.len() + check_size(method, &message)?;
+            charge.resize(call_bytes(held))?;
+            let response = run(&mut call, method, message, &mut charge).await;
             let response = response.map_err(|status| for_other_member(method, status))?;
-            if response.message().len() >= SMALL_BYTES && !is_lock {
+            let bytes = response.message().len();
+            if bytes >= SMALL_BYTES {
                 charge = call.memory.take();
-                cover(&mut charge, method, response.message().len())?;
+                // Not every service reserves its response. A write is already applied, so it must not fail here.
+                if !method.writes_keys() {
+                    charge.reserve(bytes, bytes)?;
+                }
             }
             let (frame, charge) = match encoding {
                 Encoding::Identity => (message::seal(response, encoding)?, charge),
@@ -214,14 +208,14 @@ fn for_other_member(method: Method, status: Status) -> Status {
     }
 }
 
-/// Rejects a request with too many items to decode. Returns the extra bytes of memory that its lists and copies need.
-fn check_size(call: &Call, method: Method, message: &[u8]) -> Result<usize> {
+/// Rejects a request with too many items to decode. Returns the extra bytes of memory that its lists need.
+fn check_size(method: Method, message: &[u8]) -> Result<usize> {
     match method {
         Method::MemberAdd => cluster::check_add(message).map(|()| 0),
-        Method::Txn => kv::check_count(call, message),
-        // These calls copy their key twice, into the range or the transaction that they run.
-        Method::Leader | Method::Proclaim | Method::Resign => Ok(2 * message.len()),
-        Method::Follow => Ok(decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?),
+        Method::Txn => Ok(kv_api::txn::decoded_bytes(message)),
+        Method::Follow => {
+            Ok(kv_api::follow::decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?)
+        }
         Method::Range
         | Method::Put
         | Method::DeleteRange
@@ -232,18 +226,19 @@ fn check_size(call: &Call, method: Method, message: &[u8]) -> Result<usize> {
     }
 }
 
-/// Authorises a unary call, and runs its service.
-async fn run(call: &mut Call, method: Method, message: Bytes) -> Result<Encoded> {
+/// Authorises a unary call, and runs its service. `charge` is that of the request.
+async fn run(
+    call: &mut Call,
+    method: Method,
+    message: Bytes,
+    charge: &mut Charge,
+) -> Result<Encoded> {
     authorize(call, method, &message).await?;
-    // The futures of services are boxed, so that the future of a put stays small. Methods marked `inline` or `large`
-    // are exceptions. A `large` response may have millions of keys, and is then encoded on a blocking thread.
+    // The futures of services are boxed, so that the future of a put stays small. Methods marked `large` are
+    // exceptions. Their response may have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
-        (inline $service:path) => {{
-            let response = $service(call, decode(message)?).await?;
-            encode(call, response)
-        }};
-        (large $service:path) => {{
-            let mut response = $service(call, decode(message)?).await?;
+        (large $service:path, $request:expr) => {{
+            let mut response = $service(call, $request).await?;
             fill_header(call, &mut response);
             let encode = move || message::write(&response);
             convert(call.account(), call.memory.is_large(), encode).await
@@ -255,9 +250,20 @@ async fn run(call: &mut Call, method: Method, message: Bytes) -> Result<Encoded>
     }
     match method {
         Method::Range => Box::pin(kv::range(call, decode(message)?)).await,
-        Method::Put => serve!(inline kv::put),
-        Method::DeleteRange => serve!(large kv::delete_range),
-        Method::Txn => serve!(large kv::txn),
+        Method::Put => {
+            // The proposal of a write is charged for the request from here on.
+            charge.set(call_bytes(call.credentials.bytes()));
+            let response = kv::put(call, decode(message)?).await?;
+            encode(call, response)
+        }
+        Method::DeleteRange => serve!(large kv::delete_range, decode(message)?),
+        Method::Txn => {
+            let request = decode(message)?;
+            if !txn::is_read_only(&request) {
+                charge.set(call_bytes(call.credentials.bytes()));
+            }
+            serve!(large kv::txn, request)
+        }
         Method::Compact => serve!(kv::compact),
         Method::LeaseGrant => serve!(lease::grant),
         Method::LeaseRevoke => serve!(lease::revoke),
@@ -336,16 +342,6 @@ fn fill_header(call: &Call, response: &mut impl Answer) {
     }
 }
 
-/// Charges the memory of a large response that its service has not reserved, such as a list of users.
-fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
-    charge.reserve(bytes, bytes).map_err(|error| {
-        if method.writes_keys() {
-            Unlisted::ResponseTooLarge.into()
-        } else {
-            error.into()
-        }
-    })
-}
 
 fn unimplemented(method: Method) -> Status {
     let method = method.name();

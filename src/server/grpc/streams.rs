@@ -22,10 +22,6 @@ use crate::body::{Body, with_trailers};
 use crate::call::Call;
 use crate::grpc::call_metrics::{CountedResponse, EarlyEnd, Messages, Received};
 
-/// The request of a streaming call is charged to the memory budget this many times. The call may keep a requested key
-/// twice, as the start and as the end of a range.
-const REQUEST_COPIES: usize = 2;
-
 impl Grpc {
     /// Answers a call that is not unary.
     pub(crate) async fn stream<B>(
@@ -110,7 +106,7 @@ async fn open(
     // Receive the request before checking the permission, because the user may lose the permission during the wait.
     let message = message::receive(&mut body, encoding, limit, &call.remote).await?;
     drop(body);
-    let held = call.credentials.bytes() + REQUEST_COPIES * message.len();
+    let held = call.credentials.bytes() + message.len();
     charge.resize(call_bytes(held))?;
     match super::authorize(&mut call, method, &message).await {
         // For an unauthorised Observe call, etcd ends the stream without an error.
@@ -143,8 +139,6 @@ async fn open(
             frames(Encoding::Identity, chunks.map(charged))
         }
         Method::HealthWatch => {
-            // The stream does not keep its request.
-            charge.set(call_bytes(call.credentials.bytes()));
             let states = health::watch(call, decode(message)?);
             frames(Encoding::Identity, states.map(charged))
         }

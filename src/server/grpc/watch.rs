@@ -158,11 +158,10 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
-                let client = self.call.account();
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
-                        0 => Box::pin(self.call.member.node.watch_start(arrival, client)).await,
+                        0 => Box::pin(self.call.member.node.watch_start(arrival)).await,
                         _ => arrival.revision(),
                     };
                     (now, self.identify(&request).await)

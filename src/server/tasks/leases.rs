@@ -357,8 +357,8 @@ mod tests {
                     .await
                     .expect("accepted");
             }
-            let (who, client) = (Who::Anonymous, Default::default());
-            let renewed = node.renew_for(LeaseId(7), Some(0), &who, &client).await;
+            let who = Who::Anonymous;
+            let renewed = node.renew_for(LeaseId(7), Some(0), &who).await;
             assert!(matches!(
                 renewed,
                 Err(Error::Api(ApiError::AuthOldRevision))

@@ -184,13 +184,6 @@ impl Auth {
         })
     }
 
-    /// Returns the most keys that [`Auth::check_held`] visits in one lease to check the permission to write.
-    pub(crate) fn most_visits(&self, who: &Who) -> usize {
-        let user = self.users.get(who.name()).filter(|_| self.enabled);
-        let user = user.filter(|user| !user.has_role(ROOT));
-        user.map_or(0, |user| self.rights(user).write.count() + 1)
-    }
-
     fn rights(&self, user: &User) -> Arc<Rights> {
         if let Some(rights) = user.rights.lock().upgrade() {
             return rights;

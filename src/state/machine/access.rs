@@ -15,20 +15,11 @@ use super::{Command, Machine};
 use crate::auth::{Access, EVERY_REVISION, Who};
 use crate::lease::LeaseId;
 
-/// A command is heavy if its permission check visits more keys of leases than this. That takes half a millisecond.
-const LIGHT_VISITS: usize = 1000;
-
-/// A transaction whose check would visit more keys is rejected. All members must reject the same transactions.
-const MAX_VISITS: usize = 20_000;
-
 impl Machine {
     /// Returns the error that the permissions of `who`, or an alarm, would cause if the command were applied now.
     pub fn check_access(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
         self.check_caller(who, command)?;
         self.check_alarms(command)?;
-        if matches!(command, Command::Txn(_)) && self.visits(who, command) > MAX_VISITS {
-            return Err(ApiError::TooManyOps);
-        }
         self.check_keys(who, command)
     }
 
@@ -178,27 +169,6 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns true if the permission check of a put or a transaction may take long.
-    pub fn has_heavy_check(&self, who: &Who, command: &Command) -> bool {
-        self.visits(who, command) > LIGHT_VISITS
-    }
-
-    /// An upper bound for the keys that this check visits: one in each permitted range for each lease, in all branches.
-    fn visits(&self, who: &Who, command: &Command) -> usize {
-        let most = self.auth.most_visits(who);
-        let visits = |id| self.lessor.key_count(LeaseId(id)).min(most);
-        match class(command) {
-            _ if most == 0 => 0,
-            Class::Put(request) => visits(request.lease),
-            Class::Txn(request) => {
-                let mut leases = BTreeSet::new();
-                add_leases(request, &mut leases);
-                leases.into_iter().map(visits).sum()
-            }
-            Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
-        }
-    }
-
     pub fn check_renewal(&self, who: &Who, id: LeaseId) -> Result<(), ApiError> {
         self.auth.check_user(who)?;
         self.check_lease(who, Access::Write, id)
@@ -208,16 +178,5 @@ impl Machine {
     pub fn check_lease(&self, who: &Who, access: Access, id: LeaseId) -> Result<(), ApiError> {
         let first_from = |from: &[u8]| Some(&**self.lessor.keys_from(id, from)?.next()?);
         self.auth.check_held(who, access, first_from)
-    }
-}
-
-/// Adds the leases of the puts in all branches of a transaction.
-fn add_leases(request: &TxnRequest, leases: &mut BTreeSet<i64>) {
-    for op in request.success.iter().chain(&request.failure) {
-        match &op.request {
-            Some(Request::RequestPut(put)) => leases.extend([put.lease]),
-            Some(Request::RequestTxn(txn)) => add_leases(txn, leases),
-            _ => {}
-        }
     }
 }

@@ -15,8 +15,8 @@ use kv_api::kvpb::origin::Kind;
 use kv_api::kvpb::{InternalRaftRequest, Origin, Proposal, RequestHeader, V2Event, V2Request};
 use prost::Message;
 
-use crate::mvcc::RangeScan;
 use crate::mvcc::txn::Fill;
+use crate::mvcc::{RangeScan, Stored};
 use crate::{mvcc, v2};
 
 /// Everything that can change the cluster's data.
@@ -169,20 +169,6 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
-/// The number of stored values that a command may write again, through puts with `ignore_value` or through the v2 API.
-/// Each value may be as large as the request size limit, even if the command is short.
-///
-/// A single put with `ignore_lease` counts too, because the old value is loaded to apply it. Transactions that load
-/// large values run one at a time instead.
-pub fn kept(command: &Command) -> u64 {
-    match class(command) {
-        Class::Put(request) => u64::from(request.ignore_value || request.ignore_lease),
-        Class::Txn(request) => mvcc::txn::kept(request),
-        Class::V2(request) => u64::from(v2::store::repeats_value(request)),
-        Class::Delete(_) | Class::Revoke(_) | Class::Other => 0,
-    }
-}
-
 /// Sums `each` over the puts that a command may run.
 pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
     match class(command) {
@@ -214,10 +200,10 @@ pub fn weight(proposal: &Proposal) -> usize {
     }
 }
 
-/// Returns the key ranges whose stored values may affect the outcome of a command, as `(key, range_end)`.
-pub fn stored(command: &Command) -> Vec<(&[u8], &[u8])> {
+/// Returns the parts of a command that need stored values.
+pub fn stored(command: &Command) -> Vec<Stored<'_>> {
     match class(command) {
-        Class::Put(request) => mvcc::txn::stored_by_put(request).into_iter().collect(),
+        Class::Put(request) => Stored::by_put(request).into_iter().collect(),
         Class::Txn(request) => mvcc::txn::stored(request),
         Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => Vec::new(),
     }
@@ -378,29 +364,6 @@ mod tests {
     fn quota_zero_is_the_default_and_negative_is_unlimited() {
         for (configured, in_force) in [(0, Some(2 << 30)), (-1, None), (5, Some(5))] {
             assert_eq!(Quota::from_flag(configured).limit(), in_force);
-        }
-    }
-
-    #[test]
-    fn put_that_keeps_its_lease_is_charged_for_a_stored_value() {
-        for (ignore_lease, values) in [(false, 0), (true, 1)] {
-            let command = Command::Put(PutRequest {
-                ignore_lease,
-                ..Default::default()
-            });
-            assert_eq!(kept(&command), values);
-        }
-    }
-
-    #[test]
-    fn v2_refresh_and_comparison_are_charged_for_a_stored_value() {
-        for (refresh, prev_value, values) in [(false, "", 0), (true, "", 1), (false, "a", 1)] {
-            let command = Command::V2(V2Request {
-                refresh,
-                prev_value: prev_value.into(),
-                ..Default::default()
-            });
-            assert_eq!(kept(&command), values);
         }
     }
 }

@@ -182,18 +182,18 @@ impl Machine {
     /// Collects the stored values on which the next entry depends; `None` if there are none. The values cannot change
     /// before that entry is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
-        // Apply no limits to an entry from etcd's log: etcd has none, and may have acknowledged the request. Such an
-        // entry has one proposal.
-        let is_from_etcd = matches!(proposals, [only] if command::is_from_etcd(only));
-        let mut values = is_from_etcd.then(|| self.store.values(&[]).without_limits());
-        for (at, command) in proposals.iter().map(command::of).enumerate() {
-            let stored = command.map(command::stored).unwrap_or_default();
-            if !stored.is_empty() {
-                let values = values.get_or_insert_with(|| self.store.values(&[]));
-                values.add(&self.store, at, &stored);
-            }
+        let commands = proposals.iter().map(command::of).enumerate();
+        let stored = commands.filter_map(|(at, command)| Some((at, command::stored(command?))));
+        let parts = stored.flat_map(|(at, parts)| parts.into_iter().map(move |part| (at, part)));
+        let parts: Vec<_> = parts.collect();
+        if parts.is_empty() {
+            return None;
         }
-        values
+        let mut values = Values::new(&self.store, parts.iter().map(|(_, part)| *part));
+        for (at, part) in parts {
+            values.add(&self.store, at, part);
+        }
+        Some(values)
     }
 
     /// Applies the next entry of the log: its proposals in order, each of which sees the ones before it.

@@ -45,16 +45,11 @@ impl Machine {
         chunks.step(&self.store)
     }
 
-    /// Checks the permissions for a read-only transaction.
-    pub fn check_read_txn(&self, who: &Who, request: &TxnRequest) -> Result<(), ApiError> {
-        self.check_txn(who, request, &mut BTreeSet::new())
-    }
-
-    /// Collects the values that the comparisons of a read-only transaction need. Continue with
-    /// [`Store::read_txn`](crate::mvcc::Store::read_txn).
-    pub fn compared_values(&self, who: &Who, request: &TxnRequest) -> Result<Values, ApiError> {
-        self.check_read_txn(who, request)?;
-        Ok(self.store.values(&txn::stored(request)))
+    /// Begins a read-only transaction. Continue with [`Store::compare`](crate::mvcc::Store::compare) for each comparison,
+    /// and then with [`Store::read_txn`](crate::mvcc::Store::read_txn).
+    pub fn begin_read_txn(&self, who: &Who, request: &TxnRequest) -> Result<Values, ApiError> {
+        self.check_txn(who, request, &mut BTreeSet::new())?;
+        Ok(Values::new(&self.store, txn::stored(request)))
     }
 
     /// Checks the permission for a new or an existing watch. Returns the current revision.

@@ -109,12 +109,6 @@ impl Cache {
         rest.get(..length).map(|value| (lease, value))
     }
 
-    /// Returns true if the value that was written at revision `at` is in memory: in the cache of recent writes at
-    /// `handle`, or in the cache of records that were read from disk.
-    pub(crate) fn has(&self, at: Revision, handle: Handle) -> bool {
-        self.get(handle).is_some() || self.reread.kept.lock().kvs.contains_key(&at)
-    }
-
     /// Returns the version written at `at`, if an earlier read has cached it.
     pub(crate) fn loaded(&self, at: Revision) -> Option<KeyValue> {
         let kv = self.reread.kept.lock().kvs.get(&at).cloned()?;

@@ -48,7 +48,7 @@ pub use range::{Found, RangeScan, check as check_range, check_stream};
 pub(crate) use record::Loader;
 pub use store::{Lookup, Store, check_delete, check_put};
 pub use stream::Chunks;
-pub use values::Values;
+pub use values::{Stored, Values};
 
 /// The position of a version in the history: the revision of its transaction, and its index in that transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

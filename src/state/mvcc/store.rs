@@ -352,7 +352,7 @@ impl Store {
         }
         let previous = (request.ignore_value || request.ignore_lease).then(|| {
             let (version, _) = self.index.get(&request.key).expect("checked before");
-            self.value(values, &request.key, version.modified).clone()
+            self.value(values, &request.key, version.modified)
         });
         let (mut value, mut lease) = (request.value.as_slice(), request.lease);
         if let Some(previous) = &previous {

@@ -1,8 +1,10 @@
 //! The stored values that commands need in order to be applied: the values that they compare or write again.
 //!
 //! These values are loaded in advance, so that nothing is read from disk while the store is locked.
+//!
+//! A short transaction can compare gigabytes of values. So each value is replaced at once by a *stand-in*: one of a few
+//! shared values, which compares with every operand as the real value does.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
 use std::ops::ControlFlow;
@@ -10,279 +12,200 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use kv_api::KeyRange;
-use kv_api::error::{ApiError, Error};
+use kv_api::error::Error;
+use kv_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use kv_api::etcdserverpb::{Compare, PutRequest};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::View;
 
 use super::cache::Reader;
-use super::index::{Handle, Version};
+use super::index::Version;
 use super::{Pin, Revision, Store};
 
-/// One command may compare or rewrite at most this many stored values, and this many bytes of them. A value that is
-/// compared twice counts twice. All members must reject the same commands, so never change these numbers.
-const MAX_VALUES: usize = 10_000;
-pub const MAX_BYTES: usize = 64 << 20;
+/// A part of a command that needs the values or leases of its keys. The index has neither.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Stored<'a> {
+    Compared(&'a Compare),
+    /// A put with `ignore_value` or `ignore_lease`.
+    Reused(&'a PutRequest),
+}
+
+impl Stored<'_> {
+    pub fn by_compare(compare: &Compare) -> Option<Stored<'_>> {
+        let target = compare.target();
+        matches!(target, CompareTarget::Value | CompareTarget::Lease)
+            .then_some(Stored::Compared(compare))
+    }
+
+    pub(crate) fn by_put(put: &PutRequest) -> Option<Stored<'_>> {
+        (put.ignore_value || put.ignore_lease).then_some(Stored::Reused(put))
+    }
+}
 
 /// The stored values that the commands of a log entry, or a single command, compare or write again.
 pub struct Values {
     /// The store's revision when the values were collected.
     pub(super) revision: i64,
     pub(super) pin: Pin,
-    /// The values, by revision. A fixed hash seed is safe: the store assigns the revisions, so clients cannot cause
-    /// collisions. The keys are left empty, because `MAX_BYTES` does not count them.
-    kvs: HashMap<Revision, KeyValue, FixedState>,
-    /// Commands that depend on values which are not in memory yet, each with all versions on which it depends.
-    incomplete: Vec<(usize, Vec<Revision>)>,
+    /// In ascending order: the empty value, each operand, and the smallest value after each operand. The stand-in of a
+    /// value is the last of them that does not exceed it.
+    stand_ins: Vec<Bytes>,
+    /// The lease of each version, and the position of its stand-in. A fixed hash seed is safe: the store assigns the
+    /// revisions, so clients cannot cause collisions.
+    known: HashMap<Revision, (i64, usize), FixedState>,
+    /// The values that are written again.
+    kept: HashMap<Revision, Bytes, FixedState>,
+    kept_bytes: usize,
+    /// True if the values are only read into the cache, and measured.
+    is_preload: bool,
+    /// The versions that each command needs from disk, and whether it writes their values again.
+    missing: BTreeMap<(usize, Revision), bool>,
     refused: BTreeMap<usize, Error>,
     reader: Reader,
-    /// False if a command may compare any number of keys and values.
-    pub(super) has_limits: bool,
 }
 
 impl Values {
-    /// Lifts the limits on what a command may compare. Call it before [`Values::add`].
-    pub(crate) fn without_limits(mut self) -> Values {
-        self.has_limits = false;
-        self
+    /// Prepares to [add](Values::add) any of `parts`, at the store's current revision.
+    pub(crate) fn new<'a>(store: &Store, parts: impl IntoIterator<Item = Stored<'a>>) -> Values {
+        let mut stand_ins = vec![Bytes::new(), Bytes::from_static(&[0])];
+        for part in parts {
+            if let Stored::Compared(compare) = part
+                && let Some(TargetUnion::Value(operand)) = &compare.target_union
+            {
+                let next = Bytes::from([&operand[..], &[0]].concat());
+                stand_ins.extend([next.slice(..operand.len()), next]);
+            }
+        }
+        stand_ins.sort_unstable();
+        Values {
+            revision: store.revision(),
+            pin: store.pin(store.revision()),
+            stand_ins,
+            known: HashMap::default(),
+            kept: HashMap::default(),
+            kept_bytes: 0,
+            is_preload: false,
+            missing: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            reader: store.cache.reader(),
+        }
     }
 
     /// The number of values that are still to be loaded. May be slightly too high.
     pub fn missing(&self) -> usize {
-        let versions = self.incomplete.iter().map(|(_, versions)| versions.len());
-        versions.sum()
+        self.missing.len()
     }
 
-    /// Takes the errors of the commands that depend on too many values, or on a damaged value.
+    /// The size of the values that are written again, once they are loaded.
+    pub fn kept_bytes(&self) -> usize {
+        self.kept_bytes
+    }
+
+    /// Takes the errors of the commands that depend on a damaged value.
     pub fn take_refused(&mut self) -> BTreeMap<usize, Error> {
         mem::take(&mut self.refused)
     }
 
-    /// Adds the current values that a command needs, and records those that are not in memory. Each element of `ranges`
-    /// is a `(key, range_end)`, as in a request.
-    pub(crate) fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
-        let (mut versions, mut bytes, mut is_complete) = (Vec::new(), 0, true);
-        let has_limits = self.has_limits;
-        let is_over =
-            |values: usize, bytes: usize| has_limits && (values > MAX_VALUES || bytes > MAX_BYTES);
-        for (key, range_end) in ranges {
-            let range = KeyRange::new(key, range_end);
-            let mut visit = |_: &[u8], version: Version, handle| {
-                let at = version.modified;
-                versions.push(at);
-                let kv = match self.kvs.entry(at) {
-                    Entry::Occupied(known) => Some(known.into_mut()),
-                    Entry::Vacant(vacant) => {
-                        let cached = store.cached(&[], version, handle);
-                        let cached = cached.or_else(|| store.cache.loaded(at).map(without_key));
-                        cached.map(|kv| vacant.insert(kv))
-                    }
-                };
-                match kv {
-                    Some(kv) => bytes += kv.value.len(),
-                    None => is_complete = false,
-                }
-                if is_over(versions.len(), bytes) {
-                    ControlFlow::Break(())
-                } else {
-                    ControlFlow::Continue(())
-                }
-            };
-            store.index.walk(&range, store.revision(), &mut visit);
-            if is_over(versions.len(), bytes) {
-                self.refused.insert(command, ApiError::TooManyOps.into());
-                return;
+    /// Adds the values that a `part` of a command needs, and records those that are not in memory.
+    pub fn add(&mut self, store: &Store, command: usize, part: Stored<'_>) {
+        if self.pin.is_void() {
+            return;
+        }
+        let (range, is_kept) = match part {
+            Stored::Compared(compare) => (KeyRange::new(&compare.key, &compare.range_end), false),
+            Stored::Reused(put) => (KeyRange::new(&put.key, &[]), put.ignore_value),
+        };
+        let revision = self.revision;
+        let mut visit = |_: &[u8], version: Version, handle| {
+            let at = version.modified;
+            if let Some((lease, value)) = store.cache.get(handle) {
+                self.insert(at, lease, value, is_kept);
+            } else if let Some(kv) = store.cache.loaded(at) {
+                self.insert(at, kv.lease, &kv.value, is_kept);
+            } else {
+                *self.missing.entry((command, at)).or_default() |= is_kept;
             }
+            ControlFlow::Continue(())
+        };
+        store.index.walk(&range, revision, &mut visit);
+    }
+
+    fn insert(&mut self, at: Revision, lease: i64, value: &[u8], is_kept: bool) {
+        self.kept_bytes += usize::from(is_kept) * value.len();
+        if self.is_preload {
+            return;
         }
-        if !is_complete {
-            self.incomplete.push((command, versions));
+        let after = self.stand_ins.partition_point(|other| other[..] <= *value);
+        self.known.insert(at, (lease, after - 1));
+        if is_kept {
+            // Copy the value, because a slice would keep its whole record alive.
+            let copy = || Bytes::copy_from_slice(value);
+            self.kept.entry(at).or_insert_with(copy);
         }
     }
 
-    /// Loads the missing values. Do not lock the store meanwhile.
-    pub fn load(self, view: &dyn View) -> Values {
-        self.load_observed(view, || {})
-    }
-
-    /// Like [`Values::load`], but calls `on_read` after each read.
-    pub fn load_observed(mut self, view: &dyn View, mut on_read: impl FnMut()) -> Values {
-        for (command, mut versions) in mem::take(&mut self.incomplete) {
-            versions.sort_unstable();
-            if let Err(error) = self.load_versions(&versions, view, &mut on_read) {
-                self.refused.insert(command, error);
+    /// Loads the missing values, one at a time. Do not lock the store meanwhile.
+    pub fn load(mut self, view: &dyn View) -> Values {
+        for ((command, at), is_kept) in mem::take(&mut self.missing) {
+            if self.refused.contains_key(&command) || !is_kept && self.known.contains_key(&at) {
+                continue;
+            }
+            match self.reader.load_kv(view, at) {
+                Ok(kv) => self.insert(at, kv.lease, &kv.value, is_kept),
+                Err(fault) => {
+                    let error = Pin::explain(Some(&self.pin), view, fault);
+                    self.refused.insert(command, error);
+                }
             }
         }
         self
     }
-
-    fn load_versions(
-        &mut self,
-        versions: &[Revision],
-        view: &dyn View,
-        on_read: &mut dyn FnMut(),
-    ) -> Result<(), Error> {
-        let mut bytes = 0;
-        for at in versions {
-            let kv = match self.kvs.entry(*at) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(vacant) => {
-                    let kv = self.reader.load_kv(view, *at).map(without_key);
-                    on_read();
-                    vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), view, fault))?)
-                }
-            };
-            bytes += kv.value.len();
-            if self.has_limits && bytes > MAX_BYTES {
-                return Err(ApiError::TooManyOps.into());
-            }
-        }
-        Ok(())
-    }
-}
-
-/// Drops the key of a loaded version. Copies the value, because a slice would keep the whole record alive.
-fn without_key(kv: KeyValue) -> KeyValue {
-    KeyValue {
-        key: Bytes::new(),
-        value: Bytes::copy_from_slice(&kv.value),
-        ..kv
-    }
-}
-
-/// Measures stored values without copying them. The index does not know their sizes.
-pub struct ValueSizes {
-    bytes: usize,
-    missing: Vec<Revision>,
-    reader: Reader,
-}
-
-impl ValueSizes {
-    /// The number of values that may have to be read from disk.
-    pub fn missing(&self) -> usize {
-        self.missing.len()
-    }
-
-    /// Returns true if the values have more than `most` bytes. Reads only as many as it takes to decide that. An
-    /// unreadable value counts as empty: [`Values::load`] reports it later.
-    pub fn exceed(mut self, most: usize, view: &dyn View) -> bool {
-        while self.bytes <= most
-            && let Some(at) = self.missing.pop()
-        {
-            self.bytes += self.reader.load(view, at).map_or(0, |kv| kv.len());
-        }
-        self.bytes > most
-    }
 }
 
 impl Store {
-    /// Begins to measure the current values in `ranges`.
-    pub fn value_sizes(&self, ranges: &[(&[u8], &[u8])]) -> ValueSizes {
-        let mut sizes = ValueSizes {
-            bytes: 0,
-            missing: Vec::new(),
-            reader: self.cache.reader(),
-        };
-        self.walk_values(ranges, |version, handle| match self.cache.get(handle) {
-            Some((_, value)) => sizes.bytes += value.len(),
-            None => sizes.missing.push(version.modified),
-        });
-        sizes
+    /// Finds the values of a command that are not cached, so that the caller can load them into the cache.
+    pub fn preload(&self, parts: &[Stored<'_>]) -> Values {
+        let mut values = Values::new(self, []);
+        values.is_preload = true;
+        parts.iter().for_each(|part| values.add(self, 0, *part));
+        values
     }
 
-    /// Returns true if one of the current values in `ranges` was written after `revision`.
-    pub fn has_values_after(&self, ranges: &[(&[u8], &[u8])], revision: i64) -> bool {
-        let mut is_newer = false;
-        self.walk_values(ranges, |version, _| {
-            is_newer |= version.modified.main > revision;
-        });
-        is_newer
+    /// Collects the newest values for a single command.
+    #[cfg(test)]
+    pub(crate) fn values(&self, parts: &[Stored<'_>]) -> Values {
+        let mut values = Values::new(self, parts.iter().copied());
+        parts.iter().for_each(|part| values.add(self, 0, *part));
+        values
     }
 
-    /// Counts the current values in `ranges`, up to a little more than a command may depend on.
-    pub fn count_values(&self, ranges: &[(&[u8], &[u8])]) -> usize {
-        let mut count = 0;
-        self.walk_values(ranges, |_, _| count += 1);
-        count
-    }
-
-    /// Finds the current values in the key `ranges` that are not cached, so that the caller can load them into the
-    /// cache.
-    pub fn missing_values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
-        let mut missing = Vec::new();
-        let is_allowed = self.walk_values(ranges, |version, handle| {
-            if !self.cache.has(version.modified, handle) {
-                missing.push(version.modified);
-            }
-        });
-        let mut values = self.values(&[]);
-        if is_allowed && !missing.is_empty() {
-            values.incomplete.push((0, missing));
+    /// Returns the lease and the value, or its stand-in, that were written to `key` at revision `at`. They come from the
+    /// preloaded `values`, or from an earlier change in the same log entry.
+    pub(super) fn value(&self, values: Option<&Values>, key: &[u8], at: Revision) -> KeyValue {
+        if let Some(values) = values
+            && let Some(&(lease, stand_in)) = values.known.get(&at)
+        {
+            let value = values.kept.get(&at).unwrap_or(&values.stand_ins[stand_in]);
+            return KeyValue {
+                lease,
+                value: value.clone(),
+                ..KeyValue::default()
+            };
         }
-        values
-    }
-
-    /// Visits the current versions in the key `ranges`. Stops and returns false after `MAX_VALUES`, because such a
-    /// command is rejected.
-    fn walk_values(
-        &self,
-        ranges: &[(&[u8], &[u8])],
-        mut visit: impl FnMut(Version, Handle),
-    ) -> bool {
-        let mut visited = 0;
-        ranges.iter().all(|(key, range_end)| {
-            let range = KeyRange::new(key, range_end);
-            self.index
-                .walk(&range, self.revision(), &mut |_, version, handle| {
-                    visit(version, handle);
-                    visited += 1;
-                    if visited > MAX_VALUES {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                });
-            visited <= MAX_VALUES
-        })
-    }
-
-    /// Collects the newest values for a single command, see [`Values::add`].
-    pub(crate) fn values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
-        let mut values = Values {
-            revision: self.revision(),
-            pin: self.pin(self.revision()),
-            kvs: HashMap::default(),
-            has_limits: true,
-            incomplete: Vec::new(),
-            refused: BTreeMap::new(),
-            reader: self.cache.reader(),
-        };
-        values.add(self, 0, ranges);
-        values
-    }
-
-    /// Returns the `KeyValue` that was written to `key` at revision `at`. It comes from the preloaded `values`, or from
-    /// an earlier change in the same log entry. Its key may be empty.
-    pub(super) fn value<'a>(
-        &'a self,
-        values: Option<&'a Values>,
-        key: &[u8],
-        at: Revision,
-    ) -> &'a KeyValue {
-        let loaded = values.and_then(|values| values.kvs.get(&at));
-        loaded.unwrap_or_else(|| {
-            // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
-            // if the revision was copied from a cluster that had compacted a part of it.
-            let first = self
-                .events
-                .partition_point(|event| event.revision() < at.main);
-            // Compare no keys otherwise: a transaction can visit a key of a megabyte 65,000 times.
-            if at.main > self.compacted() {
-                return &self.events[first + at.sub as usize].kv;
-            }
-            let end = self.events.len().min(first + at.sub as usize + 1);
-            let mut candidates = self.events[first..end].iter().rev();
-            let event = candidates.find(|event| event.revision() == at.main && event.kv.key == key);
-            &event.expect("it is loaded, or changed in this entry").kv
-        })
+        // Events are in revision order, and `sub` is the index of an event in its revision. The index can be lower
+        // if the revision was copied from a cluster that had compacted a part of it.
+        let first = self
+            .events
+            .partition_point(|event| event.revision() < at.main);
+        // Compare no keys otherwise: a transaction can visit a key of a megabyte 65,000 times.
+        if at.main > self.compacted() {
+            return self.events[first + at.sub as usize].kv.clone();
+        }
+        let end = self.events.len().min(first + at.sub as usize + 1);
+        let mut candidates = self.events[first..end].iter().rev();
+        let event = candidates.find(|event| event.revision() == at.main && event.kv.key == key);
+        let event = event.expect("it is loaded, or changed in this entry");
+        event.kv.clone()
     }
 }
 
@@ -291,71 +214,65 @@ mod tests {
     use super::*;
     use crate::mvcc::range::tests::Bench;
 
-    /// Sharing matters, because a log entry can have hundreds of commands that compare the same large value.
-    #[test]
-    fn commands_of_an_entry_share_one_copy_of_a_cached_value() {
-        let bench = Bench::caching(1 << 20, 1);
-        let mut values = bench.store.values(&[]);
-        let copy = |values: &mut Values, command| {
-            values.add(&bench.store, command, &[(b"000000", b"")]);
-            let kv = values.kvs.values().next().expect("it is cached");
-            kv.value.as_ptr()
-        };
-        assert_eq!(copy(&mut values, 0), copy(&mut values, 1));
-        assert_eq!(values.missing(), 0);
+    fn compare(key: &str, range_end: &str, operand: &[u8]) -> Compare {
+        Compare {
+            key: key.into(),
+            range_end: range_end.into(),
+            target: CompareTarget::Value as i32,
+            target_union: Some(TargetUnion::Value(operand.into())),
+            ..Compare::default()
+        }
     }
 
     #[test]
-    fn only_values_that_are_not_in_memory_are_loaded_in_advance() {
-        let all: &[(&[u8], &[u8])] = &[(b"", &[0])];
-        let cached = Bench::caching(1 << 20, 3).store.missing_values(all);
-        assert_eq!((cached.missing(), cached.kvs.len()), (0, 0));
+    fn a_stand_in_compares_with_every_operand_like_its_value() {
+        let all: [&[u8]; 8] = [b"", b"\0", b"\0\0", b"a", b"a\0", b"a\0\0", b"ab", b"b"];
+        let (bench, at) = (Bench::new(0), Revision { main: 2, sub: 0 });
+        for operands in all.iter().flat_map(|one| all.map(|other| [*one, other])) {
+            let compares = operands.map(|operand| compare("k", "", operand));
+            let mut values = Values::new(&bench.store, compares.iter().map(Stored::Compared));
+            for value in all {
+                values.insert(at, 0, value, false);
+                let stand_in = bench.store.value(Some(&values), b"k", at).value;
+                // A comparison without an operand uses the empty value.
+                for operand in [operands[0], operands[1], &[]] {
+                    assert_eq!(stand_in[..].cmp(operand), value.cmp(operand));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_preload_fills_the_cache_and_measures_the_kept_values() {
         let mut bench = Bench::new(3);
         // After a restart, no value is in memory.
         bench.store = Store::restore(&bench.tables, 1 << 20).expect("no damage");
-        let values = bench.store.missing_values(all);
-        assert_eq!(values.missing(), 3);
-        assert_eq!(values.load(&bench.tables).kvs.len(), 3);
-        assert_eq!(
-            bench.store.missing_values(all).missing(),
-            0,
-            "loaded before"
-        );
+        let all = compare("0", "1", b"");
+        let keep = PutRequest {
+            key: "000001".into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        };
+        for missing in [3, 0] {
+            let parts = [Stored::Compared(&all), Stored::Reused(&keep)];
+            let values = bench.store.preload(&parts);
+            assert_eq!(values.missing(), missing);
+            let values = values.load(&bench.tables);
+            assert_eq!(values.kept_bytes(), "old".len());
+            assert!(values.known.is_empty() && values.kept.is_empty());
+        }
     }
 
     #[test]
     fn a_damaged_value_refuses_only_the_commands_that_need_it() {
         let bench = Bench::new(2);
         let mut values = bench.store.values(&[]);
-        for (command, key) in [b"000000", b"000001", b"000000"].iter().enumerate() {
-            values.add(&bench.store, command, &[(*key, b"")]);
+        for (command, key) in ["000000", "000001", "000000"].iter().enumerate() {
+            let compare = compare(key, "", b"");
+            values.add(&bench.store, command, Stored::Compared(&compare));
         }
         bench.damage(2);
         let refused = values.load(&bench.tables).take_refused();
         assert_eq!(refused.into_keys().collect::<Vec<_>>(), [0, 2]);
-    }
-
-    #[test]
-    fn values_keep_neither_keys_nor_records() {
-        let all: &[(&[u8], &[u8])] = &[(b"", &[0])];
-        let mut bench = Bench::caching(1 << 20, 1);
-        let written = bench.store.values(all);
-        bench.store = Store::restore(&bench.tables, 1 << 20).expect("no damage");
-        let loaded = bench.store.values(all).load(&bench.tables);
-        let reread = bench.store.values(all);
-        for values in [written, loaded, reread] {
-            let kv = values.kvs.values().next().expect("one value");
-            assert!(kv.key.is_empty() && kv.value.is_unique());
-            assert_eq!(kv.value, "old");
-        }
-    }
-
-    #[test]
-    fn no_more_values_are_collected_beyond_the_limit() {
-        let bench = Bench::caching(1 << 20, 2);
-        let mut ranges = vec![(&b"000000"[..], &b""[..]); MAX_VALUES + 1];
-        ranges.push((&b"000001"[..], &b""[..]));
-        let values = bench.store.values(&ranges);
-        assert_eq!((values.refused.len(), values.kvs.len()), (1, 1));
     }
 }

@@ -185,6 +185,12 @@ impl Tables {
         self.shared.has_capacity() || self.shared.control.lock().check().is_err()
     }
 
+    /// Returns true while only a few more megabytes can be written before [`Tables::write`] blocks.
+    pub fn is_nearly_full(&self) -> bool {
+        let waiting = self.shared.waiting_bytes.load(Ordering::Relaxed);
+        waiting + min_backlog_bytes() / 4 >= self.shared.backlog_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns true while the write buffer is at least half full. Callers should then delay background writes, or all
     /// writes will soon block.
     pub fn is_behind(&self) -> bool {

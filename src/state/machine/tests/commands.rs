@@ -1332,7 +1332,7 @@ fn a_large_deletion_is_rejected_after_another_one() {
 }
 
 #[test]
-fn puts_on_leases_with_keys_in_many_permitted_ranges_are_heavy() {
+fn puts_on_many_leases_with_keys_in_many_permitted_ranges_are_accepted() {
     let put = |key: String, lease| PutRequest {
         key: key.into(),
         lease,
@@ -1389,9 +1389,6 @@ fn puts_on_leases_with_keys_in_many_permitted_ranges_are_heavy() {
         })
     };
     let (machine, user) = (&member.machine, |name| Who::user(name, u64::MAX));
-    let is_heavy = |name, leases| machine.has_heavy_check(&user(name), &txn(leases));
-    assert!(is_heavy("narrow", 11));
-    assert!(!is_heavy("narrow", 10) && !is_heavy("wide", 201) && !is_heavy("root", 201));
-    assert!(machine.check_access(&user("narrow"), &txn(200)).is_ok());
-    assert!(machine.check_access(&user("narrow"), &txn(201)).is_err());
+    assert!(machine.check_access(&user("narrow"), &txn(201)).is_ok());
+    assert!(machine.check_access(&user("wide"), &txn(201)).is_ok());
 }

@@ -24,7 +24,7 @@ use kv_storage::engine::memory::Memory;
 use super::line::{Line, unescape};
 use crate::mvcc;
 use crate::mvcc::txn::Fill;
-use crate::mvcc::{Chunks, Pin, Progress, Store, Values, txn};
+use crate::mvcc::{Chunks, Pin, Progress, Store, Stored, Values, txn};
 use crate::testing::{load_values, next_chunk, read_ranges, read_txn};
 
 #[test]
@@ -132,7 +132,7 @@ impl Fixture {
     /// Like `write`, for a command that depends on `stored` values or returns stored values.
     fn answer<T: Fill>(
         &mut self,
-        stored: &[(&[u8], &[u8])],
+        stored: &[Stored<'_>],
         command: impl FnOnce(
             &mut Store,
             &mut Batch,
@@ -151,7 +151,7 @@ impl Fixture {
     fn put(&mut self, line: &mut Line) -> Printed {
         let request = put_request(line);
         mvcc::check_put(&request)?;
-        let stored = txn::stored_by_put(&request);
+        let stored = Stored::by_put(&request);
         let response = self.answer(stored.as_slice(), |store, batch, leases, values| {
             store.put(batch, &request, leases, &Origin::default(), values)
         })?;

@@ -25,7 +25,9 @@ use prost::Message;
 
 use crate::mvcc::audit::Next;
 use crate::mvcc::txn::Fill;
-use crate::mvcc::{Audit, Checkpoint, Chunks, HashKv, Loaded, Pin, Progress, Store, Values, txn};
+use crate::mvcc::{
+    Audit, Checkpoint, Chunks, HashKv, Loaded, Pin, Progress, Store, Stored, Values, txn,
+};
 use crate::testing::{load_values, next_chunk, read_ranges, read_txn};
 
 const STEPS: usize = 5_000;
@@ -471,7 +473,7 @@ impl Member {
     /// Like `write`, for a command that depends on `stored` values or returns stored values.
     fn answer<T: Fill>(
         &mut self,
-        stored: &[(&[u8], &[u8])],
+        stored: &[Stored<'_>],
         command: impl FnOnce(&mut Store, &mut Batch, Option<&Values>) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
         let values = refusal(load_values(&self.store, &self.tables, stored))?;
@@ -686,7 +688,7 @@ impl Run {
         });
         let context = self.context();
         for member in [&mut self.eager, &mut self.lazy] {
-            let stored = txn::stored_by_put(&request);
+            let stored = Stored::by_put(&request);
             let actual = member.answer(stored.as_slice(), |store, batch, values| {
                 store.put(batch, &request, &lease_exists, &Origin::default(), values)
             });

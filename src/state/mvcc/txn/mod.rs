@@ -2,18 +2,6 @@
 //!
 //! The branches are chosen, and all their operations checked, on the state before the transaction. Only then does the
 //! first change happen, and nothing fails after it.
-//!
-//! A short request can take much time and memory. These measures limit that:
-//!
-//! | measure | counts | limits |
-//! |---|---|---|
-//! | [`cost`] | bytes that are written | the database: the quota |
-//! | [`kept`] | stored values that are written again | proposals that are not applied yet |
-//! | [`weight`] | values that have to be in memory, and ranges | a log entry |
-//! | [`Store::is_heavy`] | the same, and keys that are compared | transactions that run at the same time |
-//! | `Decision::left` | keys that are compared | the transaction, in the same way on all members |
-//!
-//! [`Values`] limits the stored values of a transaction, also in the same way on all members.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -39,12 +27,8 @@ use kv_base::tables::Batch;
 use super::index::Version;
 use super::range::{RangeScan, header};
 use super::store::{Change, Leases, check_delete, check_put};
-use super::values::Values;
+use super::values::{Stored, Values};
 use super::{Revision, Store, put_cost, range};
-
-/// How many keys one transaction may compare. That many lock the state machine for 3 ms. All members must reject the
-/// same transactions, so never change this number.
-const MAX_COMPARED_KEYS: usize = 100_000;
 
 /// The highest sum of [`weight`]s in a log entry. Starting that many ranges locks the state machine for 2 ms.
 pub const ENTRY_WEIGHT: usize = 1024;
@@ -53,35 +37,13 @@ pub const ENTRY_WEIGHT: usize = 1024;
 /// costs 1. A value costs more because it can be as long as a request.
 const VALUE_WEIGHT: usize = 8;
 
-/// The cost of comparing the revisions or versions of a range. Even an empty range costs this much, because queued
-/// writes can fill it with `MAX_COMPARED_KEYS` keys before the transaction is applied.
+/// The cost of comparing a range. Even an empty range costs this much, because queued writes can fill it before the
+/// transaction is applied.
 const RANGE_WEIGHT: usize = 32;
-
-/// A transaction counts as heavy if its [`weight`] is at least this, or if it compares more than `LIGHT_KEYS` keys,
-/// which takes 30 µs. The number of heavy transactions that run at the same time is limited.
-const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
-const LIGHT_KEYS: u64 = 1000;
-
-/// The limit for [`reading_parts`], unless `--max-txn-ops` allows more. They need no permission to write, and every
-/// member runs them in one step under the store's lock.
-const MAX_READING_PARTS: usize = 8192;
-
-/// Counts the comparisons, ranges and nested transactions on all levels.
-fn reading_parts(request: &TxnRequest) -> usize {
-    let ops = branches(request).map(|op| match &op.request {
-        Some(Request::RequestRange(_)) => 1,
-        Some(Request::RequestTxn(txn)) => 1 + reading_parts(txn),
-        _ => 0,
-    });
-    request.compare.len() + ops.sum::<usize>()
-}
 
 /// Validates a transaction without reading the store: its sizes, its keys, and that no key is written twice.
 pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     check_ops(request, max_ops, 0)?;
-    if reading_parts(request) > MAX_READING_PARTS.max(max_ops.saturating_mul(3)) {
-        return Err(ApiError::TooManyOps);
-    }
     check_writes(&request.success)?;
     check_writes(&request.failure)?;
     Ok(())
@@ -220,11 +182,6 @@ pub fn cost(request: &TxnRequest) -> u64 {
     sum_puts(request, put_cost)
 }
 
-/// Returns how many puts with `ignore_value` a transaction may run. Each of them writes a stored value again.
-pub(crate) fn kept(request: &TxnRequest) -> u64 {
-    sum_puts(request, |put| u64::from(put.ignore_value))
-}
-
 /// Sums `each` over the puts of each branch, and returns the higher sum.
 pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
     let sum = |ops: &[RequestOp]| -> u64 {
@@ -240,14 +197,11 @@ pub fn sum_puts(request: &TxnRequest, each: impl Fn(&PutRequest) -> u64 + Copy) 
 }
 
 /// Estimates the work of a transaction from its range reads and the stored values that it needs. The transactions in
-/// one log entry may total [`ENTRY_WEIGHT`]. A comparison of the values of a key range costs that whole amount.
+/// one log entry may total [`ENTRY_WEIGHT`].
 pub(crate) fn weight(request: &TxnRequest) -> usize {
-    let compare = |compare: &Compare| match (compares_stored(compare), compare.range_end.is_empty())
-    {
-        (true, false) => ENTRY_WEIGHT,
-        (true, true) => VALUE_WEIGHT,
-        (false, false) => RANGE_WEIGHT,
-        (false, true) => 0,
+    let compare = |compare: &Compare| match compare.range_end[..] {
+        [] => Stored::by_compare(compare).map_or(0, |_| VALUE_WEIGHT),
+        _ => RANGE_WEIGHT,
     };
     let ops = branches(request).map(|op| match &op.request {
         Some(Request::RequestPut(put)) => put_weight(put),
@@ -259,42 +213,22 @@ pub(crate) fn weight(request: &TxnRequest) -> usize {
 
 /// Estimates the work of a put that reads its key's previous value, in the units of [`weight`]. Any other put costs 0.
 pub(crate) fn put_weight(request: &PutRequest) -> usize {
-    let values = stored_by_put(request).into_iter().count();
-    usize::from(request.prev_kv) + values * VALUE_WEIGHT
+    usize::from(request.prev_kv) + Stored::by_put(request).map_or(0, |_| VALUE_WEIGHT)
 }
 
-/// Returns the key ranges whose stored values may affect the outcome of a transaction, as `(key, range_end)`. Includes
-/// all branches, because an earlier command of the same log entry may change which branches are taken.
-pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
-    let compared = request
-        .compare
-        .iter()
-        .filter(|compare| compares_stored(compare));
-    let mut ranges: Vec<_> = compared
-        .map(|compare| (&compare.key[..], &compare.range_end[..]))
-        .collect();
+/// Returns the parts of a transaction that need stored values. Includes all branches, because an earlier command of the
+/// same log entry may change which branches are taken.
+pub(crate) fn stored(request: &TxnRequest) -> Vec<Stored<'_>> {
+    let compared = request.compare.iter().filter_map(Stored::by_compare);
+    let mut parts: Vec<_> = compared.collect();
     for op in branches(request) {
         match &op.request {
-            Some(Request::RequestPut(put)) => ranges.extend(stored_by_put(put)),
-            Some(Request::RequestTxn(txn)) => ranges.extend(stored(txn)),
+            Some(Request::RequestPut(put)) => parts.extend(Stored::by_put(put)),
+            Some(Request::RequestTxn(txn)) => parts.extend(stored(txn)),
             _ => {}
         }
     }
-    ranges
-}
-
-/// Returns the key of a put if the put needs its stored value or lease: see [`stored`].
-pub(crate) fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
-    let reuses = request.ignore_value || request.ignore_lease;
-    reuses.then_some((&request.key, &[]))
-}
-
-/// Returns true if a comparison needs the key's value or lease, which the index does not hold.
-fn compares_stored(compare: &Compare) -> bool {
-    matches!(
-        compare.target(),
-        CompareTarget::Value | CompareTarget::Lease
-    )
+    parts
 }
 
 /// A response that still has placeholders for the results of its range reads: see [`Store::take_ranges`]. The
@@ -342,12 +276,8 @@ struct Path {
 /// Finds the branches that a transaction takes, and checks whether the operations there can run.
 struct Decision<'a> {
     store: &'a Store,
-    /// The revision that all comparisons see.
-    revision: i64,
     leases: &'a Leases<'a>,
     values: Option<&'a Values>,
-    /// How many more keys the transaction may compare before it is rejected.
-    left: usize,
     /// The key ranges that the transaction's earlier operations will delete, and the keys in those ranges that they
     /// will put again.
     deleted: KeyRanges,
@@ -356,10 +286,8 @@ struct Decision<'a> {
 
 impl<'a> Decision<'a> {
     fn path(&mut self, request: &'a TxnRequest) -> Result<Path, ApiError> {
-        let mut succeeded = true;
-        for compare in &request.compare {
-            succeeded = succeeded && self.holds(compare)?;
-        }
+        let holds = |compare| self.store.holds(compare, self.store.revision, self.values);
+        let succeeded = request.compare.iter().all(holds);
         let mut nested = Vec::new();
         for op in branch(request, succeeded) {
             match &op.request {
@@ -373,45 +301,6 @@ impl<'a> Decision<'a> {
             }
         }
         Ok(Path { succeeded, nested })
-    }
-
-    /// Returns true if every key in the range of `compare` satisfies it.
-    fn holds(&mut self, compare: &Compare) -> Result<bool, ApiError> {
-        let range = KeyRange::new(&compare.key, &compare.range_end);
-        let is_stored = compares_stored(compare);
-        let (mut any, mut holds) = (false, true);
-        let mut visit = |key: &[u8], version: Version, _| {
-            any = true;
-            self.left = self.left.saturating_sub(1);
-            holds = if is_stored {
-                satisfies(
-                    self.store.value(self.values, key, version.modified),
-                    compare,
-                )
-            } else {
-                let kv = KeyValue {
-                    create_revision: version.created,
-                    mod_revision: version.modified.main,
-                    version: version.version,
-                    ..KeyValue::default()
-                };
-                satisfies(&kv, compare)
-            };
-            if holds && self.left > 0 {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        };
-        let index = &self.store.index;
-        index.walk(&range, self.revision, &mut visit);
-        match any {
-            _ if self.left == 0 => Err(ApiError::TooManyOps),
-            true => Ok(holds),
-            // A missing key has no value, so it does not even satisfy "not equal".
-            false if compare.target == CompareTarget::Value as i32 => Ok(false),
-            false => Ok(satisfies(&KeyValue::default(), compare)),
-        }
     }
 
     fn check_put(&mut self, request: &'a PutRequest) -> Result<(), ApiError> {
@@ -455,7 +344,14 @@ impl Store {
         origin: &Origin,
         values: Option<&Values>,
     ) -> Result<TxnResponse, ApiError> {
-        let path = self.decide(request, self.revision, leases, values)?;
+        let mut decision = Decision {
+            store: self,
+            leases,
+            values,
+            deleted: KeyRanges::default(),
+            restored: BTreeSet::new(),
+        };
+        let path = decision.path(request)?;
         let (revision, writes) = (self.revision, batch.writes.len());
         let mut change = self.begin(origin);
         let mut response = self.change(batch, &mut change, request, &path, values);
@@ -470,28 +366,19 @@ impl Store {
         Ok(response)
     }
 
-    /// Returns true if a transaction may take as long as thousands of puts.
-    pub fn is_heavy(&self, request: &TxnRequest) -> bool {
-        weight(request) >= HEAVY_WEIGHT || self.take_compared(request, LIGHT_KEYS).is_none()
-    }
-
-    /// Subtracts the number of keys that a transaction compares from `left`. Returns `None` if they exceed `left`.
-    fn take_compared(&self, request: &TxnRequest, mut left: u64) -> Option<u64> {
-        for Compare { key, range_end, .. } in &request.compare {
-            let keys = match &range_end[..] {
-                [] => 1,
-                _ => self
-                    .index
-                    .count(&KeyRange::new(key, range_end), self.revision),
-            };
-            left = left.checked_sub(keys)?;
-        }
-        for op in branches(request) {
-            if let Some(Request::RequestTxn(txn)) = &op.request {
-                left = self.take_compared(txn, left)?;
-            }
-        }
-        Some(left)
+    /// The number of keys in the ranges that a transaction would compare now, in all branches.
+    pub fn compared_keys(&self, request: &TxnRequest) -> u64 {
+        let keys = |Compare { key, range_end, .. }: &Compare| match range_end[..] {
+            [] => 0,
+            _ => self
+                .index
+                .count(&KeyRange::new(key, range_end), self.revision),
+        };
+        let nested = branches(request).map(|op| match &op.request {
+            Some(Request::RequestTxn(txn)) => self.compared_keys(txn),
+            _ => 0,
+        });
+        request.compare.iter().map(keys).chain(nested).sum()
     }
 
     /// An upper bound for the number of keys that a deletion would delete now.
@@ -515,26 +402,36 @@ impl Store {
         most.min(self.live_keys())
     }
 
-    /// Begins a read-only transaction at the revision of `values`. The response still lacks the results of its ranges.
-    /// Returns `None` if a snapshot has replaced the store since `values` were collected.
+    /// Evaluates one comparison of a read-only transaction at the revision of `values`. Fails with `Compacted` if a
+    /// snapshot has replaced the store since then.
+    pub fn compare(&self, compare: &Compare, values: &mut Values) -> Result<bool, Error> {
+        if values.pin.is_void() {
+            return Err(ApiError::Compacted.into());
+        }
+        match values.take_refused().pop_first() {
+            Some((_, refusal)) => Err(refusal),
+            None => Ok(self.holds(compare, values.revision, Some(values))),
+        }
+    }
+
+    /// Begins the branch of a read-only transaction at the revision of `values`. The response still lacks the results
+    /// of its ranges. Returns `None` if a snapshot has replaced the store since then.
     pub fn read_txn(
         &self,
         request: &TxnRequest,
-        mut values: Values,
+        succeeded: bool,
+        values: Values,
     ) -> Result<Option<(TxnResponse, Vec<RangeScan>)>, Error> {
         if values.pin.is_void() {
             return Ok(None);
         }
-        if let Some((_, refusal)) = values.take_refused().pop_first() {
-            return Err(refusal);
-        }
         let revision = values.revision;
-        let path = self.decide(request, revision, &|_| false, Some(&values))?;
         let (mut ranges, mut responses, mut copied) = (Vec::new(), Vec::new(), 0);
-        for op in branch(request, path.succeeded) {
+        for op in branch(request, succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(ApiError::KeyNotFound.into());
             };
+            self.may_read(range)?;
             let scan =
                 RangeScan::start_before(self, range, Revision::after(revision), copied, true)?;
             copied += scan.bytes();
@@ -546,33 +443,40 @@ impl Store {
         metrics::TXNS.inc_by(u64::from(ranges.len() > 1));
         let response = TxnResponse {
             header: header(revision),
-            succeeded: path.succeeded,
+            succeeded,
             responses,
         };
         Ok(Some((response, ranges)))
     }
 
-    fn decide(
-        &self,
-        request: &TxnRequest,
-        revision: i64,
-        leases: &Leases<'_>,
-        values: Option<&Values>,
-    ) -> Result<Path, ApiError> {
-        let mut decision = Decision {
-            store: self,
-            revision,
-            leases,
-            values,
-            left: if values.is_none_or(|values| values.has_limits) {
-                MAX_COMPARED_KEYS
+    /// Returns true if every key in the range of `compare` satisfies it at `revision`.
+    fn holds(&self, compare: &Compare, revision: i64, values: Option<&Values>) -> bool {
+        let range = KeyRange::new(&compare.key, &compare.range_end);
+        let is_stored = Stored::by_compare(compare).is_some();
+        let mut holds = None;
+        let mut visit = |key: &[u8], version: Version, _| {
+            let kv = if is_stored {
+                self.value(values, key, version.modified)
             } else {
-                usize::MAX
-            },
-            deleted: KeyRanges::default(),
-            restored: BTreeSet::new(),
+                KeyValue {
+                    create_revision: version.created,
+                    mod_revision: version.modified.main,
+                    version: version.version,
+                    ..KeyValue::default()
+                }
+            };
+            if *holds.insert(satisfies(&kv, compare)) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         };
-        decision.path(request)
+        self.index.walk(&range, revision, &mut visit);
+        // A missing key has no value, so it does not even satisfy "not equal".
+        holds.unwrap_or_else(|| {
+            compare.target != CompareTarget::Value as i32
+                && satisfies(&KeyValue::default(), compare)
+        })
     }
 
     /// Runs the operations on `path`. They are already checked, so nothing fails, and nothing is read from disk.

@@ -1,4 +1,4 @@
-//! Tests of the checks, limits and costs of transactions.
+//! Tests of the checks and costs of transactions.
 
 use kv_api::error::Error;
 use kv_base::tables::Engine;
@@ -7,6 +7,7 @@ use kv_storage::engine::memory::Memory;
 use super::*;
 use crate::mvcc::Found;
 use crate::mvcc::range::tests::{Bench, everything};
+use crate::testing::read_txn;
 
 fn operation(request: Request) -> RequestOp {
     RequestOp {
@@ -51,36 +52,29 @@ fn apply(bench: &mut Bench, request: &TxnRequest) -> TxnResponse {
     response
 }
 
-/// All members must refuse the same transactions, whatever they have cached.
+/// All members must get the same result, whatever they have cached.
 #[test]
-fn values_are_limited_also_if_they_are_cached() {
-    let everything = Compare {
+fn any_number_of_values_is_compared_with_and_without_a_cache() {
+    let all_old = Compare {
         key: vec![0],
         range_end: vec![0],
         target: CompareTarget::Value as i32,
+        target_union: Some(TargetUnion::Value("old".into())),
         ..Default::default()
     };
     let request = TxnRequest {
-        compare: vec![everything],
+        compare: vec![all_old],
         ..Default::default()
     };
     for cache_bytes in [0, 1 << 30] {
-        let is_refused = |bench: &Bench| {
-            let values = bench.store.values(&stored(&request));
-            let refused = values.load(&bench.tables).take_refused();
-            let refusal = refused.into_values().next();
-            refusal.is_some_and(|error| matches!(error, Error::Api(ApiError::TooManyOps)))
+        let succeeds = |bench: &Bench| {
+            let response = read_txn(&bench.store, &bench.tables, &request);
+            response.expect("readable").succeeded
         };
-        let mut bench = Bench::caching(cache_bytes, 10_000);
-        assert!(!is_refused(&bench));
-        bench.put(10_000..10_001, b"one more");
-        assert!(is_refused(&bench));
-
-        let mut bench = Bench::caching(cache_bytes, 0);
-        bench.put(0..64, &[7; 1 << 20]);
-        assert!(!is_refused(&bench));
-        bench.put(64..65, b"a little more");
-        assert!(is_refused(&bench));
+        let mut bench = Bench::caching(cache_bytes, 12_000);
+        assert!(succeeds(&bench));
+        bench.put(11_000..11_001, b"older");
+        assert!(!succeeds(&bench));
     }
 }
 
@@ -300,7 +294,10 @@ fn damage_is_found_in_both_branches() {
     }
     let version = compare("000000", "", CompareTarget::Version);
     let independent = with(vec![fails, version], vec![put("k")], vec![put("000000")]);
-    assert_eq!(stored(&independent), [(&b"none"[..], &b""[..])]);
+    assert_eq!(
+        stored(&independent),
+        [Stored::Compared(&independent.compare[0])]
+    );
 }
 
 #[test]
@@ -318,75 +315,26 @@ fn a_read_only_transaction_begins_again_after_a_snapshot() {
     let values = bench.store.values(&stored(&request));
     bench.exchange();
     let values = values.load(&Memory::new());
-    let begun = bench.store.read_txn(&request, values);
+    let begun = bench.store.read_txn(&request, true, values);
     assert!(begun.expect("this is no error").is_none());
 }
 
 #[test]
-fn transactions_are_heavy_if_they_compare_or_return_much() {
-    const VALUES: usize = HEAVY_WEIGHT / VALUE_WEIGHT;
-    let bench = Bench::new(LIGHT_KEYS as usize + 1);
-    let compare = |range_end: &str, target: CompareTarget| Compare {
+fn the_keys_of_compared_ranges_are_counted_in_nested_transactions_too() {
+    let compare = |range_end: &str| Compare {
         key: b"000000".to_vec(),
         range_end: range_end.into(),
-        target: target as i32,
         ..Default::default()
     };
-    let keys = |range_end| compare(range_end, CompareTarget::Mod);
-    let value = compare("", CompareTarget::Value);
-    let cases = [
-        (vec![keys("001000")], false),
-        (vec![keys("001001")], true),
-        (vec![keys("000600"), keys("000600")], true),
-        (vec![value.clone(); VALUES - 1], false),
-        (vec![value; VALUES], true),
-        (vec![compare("000001", CompareTarget::Lease)], true),
-    ];
-    for (compare, is_heavy) in cases {
-        let request = TxnRequest {
-            compare,
-            ..Default::default()
-        };
-        let nested = txn(vec![operation(Request::RequestTxn(request.clone()))]);
-        for request in [request, nested] {
-            assert_eq!(bench.store.is_heavy(&request), is_heavy, "{request:?}");
-        }
-    }
-    let range = operation(Request::RequestRange(everything()));
-    for (ranges, is_heavy) in [(HEAVY_WEIGHT - 1, false), (HEAVY_WEIGHT, true)] {
-        let request = txn(vec![range.clone(); ranges]);
-        assert_eq!(bench.store.is_heavy(&request), is_heavy, "{ranges} ranges");
-    }
-}
-
-#[test]
-fn the_number_of_compared_keys_is_limited() {
-    let bench = Bench::new(9);
-    let compare = Compare {
-        key: vec![0],
-        range_end: vec![0],
-        target: CompareTarget::Mod as i32,
-        result: CompareResult::Greater as i32,
+    let inner = TxnRequest {
+        compare: vec![compare("000003"), compare("")],
         ..Default::default()
     };
     let request = TxnRequest {
-        compare: vec![compare],
-        ..Default::default()
+        compare: vec![compare("1")],
+        ..txn(vec![operation(Request::RequestTxn(inner))])
     };
-    let succeeds = |left| {
-        let mut decision = Decision {
-            store: &bench.store,
-            revision: bench.store.revision(),
-            leases: &|_| false,
-            values: None,
-            left,
-            deleted: KeyRanges::default(),
-            restored: BTreeSet::new(),
-        };
-        decision.path(&request).map(|path| path.succeeded)
-    };
-    assert_eq!(succeeds(10), Ok(true));
-    assert_eq!(succeeds(5), Err(ApiError::TooManyOps));
+    assert_eq!(Bench::new(10).store.compared_keys(&request), 13);
 }
 
 /// The transaction has so many writes that comparing every pair of them would take a minute.
@@ -422,7 +370,7 @@ fn a_read_only_transaction_copies_few_values_under_the_lock() {
         ..Default::default()
     }));
     let values = bench.store.values(&[]);
-    let begun = bench.store.read_txn(&txn(vec![range; 8]), values);
+    let begun = bench.store.read_txn(&txn(vec![range; 8]), true, values);
     let (_, ranges) = begun.expect("allowed").expect("the same store");
     let copied = ranges.iter().map(RangeScan::bytes).sum::<usize>();
     assert!((1 << 19..1 << 21).contains(&copied), "{copied} bytes");
@@ -449,23 +397,4 @@ fn deleted_keys_are_counted_in_the_larger_branch() {
     assert_eq!(Bench::new(10).store.deleted_by_txn(&request), 6);
     assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
     assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
-}
-
-#[test]
-fn nested_reads_are_limited_in_total() {
-    let repeat = |request, count| TxnRequest {
-        success: vec![
-            RequestOp {
-                request: Some(request)
-            };
-            count
-        ],
-        ..TxnRequest::default()
-    };
-    let ranges = repeat(Request::RequestRange(range::tests::everything()), 64);
-    let middle = repeat(Request::RequestTxn(ranges), 31);
-    let outer = |count| repeat(Request::RequestTxn(middle.clone()), count);
-    assert_eq!(check(&outer(4), 128), Ok(()));
-    assert_eq!(check(&outer(5), 128), Err(ApiError::TooManyOps));
-    assert_eq!(check(&outer(5), 4000), Ok(()));
 }
