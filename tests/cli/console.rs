@@ -341,7 +341,7 @@ fn writes_fail_if_the_data_has_changed_and_keep_the_lease() {
 }
 
 #[test]
-fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
+fn a_large_prefix_is_checked_and_deleted() {
     let dir = TempDir::new("console");
     let flags = ["--unsafe-no-fsync", "--max-txn-ops=20000"];
     let server = Server::start(dir.path(), &flags);
@@ -364,7 +364,6 @@ fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
     });
     let local = Local::start(&server, &["--write"]);
     let browser = &local.1;
-    // This key is the last one, so a comparison reaches its limit first.
     assert_eq!(browser.create("p/z", ""), 7);
     browser.fails(
         "conflict",

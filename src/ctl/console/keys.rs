@@ -349,13 +349,7 @@ async fn write_if(
     (result, revision): (CompareResult, i64),
     write: Request,
 ) -> Result<TxnResponse> {
-    let newer = RangeRequest {
-        min_mod_revision: revision,
-        keys_only: true,
-        limit: 1,
-        ..keys.at(0)
-    };
-    let mut request = TxnRequest {
+    let request = TxnRequest {
         compare: vec![Compare {
             result: result.into(),
             target: CompareTarget::Mod.into(),
@@ -368,22 +362,9 @@ async fn write_if(
         }],
         failure: Vec::new(),
     };
-    let kv = call.client.kv();
-    let response = match kv.txn(request.clone()).await {
-        // kv rejects a transaction that compares a range of 100,000 keys. So check the keys with a separate read, just
-        // before the transaction.
-        Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
-            request.compare.clear();
-            if kv.range(newer).await?.kvs.is_empty() {
-                Some(kv.txn(request).await?)
-            } else {
-                None
-            }
-        }
-        response => Some(response?),
-    };
+    let response = call.client.kv().txn(request).await?;
     let conflict = "another client has changed the data in the meantime; nothing was written";
-    let response = response.filter(|response| response.succeeded);
+    let response = Some(response).filter(|response| response.succeeded);
     response.ok_or_else(|| Error::new(Code::Conflict, conflict))
 }
 
