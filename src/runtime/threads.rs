@@ -12,6 +12,7 @@
 use std::future::Future;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{io, thread};
 
 use nix::sys::signal::{SigSet, Signal};
@@ -127,6 +128,15 @@ pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()>
 /// two members could draw the same IDs.
 fn seed_random_numbers() {
     fastrand::seed(RandomState::new().hash_one(()));
+}
+
+/// Returns the CPU time that all threads of this process have used.
+pub fn cpu_time() -> Option<Duration> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The user and system times are the 12th and 13th field after the name, in units of 10 ms.
+    let times = stat.rsplit_once(") ")?.1.split(' ').skip(11).take(2);
+    let ticks: Option<u64> = times.map(|ticks| ticks.parse::<u64>().ok()).sum();
+    Some(Duration::from_millis(10 * ticks?))
 }
 
 pub fn is_consensus_thread() -> bool {

@@ -254,7 +254,7 @@ impl Node {
         for id in late {
             machine.lessor.renew(id, now);
         }
-        machine.lessor.scan(now, self.timing().election);
+        machine.lessor.scan(now, self.renewal_grace());
         now
     }
 

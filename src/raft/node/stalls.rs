@@ -3,6 +3,8 @@
 //! The consensus thread sends heartbeats whatever the rest of the process does. Without these checks, a leader with a
 //! hanging disk would stay the leader, and the whole cluster would wait for it. The checks run on the monitor thread,
 //! and continue during a shutdown.
+//!
+//! An expensive request can lock the store for many seconds. That is no stall: another leader would need as long.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +13,8 @@ use std::time::Duration;
 use kv_api::error::Unlisted;
 use kv_base::{Uptime, metrics};
 use kv_runtime::supervisor::Group;
-use kv_runtime::task;
 use kv_runtime::task::Task;
+use kv_runtime::{task, threads};
 use tracing::{error, info, warn};
 
 use super::Node;
@@ -25,6 +27,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Work is stalled if it makes no progress for this long, or for this many election timeouts if that is longer.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const STALLED_AFTER_ELECTIONS: u32 = 3;
+
+/// A process that uses this much CPU time between two checks is computing. Heartbeats alone take far less.
+const COMPUTING_TIME: Duration = Duration::from_millis(30);
 
 /// A flush of the storage engine may take this many times longer than other work before it counts as stalled. A flush
 /// is large, and no request waits for it.
@@ -62,6 +67,8 @@ pub(crate) struct Progress {
     pub(crate) lags: bool,
     /// See [`Node::stuck`].
     is_stuck: bool,
+    /// For how many checks one request has been computing. It is halved at each check after that.
+    computed: u32,
 }
 
 /// Counts for how long one kind of work has waited without progress.
@@ -83,6 +90,31 @@ impl Wait {
     }
 }
 
+/// Detects a request that computes for a long time: the store is locked, no entry is completed, and CPU time is used.
+#[derive(Default)]
+struct Computation {
+    applied: u64,
+    cpu_time: Option<Duration>,
+    /// See [`Progress::computed`].
+    checks: u32,
+}
+
+impl Computation {
+    /// Returns true while such a request runs. `cpu_time` is `None` if the store is not locked.
+    fn check(&mut self, applied: u64, cpu_time: Option<Duration>) -> bool {
+        let times = self.cpu_time.zip(cpu_time);
+        let is_running = applied == self.applied
+            && times.is_some_and(|(before, now)| now >= before + COMPUTING_TIME);
+        (self.applied, self.cpu_time) = (applied, cpu_time);
+        self.checks = if is_running {
+            self.checks + 1
+        } else {
+            self.checks / 2
+        };
+        is_running
+    }
+}
+
 /// The commit indexes at the last checks, oldest first.
 #[derive(Default)]
 struct Commits([u64; LAG_CHECKS]);
@@ -99,6 +131,7 @@ impl Commits {
 #[derive(Default)]
 struct Watchdog {
     commits: Commits,
+    computation: Computation,
     log: Wait,
     threads: Wait,
     apply: Wait,
@@ -127,17 +160,26 @@ impl Watchdog {
         let flush = self.engine.check(is_flushing, flushes);
         let (is_writing, written) = node.installer().space.writes.progress();
         let flush = flush.max(self.snapshot.check(is_writing, written));
+        let applied = node.state().index();
+        let is_locked = node.state().machine.is_locked();
+        let cpu_time = is_locked.then(threads::cpu_time).flatten();
+        let is_computing = self.computation.check(applied, cpu_time);
+        if is_computing {
+            // The backlog behind the request is the same on all members.
+            self.commits = Commits::default();
+        } else {
+            self.threads.check(!is_responding, 0);
+            self.apply.check(is_behind, applied);
+        }
         let waits = [
             (Stall::Log, self.log.check(log.is_writing(), log.durable())),
-            (Stall::Thread, self.threads.check(!is_responding, 0)),
+            (Stall::Thread, self.threads.time),
             (Stall::Engine, flush / FLUSH_FACTOR),
-            (
-                Stall::Apply,
-                self.apply.check(is_behind, node.state().index()),
-            ),
+            (Stall::Apply, self.apply.time),
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
-        let lags = self.commits.check(log.committed(), node.state().index());
+        let lags = self.commits.check(log.committed(), applied);
+        let computed = self.computation.checks;
         let stuck = self
             .stuck
             .check(node.has_leader() && !node.follows_leader(), 0);
@@ -145,7 +187,9 @@ impl Watchdog {
             is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
             lags,
             stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
-            is_slow: waits.iter().any(|wait| wait.1 >= limit / 2),
+            is_slow: waits.iter().any(|wait| wait.1 >= limit / 2)
+                || is_computing && CHECK_INTERVAL * computed >= limit / 2,
+            computed,
         }
     }
 }
@@ -206,6 +250,12 @@ impl Node {
     /// See [`Progress::lags`].
     pub(super) fn lags(&self) -> bool {
         self.0.progress.borrow().lags
+    }
+
+    /// Returns the time that delayed renewals get after a pause of the leader. It is longer after an expensive entry,
+    /// because a slower follower forwards no renewal until it has applied that entry too.
+    pub(super) fn renewal_grace(&self) -> Duration {
+        self.timing().election + CHECK_INTERVAL * self.0.progress.borrow().computed / 2
     }
 
     /// Returns once this member is stalled.
@@ -313,6 +363,24 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_computes_only_while_it_locks_the_store_and_uses_the_cpu() {
+        let mut computation = Computation::default();
+        // Columns: applied index, CPU time in milliseconds if the store is locked, result.
+        let checks = [
+            (1, Some(0), false),
+            (1, Some(400), true),
+            (1, Some(410), false),
+            (2, Some(900), false),
+            (2, None, false),
+        ];
+        for (applied, millis, expected) in checks {
+            let cpu_time = millis.map(Duration::from_millis);
+            assert_eq!(computation.check(applied, cpu_time), expected, "{millis:?}");
+        }
+        assert!(threads::cpu_time().is_some());
+    }
 
     #[test]
     fn only_many_old_unapplied_entries_are_a_lag() {

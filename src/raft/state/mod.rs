@@ -80,7 +80,7 @@ pub(crate) struct State {
     pub(crate) measured: AtomicU64,
 }
 
-/// The lock around the state machine. It is never held across an `await`. A large deletion holds it for up to a second,
+/// The lock around the state machine. It is never held across an `await`. A large deletion can hold it for seconds,
 /// so the consensus thread must not take it.
 pub(crate) struct StoreLock(RwLock<Machine>);
 
@@ -93,6 +93,10 @@ impl StoreLock {
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Machine> {
         debug_assert!(!threads::is_consensus_thread(), "heartbeats would wait");
         self.0.write()
+    }
+
+    pub(crate) fn is_locked(&self) -> bool {
+        self.0.is_locked()
     }
 
     pub(crate) fn try_read_for(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
