@@ -228,7 +228,7 @@ async fn names_and_passwords_are_limited_in_length_only() {
         ("line\nbreak\u{1b}[31m", "\n"),
         ("zero\0", ""),
         ("../../root", "%s%n'; --"),
-        (&"n".repeat(4096), &"p".repeat(72)),
+        (&"n".repeat(5000), &"p".repeat(72)),
     ];
     for (name, password) in good {
         add(name, password).await.expect("a user");
@@ -238,11 +238,6 @@ async fn names_and_passwords_are_limited_in_length_only() {
     let bad = [
         ("", "p", "etcdserver: user name is empty"),
         (
-            &"n".repeat(4097),
-            "p",
-            "etcdserver: a name has more than 4096 bytes",
-        ),
-        (
             "long",
             &"p".repeat(73),
             "bcrypt: password length exceeds 72 bytes",
@@ -250,7 +245,7 @@ async fn names_and_passwords_are_limited_in_length_only() {
         (
             "longer",
             &"p".repeat(1 << 20),
-            "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
+            "bcrypt: password length exceeds 72 bytes",
         ),
     ];
     for (name, password, expected) in bad {

@@ -186,7 +186,6 @@ refusals! {
     DeletionTooLarge ResourceExhausted "etcdserver: not enough memory to delete this many keys at once; delete them in smaller ranges, or raise --memory-limit",
     DeletionLacksSpace ResourceExhausted "etcdserver: not enough disk space to delete this many keys at once; delete fewer keys and compact, or free disk space",
     LeaseTooLarge ResourceExhausted "etcdserver: the lease has too many keys to delete them at once; use several leases, or raise --memory-limit",
-    UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     NeedsV2Root PermissionDenied "etcdserver: this request could expose the v2 keys; send it as a v2 user with the role root, with a client certificate or as JSON with Basic authentication",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",
@@ -224,7 +223,6 @@ refusals_with_values! {
     NoConnectionInTime { problem: String } DeadlineExceeded "latest balancer error: {problem}",
     // Errors of the gRPC services.
     AlarmActionOutOfRange { action: i32 } InvalidArgument "etcdserver: unknown alarm action {action}",
-    NameTooLong { limit: usize } InvalidArgument "etcdserver: a name has more than {limit} bytes",
     ResponseLost { reason: String } DataLoss "etcdserver: the request was applied, but its response cannot be loaded: {reason}",
     // Errors of the JSON gateway.
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
@@ -313,7 +311,7 @@ mod tests {
             (Detailed::DecompressedTooLarge { limit }, true),
             (Detailed::TooLargeToSend { length, limit }, true),
             (Detailed::TooLargeToReturn { length, limit }, true),
-            (Detailed::NameTooLong { limit }, false),
+            (Detailed::UnknownPayloadFormat { format: 2 }, false),
         ];
         for (refusal, expected) in cases {
             let status = Status::from(refusal);

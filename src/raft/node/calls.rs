@@ -50,11 +50,6 @@ const COMPARED_KEY_BYTES: usize = 64;
 /// The largest request that is accepted while the disks are nearly full. Transactions of many deletions still fit.
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
 
-/// One lease may exist for this many bytes of the memory limit. On the leader, they then take about half of it.
-const LIMIT_PER_LEASE: usize = 512;
-
-/// A new leader schedules all leases in one step. With many more, that would count as a stall on each leader in turn.
-const MAX_LEASES: usize = 1 << 21;
 
 /// The expiry of a lease is one step too, and cannot be rejected. This many keys take nearly 2 s.
 const MAX_LEASE_KEYS: usize = 1 << 20;
@@ -126,16 +121,6 @@ impl Node {
                     && self.machine().auth.check_root(&caller.who).is_err())
         {
             return Err(ApiError::NoSpace);
-        }
-        // A lease takes more memory on the leader than on this member, so `is_full` is not enough.
-        let leases = MAX_LEASES.min(BUDGET.limit() / LIMIT_PER_LEASE);
-        if matches!(command, Command::LeaseGrant(_))
-            && !self.machine().may_grant(&caller.who, leases)
-        {
-            return Err(ApiError::TooManyRequests);
-        }
-        if matches!(command, Command::Alarm(request) if !self.cluster().has_room_for(request)) {
-            return Err(ApiError::TooManyRequests);
         }
         if BUDGET.is_full()
             && command::cost(command) > 0

@@ -2,23 +2,16 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use kv_api::error::{ApiError, Detailed, Error, Unlisted};
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb;
 use kv_state::auth::{Caller, Who};
 use kv_state::machine::Command;
-use prost::Message;
 use tracing::warn;
 
 use super::{Result, expect_reply};
 use crate::call::Call;
 use crate::logins::{Tokens, passwords, random_letters};
-
-/// Maximum length in bytes of a user name or a role name.
-const MAX_NAME_BYTES: usize = 4096;
-
-/// The length of a bcrypt hash in a request: 60 bytes in base64.
-const HASH_BYTES: usize = 80;
 
 /// Proposes a change of users, roles or authentication, and returns the header for the response.
 async fn change(call: &mut Call, command: Command) -> Result<Option<ResponseHeader>> {
@@ -26,13 +19,10 @@ async fn change(call: &mut Call, command: Command) -> Result<Option<ResponseHead
     Ok(Some(call.member.header()))
 }
 
-/// Defines the Auth methods that only propose their request to the Raft log. A method marked `if fits` first checks the
-/// request against the size limits for auth changes.
+/// Defines the Auth methods that only propose their request to the Raft log.
 macro_rules! changes {
-    ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($binding:ident: $user:expr, $role:expr))?;)*) => {
+    ($($name:ident($request:ident) -> $response:ident = $command:ident;)*) => {
         $(pub(crate) async fn $name(call: &mut Call, request: $request) -> Result<$response> {
-            $(let $binding = &request;
-            check_size(call, $user, $role, request.encoded_len())?;)?
             let header = change(call, Command::$command(request)).await?;
             Ok($response { header })
         })*
@@ -43,29 +33,12 @@ changes! {
     enable(AuthEnableRequest) -> AuthEnableResponse = AuthEnable;
     disable(AuthDisableRequest) -> AuthDisableResponse = AuthDisable;
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = AuthUserDelete;
-    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = AuthUserGrantRole
-        if fits(request: &request.user, "");
+    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = AuthUserGrantRole;
     user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = AuthUserRevokeRole;
-    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = AuthRoleAdd
-        if fits(request: "", &request.name);
+    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = AuthRoleAdd;
     role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = AuthRoleDelete;
-    role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse = AuthRoleGrantPermission
-        if fits(request: "", &request.name);
+    role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse = AuthRoleGrantPermission;
     role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse = AuthRoleRevokePermission;
-}
-
-/// Rejects an auth change that would use too much memory on every member. Call it before the change is proposed.
-fn check_size(call: &Call, user: &str, role: &str, bytes: usize) -> Result<()> {
-    if user.len().max(role.len()) > MAX_NAME_BYTES {
-        let limit = MAX_NAME_BYTES;
-        return Err(Detailed::NameTooLong { limit }.into());
-    }
-    let node = &call.member.node;
-    if node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {
-        Ok(())
-    } else {
-        Err(Unlisted::UsersTooLarge.into())
-    }
 }
 
 /// The hash of a password, encoded for the log.
@@ -83,7 +56,6 @@ pub(crate) async fn user_add(
     call: &mut Call,
     mut request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse> {
-    check_size(call, &request.name, "", request.encoded_len())?;
     let password = std::mem::take(&mut request.password);
     request.hashed_password = if request.options.is_some_and(|options| options.no_password) {
         String::new()
@@ -98,10 +70,6 @@ pub(crate) async fn user_change_password(
     call: &mut Call,
     mut request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse> {
-    // One ordinary hash replaces another, so that must work even if the users exceed their limit.
-    if request.name.len() > MAX_NAME_BYTES || request.hashed_password.len() > HASH_BYTES {
-        check_size(call, &request.name, "", request.encoded_len())?;
-    }
     let password = std::mem::take(&mut request.password);
     if !password.is_empty() {
         request.hashed_password = hash(call, password).await?;
@@ -174,11 +142,6 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
     let (member, AuthenticateRequest { name, password }) = (&call.member, request);
-    if name.len() > MAX_NAME_BYTES {
-        // No user can have such a long name. Fail early, so that the name does not use memory while the login waits for
-        // its password check.
-        return Err(ApiError::AuthFailed.into());
-    }
     let password = passwords::significant(password);
     let token = loop {
         let secret = member

@@ -9,7 +9,6 @@
 //! Invariants:
 //! - While authentication is on, neither the user `root` nor the role `root` can be deleted.
 //! - The roles of a user are sorted and distinct. No user keeps a deleted role.
-//! - The counted size includes every user and role.
 //! - Every token is queued for expiry, and the number of tokens is bounded.
 
 mod rights;
@@ -43,15 +42,6 @@ pub(crate) const ROOT: &str = "root";
 /// The key in [`Table::Meta`] that stores whether authentication is on, and the auth revision.
 const AUTH: &[u8] = b"auth";
 
-/// The size limits in bytes for all users and roles together, and for a single user or role. They bound memory, because
-/// all these records are kept in memory.
-const MAX_BYTES: usize = 64 << 20;
-const MAX_RECORD_BYTES: usize = 1 << 20;
-const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
-
-/// The memory in bytes that a user or a role takes besides its encoded record.
-const RECORD_OVERHEAD_BYTES: usize = 256;
-
 /// Stores whether authentication is on, and the auth revision.
 pub fn write_state(batch: &mut Batch, record: &AuthRecord) {
     batch.put(Table::Meta, AUTH, record.encode_to_vec());
@@ -69,9 +59,7 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// The encoded size of all users and roles.
-    bytes: usize,
-    /// The limit for `rights`. With [`MAX_BYTES`], it also limits `bytes`.
+    /// The limit for `rights` in bytes.
     max_bytes: usize,
     /// Filled on first use, and emptied by each change of users and roles.
     rights: Mutex<RightsCache>,
@@ -97,8 +85,7 @@ impl Auth {
             revision: record.revision,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            bytes: 0,
-            max_bytes: MAX_BYTES,
+            max_bytes: usize::MAX,
             rights: Mutex::default(),
             tokens: Tokens::new(token_ttl),
         };
@@ -106,19 +93,17 @@ impl Auth {
             String::from_utf8(key.to_vec()).map_err(|error| damaged(error.to_string()))
         };
         for (key, value) in tables::whole_table(view, Table::Roles)? {
-            auth.bytes += value.len();
             let role = Role::decode(value).map_err(|error| damaged(error.to_string()))?;
             auth.roles.insert(name(&key)?, role);
         }
         for (key, value) in tables::whole_table(view, Table::Users)? {
-            auth.bytes += value.len();
             let record = UserRecord::decode(value).map_err(|error| damaged(error.to_string()))?;
             auth.users.insert(name(&key)?, User::new(record));
         }
         Ok(auth)
     }
 
-    /// Lowers the limits for users, roles and tokens to what a process with this memory limit can keep.
+    /// Limits the cached permissions and the tokens to what a process with this memory limit can keep.
     pub(crate) fn within(mut self, memory_limit: usize) -> Auth {
         self.max_bytes = memory_limit / 16;
         self.tokens.fit_into(memory_limit);
@@ -167,11 +152,8 @@ impl Auth {
         for name in std::mem::replace(&mut self.roles, roles).into_keys() {
             batch.delete(Table::Roles, name.into_bytes());
         }
-        self.bytes = 0;
         for (table, names) in [(Table::Users, self.users()), (Table::Roles, self.roles())] {
-            names
-                .iter()
-                .for_each(|name| self.write(batch, table, name, 0));
+            names.iter().for_each(|name| self.write(batch, table, name));
         }
         self.tokens.clear();
         // Cap the auth revision so that `epoch`, which shifts it left by one bit, cannot overflow. Subtract one,
@@ -194,19 +176,6 @@ impl Auth {
     /// it also increases when authentication is turned on.
     pub fn epoch(&self) -> u64 {
         self.revision << 1 | u64::from(self.enabled)
-    }
-
-    /// Returns true if the records of `user` and `role` may grow by `bytes`. The limit only protects memory, so it is
-    /// checked before a change is proposed, not when the change is applied.
-    pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
-        let user = self
-            .users
-            .get(user)
-            .map_or(0, |user| user.record.encoded_len());
-        let role = self.roles.get(role).map_or(0, Role::encoded_len);
-        let overhead = (self.users.len() + self.roles.len()) * RECORD_OVERHEAD_BYTES;
-        self.bytes + overhead + bytes <= self.max_bytes.min(MAX_BYTES)
-            && user.max(role) + bytes <= MAX_RECORD_BYTES
     }
 
     /// Turns authentication on. The auth revision stays the same.
@@ -276,8 +245,7 @@ impl Auth {
     }
 
     /// Writes the record of the user or role `name` to `batch`, or deletes the record if `name` no longer exists.
-    /// `before` is the size of the old record in bytes, for updating the total size.
-    fn write(&mut self, batch: &mut Batch, table: Table, name: &str, before: usize) {
+    fn write(&mut self, batch: &mut Batch, table: Table, name: &str) {
         let record = match table {
             Table::Users => self.users.get(name).map(|user| user.record.encode_to_vec()),
             _ => self.roles.get(name).map(Role::encode_to_vec),
@@ -286,12 +254,6 @@ impl Auth {
             record.is_some() || !self.enabled || name != ROOT,
             "root cannot be deleted while authentication is on"
         );
-        let now = record.as_ref().map_or(0, Vec::len);
-        debug_assert!(
-            before <= self.bytes,
-            "the counted size includes every record"
-        );
-        self.bytes = self.bytes + now - before;
         match record {
             Some(record) => batch.put(table, name.as_bytes().to_vec(), record),
             None => batch.delete(table, name.as_bytes().to_vec()),

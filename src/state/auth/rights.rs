@@ -132,11 +132,6 @@ impl Auth {
         self.check_rights(who, access, |ranges| ranges.covers(range))
     }
 
-    /// Requires the permission to write at least one key.
-    pub(crate) fn check_writer(&self, who: &Who) -> Result<(), ApiError> {
-        self.check_rights(who, Access::Write, |ranges| ranges.count() > 0)
-    }
-
     fn check_rights(
         &self,
         who: &Who,

@@ -6,7 +6,6 @@ use kv_api::authpb::{Permission, Role};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest};
 use kv_base::tables::{Batch, Table};
-use prost::Message;
 
 use super::{Auth, ROOT};
 
@@ -23,7 +22,7 @@ impl Auth {
             key_permission: Vec::new(),
         };
         self.roles.insert(name.to_string(), role);
-        self.write(batch, Table::Roles, name, 0);
+        self.write(batch, Table::Roles, name);
         self.advance(batch);
         Ok(())
     }
@@ -33,10 +32,10 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
-        let gone = self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
-        self.write(batch, Table::Roles, name, gone.encoded_len());
-        for (user, before) in self.take_role(name) {
-            self.write(batch, Table::Users, &user, before);
+        self.roles.remove(name).ok_or(ApiError::RoleNotFound)?;
+        self.write(batch, Table::Roles, name);
+        for user in self.take_role(name) {
+            self.write(batch, Table::Users, &user);
         }
         debug_assert!(
             self.users.values().all(|user| !user.has_role(name)),
@@ -46,12 +45,12 @@ impl Auth {
         Ok(())
     }
 
-    /// Revokes a role from all users. Returns their names, and the former sizes of their records.
-    fn take_role(&mut self, name: &str) -> Vec<(String, usize)> {
+    /// Revokes a role from all users. Returns their names.
+    fn take_role(&mut self, name: &str) -> Vec<String> {
         let mut changed = Vec::new();
         for (user, known) in &mut self.users {
             if known.has_role(name) {
-                changed.push((user.clone(), known.bytes()));
+                changed.push(user.clone());
                 known.lose_role(name);
             }
         }
@@ -108,9 +107,8 @@ impl Auth {
         change: impl FnOnce(&mut Vec<Permission>) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
         let role = self.roles.get_mut(name).ok_or(ApiError::RoleNotFound)?;
-        let before = role.encoded_len();
         change(&mut role.key_permission)?;
-        self.write(batch, Table::Roles, name, before);
+        self.write(batch, Table::Roles, name);
         self.advance(batch);
         Ok(())
     }

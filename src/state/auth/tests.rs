@@ -137,13 +137,7 @@ impl Bench {
             .iter()
             .map(|(name, role)| format!("{name} {role:?}"));
         let all: Vec<String> = users.chain(roles).collect();
-        format!(
-            "{} {} {}\n{}",
-            auth.enabled,
-            auth.revision,
-            auth.bytes,
-            all.join("\n")
-        )
+        format!("{} {}\n{}", auth.enabled, auth.revision, all.join("\n"))
     }
 }
 
@@ -523,16 +517,6 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
 }
 
 #[test]
-fn roles_with_short_names_count_with_their_overhead() {
-    let mut auth = Bench::new().auth.within(16 << 20);
-    auth.bytes = (1 << 20) - 2 * RECORD_OVERHEAD_BYTES;
-    for (name, has_capacity) in [("a", true), ("b", false)] {
-        auth.role_add(&mut Batch::default(), name).expect("a role");
-        assert_eq!(auth.has_capacity("", "c", 1), has_capacity);
-    }
-}
-
-#[test]
 fn permissions_of_users_are_shared_and_limited_in_size() {
     // A single list of roles fills this cache.
     let (mut auth, batch) = (secured().auth.within(16), &mut Batch::default());
@@ -542,7 +526,8 @@ fn permissions_of_users_are_shared_and_limited_in_size() {
         user.record.user.get_or_insert_default().roles = vec![role.into()];
         auth.users.insert(name.into(), user);
     }
-    let check = |name: &str| auth.check_writer(&Who::user(name, auth.revision()));
+    let check =
+        |name: &str| auth.check_keys(&Who::user(name, auth.revision()), Access::Write, b"k", &[]);
     let rights = |name: &str| auth.users[name].rights.lock().clone();
     assert!(check("x").is_err() && check("y").is_err());
     assert!(rights("x").ptr_eq(&rights("y")) && rights("x").strong_count() == 1);

@@ -17,7 +17,7 @@ pub const LETTERS: usize = 16;
 const TTL: Duration = Duration::from_secs(300);
 
 /// The maximum number of tokens in memory; they take about 200 MB. Beyond that, old tokens are dropped, and their
-/// clients authenticate again.
+/// clients authenticate again. A client that logs in for every request would otherwise fill the memory.
 const MAX_TOKENS: usize = 1 << 20;
 
 /// One token may exist for this many bytes of the memory limit. They then take about a tenth of it.

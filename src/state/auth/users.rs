@@ -11,7 +11,6 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb::UserRecord;
 use kv_base::tables::{Batch, Table};
 use parking_lot::Mutex;
-use prost::Message;
 
 use super::{Auth, ROOT, User};
 
@@ -47,11 +46,6 @@ impl User {
     pub(super) fn lose_role(&mut self, role: &str) {
         let user = self.record.user.get_or_insert_default();
         user.roles.retain(|granted| granted != role);
-    }
-
-    /// The encoded size of the record.
-    pub(super) fn bytes(&self) -> usize {
-        self.record.encoded_len()
     }
 
     fn hash(&self) -> &[u8] {
@@ -99,7 +93,7 @@ impl Auth {
             since: self.revision + 1,
         };
         self.users.insert(request.name.clone(), User::new(record));
-        self.write(batch, Table::Users, &request.name, 0);
+        self.write(batch, Table::Users, &request.name);
         self.advance(batch);
         Ok(())
     }
@@ -108,8 +102,8 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
         }
-        let gone = self.users.remove(name).ok_or(ApiError::UserNotFound)?;
-        self.write(batch, Table::Users, name, gone.bytes());
+        self.users.remove(name).ok_or(ApiError::UserNotFound)?;
+        self.write(batch, Table::Users, name);
         self.advance(batch);
         Ok(())
     }
@@ -183,9 +177,8 @@ impl Auth {
         change: impl FnOnce(&mut User) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let known = self.users.get_mut(name).ok_or(ApiError::UserNotFound)?;
-        let before = known.bytes();
         change(known)?;
-        self.write(batch, Table::Users, name, before);
+        self.write(batch, Table::Users, name);
         self.advance(batch);
         Ok(())
     }

@@ -22,8 +22,6 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 
-/// Clients can raise alarms of any type for any ID, and each list copies all alarms. So their number is limited.
-const MAX_ALARMS: usize = 1024;
 
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
@@ -428,14 +426,6 @@ impl Cluster {
         let asked = |(_, own): &&(u64, i32)| kind == AlarmType::None as i32 || *own == kind;
         let found = self.alarms.iter().filter(asked);
         found.map(|(id, kind)| alarm_member(*id, *kind)).collect()
-    }
-
-    /// Returns false if a request would raise an alarm beyond [`MAX_ALARMS`]. Those of a known type for
-    /// a member, or for the whole cluster, are always accepted.
-    pub fn has_room_for(&self, request: &AlarmRequest) -> bool {
-        let is_known = AlarmType::try_from(request.alarm).is_ok()
-            && (request.member_id == 0 || self.member(request.member_id).is_some());
-        request.action() != AlarmAction::Activate || is_known || self.alarms.len() < MAX_ALARMS
     }
 
     pub fn has_alarms(&self) -> bool {

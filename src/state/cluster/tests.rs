@@ -175,29 +175,6 @@ fn strict_checks_keep_a_quorum() {
 }
 
 #[test]
-fn only_alarms_for_unknown_members_and_types_are_limited() {
-    let mut cluster = Cluster::default();
-    let raise = |member_id, alarm| AlarmRequest {
-        action: AlarmAction::Activate as i32,
-        member_id,
-        alarm,
-    };
-    for id in 1..=MAX_ALARMS as u64 {
-        assert!(cluster.has_room_for(&raise(id, 1)));
-        let raised = cluster.alarm(&mut Batch::default(), &raise(id, 1));
-        raised.expect("a known action");
-    }
-    let requests = [
-        raise(9999, 1),
-        raise(0, 77),
-        raise(0, 1),
-        AlarmRequest::default(),
-    ];
-    let accepted = requests.map(|request| cluster.has_room_for(&request));
-    assert_eq!(accepted, [false, false, true, true]);
-}
-
-#[test]
 fn alarms_are_a_set_of_members_and_types() {
     let engine = Memory::default();
     let mut cluster = Cluster::default();

@@ -75,7 +75,7 @@ pub struct Options {
     pub quota: command::Quota,
     /// How long a simple auth token stays valid after its last use. Zero means five minutes.
     pub token_ttl: Duration,
-    /// The memory limit of the process in bytes, which lowers the limits for users, roles and tokens.
+    /// The memory limit of the process in bytes, which limits the cached permissions and the tokens.
     pub memory_limit: Option<usize>,
 }
 
@@ -260,18 +260,6 @@ impl Machine {
                 .set_incarnation(&mut batch, incarnation, replaces);
         }
         self.seal(batch, context)
-    }
-
-    /// Returns true if `who` may add a lease, of which there can be `most`. Half of them are kept for users who may
-    /// write.
-    pub fn may_grant(&self, who: &Who, most: usize) -> bool {
-        let count = self.lessor.len();
-        count < most / 2
-            || count < most
-                && self
-                    .auth
-                    .check_writer(&who.clone().without_expiry())
-                    .is_ok()
     }
 
     /// An upper bound for the memory that the expiry of a lease or of a v2 directory needs.
