@@ -11,6 +11,12 @@ use super::KeyRange;
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
+    /// The ranges in ascending order. They do not overlap.
+    pub fn into_ranges(self) -> impl Iterator<Item = KeyRange> {
+        let ranges = self.0.into_iter();
+        ranges.map(|(start, end)| KeyRange { start, end })
+    }
+
     /// The number of separate ranges.
     pub fn count(&self) -> usize {
         self.0.len()

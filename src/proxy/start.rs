@@ -143,7 +143,7 @@ async fn discover(
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
     kv_net::flow::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
-    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0));
+    let _memory = task::spawn("memory", kv_net::flow::enforce(|_| 0, || 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };

@@ -8,81 +8,46 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 /// The limit until one is set, as in simulations.
 pub const DEFAULT_LIMIT: usize = 16 << 30;
 
-/// The limit of this process.
-pub static LIMIT: Limit = Limit::new(DEFAULT_LIMIT);
+static LIMIT: AtomicUsize = AtomicUsize::new(DEFAULT_LIMIT);
 
-/// The value of `--memory-limit`, and the part of it that must stay free.
-pub struct Limit {
-    bytes: AtomicUsize,
-    /// The bytes that have to stay free for work that cannot be rejected.
-    reserved: AtomicUsize,
-    reserved_at_once: AtomicUsize,
-    second_indexes: AtomicUsize,
+/// The bytes by which a deletion may exceed the limit.
+static HEADROOM: AtomicUsize = AtomicUsize::new(0);
+
+/// The bytes of the reserve that do not fit into the headroom.
+static RESERVED: AtomicUsize = AtomicUsize::new(0);
+
+/// Sets the limit in bytes. `None` means three quarters of the available memory.
+pub fn set_limit(bytes: Option<u64>) {
+    let available = installed(Path::new("/")).unwrap_or(u64::MAX);
+    let limit = bytes.unwrap_or(available / 4 * 3);
+    let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+    LIMIT.store(size(limit), SeqCst);
+    HEADROOM.store(size(headroom(limit, available)), SeqCst);
 }
 
-/// See [`Limit::second_index`].
-pub struct SecondIndex<'a>(&'a Limit);
-
-impl Drop for SecondIndex<'_> {
-    fn drop(&mut self) {
-        self.0.second_indexes.fetch_sub(1, SeqCst);
-    }
+/// Returns a quarter of the limit, or less if the container lacks it. The rest of the container covers wrong estimates.
+fn headroom(limit: u64, available: u64) -> u64 {
+    (limit / 4).min(available.saturating_sub(limit) / 4 * 3)
 }
 
-impl Limit {
-    pub const fn new(bytes: usize) -> Limit {
-        Limit {
-            bytes: AtomicUsize::new(bytes),
-            reserved: AtomicUsize::new(0),
-            reserved_at_once: AtomicUsize::new(0),
-            second_indexes: AtomicUsize::new(0),
-        }
-    }
+/// Returns `--memory-limit` in bytes.
+pub fn limit() -> usize {
+    LIMIT.load(SeqCst)
+}
 
-    pub fn set(&self, bytes: usize) {
-        self.bytes.store(bytes, SeqCst);
-    }
+/// Keeps `bytes` free for work that cannot be rejected, such as an expiry. The part that does not fit between the limit
+/// and the size of the container counts as [`used`].
+pub fn reserve(bytes: usize) {
+    RESERVED.store(bytes.saturating_sub(HEADROOM.load(SeqCst)), SeqCst);
+}
 
-    pub fn bytes(&self) -> usize {
-        self.bytes.load(SeqCst)
-    }
-
-    /// Keeps memory free for work that cannot be rejected: `at_once` bytes for a single step, such as an expiry, or
-    /// `gradually` for a second index of the engine. Each must be well below the limit.
-    pub fn reserve(&self, at_once: usize, gradually: usize) {
-        self.reserved_at_once.store(at_once, SeqCst);
-        self.reserved.store(at_once.max(gradually), SeqCst);
-    }
-
-    /// The limit for data, caches and clients. It is lower than [`Limit::bytes`] if the last twentieth, in which
-    /// writes are rejected, is less than the [reserve](Limit::reserve).
-    pub fn working_limit(&self) -> usize {
-        self.limit_without(&self.reserved)
-    }
-
-    /// The limit near which connections are closed and writes are rejected. A second index can use its reserve without
-    /// that.
-    pub fn closing_limit(&self) -> usize {
-        match self.second_indexes.load(SeqCst) {
-            0 => self.working_limit(),
-            _ => self.limit_without(&self.reserved_at_once),
-        }
-    }
-
-    /// Lets the process grow into the reserve for a second index, until the result is dropped.
-    pub fn second_index(&self) -> SecondIndex<'_> {
-        self.second_indexes.fetch_add(1, SeqCst);
-        SecondIndex(self)
-    }
-
-    fn limit_without(&self, reserved: &AtomicUsize) -> usize {
-        let limit = self.bytes();
-        limit - reserved.load(SeqCst).saturating_sub(limit / 20)
-    }
+/// Returns the bytes that count against the limit: the resident memory and the [`reserve`].
+pub fn used() -> usize {
+    resident() + RESERVED.load(SeqCst)
 }
 
 /// Returns the available memory: the lowest limit of the process's cgroup, its parent cgroups, and the machine.
-pub fn installed(root: &Path) -> Option<u64> {
+fn installed(root: &Path) -> Option<u64> {
     let read = |path: &Path| read_to_string(root.join(path)).unwrap_or_default();
     let mut limits = Vec::from_iter(field(&read("proc/meminfo".as_ref()), "MemTotal:"));
     for line in read("proc/self/cgroup".as_ref()).lines() {
@@ -117,19 +82,16 @@ pub fn resident() -> usize {
     bytes.unwrap_or_else(|| LAST.load(SeqCst)) as usize
 }
 
-/// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, where connections
-/// are closed, but at least a thirty-second of it.
+/// Returns the bytes that one short task may allocate now without a charge: up to 90 % of the limit, so that writes are
+/// not rejected, but at least a thirty-second of it.
 pub fn spare() -> usize {
-    spare_within(LIMIT.closing_limit())
+    (limit() / 10 * 9).saturating_sub(used()).max(limit() / 32)
 }
 
-/// Like [`spare`], including the memory that is reserved for deletions.
+/// Returns the bytes that a deletion may allocate now. It may use the reserve, and exceed the limit.
 pub fn spare_for_deletion() -> usize {
-    spare_within(LIMIT.bytes())
-}
-
-fn spare_within(limit: usize) -> usize {
-    (limit / 10 * 9).saturating_sub(resident()).max(limit / 32)
+    let ceiling = limit().saturating_add(HEADROOM.load(SeqCst));
+    ceiling.saturating_sub(resident())
 }
 
 #[cfg(test)]
@@ -156,14 +118,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_second_index_may_use_its_reserve() {
-        let limit = Limit::new(1000);
-        limit.reserve(100, 300);
-        let limits = || (limit.working_limit(), limit.closing_limit());
-        assert_eq!(limits(), (750, 750));
-        let index = limit.second_index();
-        assert_eq!(limits(), (750, 950));
-        drop(index);
-        assert_eq!(limits(), (750, 750));
+    fn a_deletion_never_gets_the_whole_container() {
+        let limits = [100, 1200, 1440, 1600, 2000];
+        let ceilings = limits.map(|limit| limit + headroom(limit, 1600));
+        assert_eq!(ceilings, [125, 1500, 1560, 1600, 2000]);
     }
 }

@@ -180,12 +180,8 @@ refusals! {
     DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client read it too slowly; start it again",
     SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
-    KeysTooLong ResourceExhausted "etcdserver: keys of more than 1 KiB exceed their total size limit; use shorter keys, or delete long keys first",
-    V2PathsTooLong ResourceExhausted "etcdserver: the paths of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit if it is under 2GiB",
-    V2ValuesTooLong ResourceExhausted "etcdserver: the values of all v2 keys exceed their total size limit; delete some keys, or raise --memory-limit",
-    DeletionTooLarge ResourceExhausted "etcdserver: not enough memory to delete this many keys at once; delete them in smaller ranges, or raise --memory-limit",
+    DeletionOvertaken ResourceExhausted "etcdserver: not enough memory to delete this many keys at once: other deletions have just taken it; try again, or raise --memory-limit",
     DeletionLacksSpace ResourceExhausted "etcdserver: not enough disk space to delete this many keys at once; delete fewer keys and compact, or free disk space",
-    LeaseTooLarge ResourceExhausted "etcdserver: the lease has too many keys to delete them at once; use several leases, or raise --memory-limit",
     NeedsV2Root PermissionDenied "etcdserver: this request could expose the v2 keys; send it as a v2 user with the role root, with a client certificate or as JSON with Basic authentication",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",
@@ -223,6 +219,7 @@ refusals_with_values! {
     NoConnectionInTime { problem: String } DeadlineExceeded "latest balancer error: {problem}",
     // Errors of the gRPC services.
     AlarmActionOutOfRange { action: i32 } InvalidArgument "etcdserver: unknown alarm action {action}",
+    DeletionTooLarge { needed: usize, free: usize } ResourceExhausted "etcdserver: not enough memory to delete this many keys at once: it needs {needed} bytes, but {free} are free; delete them in smaller ranges, or raise --memory-limit",
     ResponseLost { reason: String } DataLoss "etcdserver: the request was applied, but its response cannot be loaded: {reason}",
     // Errors of the JSON gateway.
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",

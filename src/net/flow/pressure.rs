@@ -1,15 +1,15 @@
 //! Measures the data of the process, and shrinks the caches while memory is short.
 //!
 //! The index, leases, the storage engine and the buffers of connections are not charged to the budget. Their size is the
-//! resident memory minus all charges.
+//! resident memory minus all charges. Memory that is reserved for an expiry counts as data. Memory that the next flush
+//! frees does not, so that a burst of writes causes no rejections.
 
-use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use kv_base::metrics;
 use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory::{LIMIT, installed, resident};
+use kv_runtime::process_memory;
 use mimalloc as _;
 use tracing::warn;
 
@@ -25,19 +25,16 @@ unsafe extern "C" {
 
 /// Sets and returns the memory limit of this process in bytes. `None` means three quarters of the available memory.
 pub fn set_limit(bytes: Option<u64>) -> usize {
-    let bytes = match bytes {
-        None => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
-        Some(bytes) => bytes,
-    };
-    let limit = usize::try_from(bytes).unwrap_or(usize::MAX);
-    LIMIT.set(limit);
+    process_memory::set_limit(bytes);
+    let limit = process_memory::limit();
     BUDGET.limit.store(limit, SeqCst);
     limit
 }
 
 /// Keeps the budget up to date, and never returns. `limit_caches` sets the caches to a percentage of their configured
-/// size, and returns the freed bytes.
-pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
+/// size, and returns the freed bytes. `unflushed` is called before each measurement, and returns the bytes that the next
+/// flush frees.
+pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize, unflushed: impl Fn() -> usize) {
     let limit = BUDGET.limit();
     metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
     let gauges =
@@ -47,8 +44,12 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         for (kind, gauge) in &gauges {
             gauge.set(BUDGET.held.get(*kind) as f64);
         }
-        let (shortages, mut size) = (BUDGET.shortages.load(SeqCst), resident());
-        let is_short = shortages > last_shortages || size > limit / 5 * 4;
+        let (mut passing, mut size) = (unflushed(), process_memory::used());
+        let shortages = BUDGET.shortages.load(SeqCst);
+        // Requests cannot wait for memory, so the caches shrink before one is rejected.
+        let is_short = shortages > last_shortages
+            || size > limit / 5 * 4
+            || BUDGET.held.total() > BUDGET.capacity() / 2;
         last_shortages = shortages;
         if is_short || cache_percent < 100 {
             // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
@@ -62,15 +63,15 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         }
         if is_short || size > limit / 2 {
             blocking(|| mi_collect(true)).await;
-            size = resident();
+            (passing, size) = (passing.max(unflushed()), process_memory::used());
         }
         // Only these bounds of the data are known, because charged memory may not be resident yet.
         data = data.clamp(size.saturating_sub(BUDGET.held.total()), size);
         let was_full = BUDGET.is_full();
-        BUDGET.data.store(data, SeqCst);
+        BUDGET.data.store(data.saturating_sub(passing), SeqCst);
         if BUDGET.is_full() && !was_full {
             warn!(
-                "resident-bytes" = size,
+                "used-bytes" = size,
                 "memory-limit" = limit,
                 "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
             );

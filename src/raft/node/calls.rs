@@ -7,18 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Detailed, Error, Succeeded, Unlisted};
-use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
-use kv_api::kvpb::{Proposal, V2Action};
+use kv_api::etcdserverpb::DeleteRangeRequest;
+use kv_api::kvpb::Proposal;
 use kv_base::metrics;
 use kv_net::flow::{Account, BUDGET, Charge, Kind};
-use kv_runtime::process_memory;
 use kv_state::auth::Caller;
-use kv_state::lease::{KEYS_AT_ONCE, LeaseId};
 use kv_state::machine::command::Class;
 use kv_state::machine::{Command, Reply, Unfilled, command, follow};
 use kv_state::mvcc;
-use kv_state::mvcc::index::excess_bytes;
-use kv_state::v2::store::DELETED_PATH_COPIES;
 use openraft::impls::OneshotResponder;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -27,16 +23,6 @@ use super::Node;
 use crate::log::entry;
 use crate::log::entry::Batch;
 use crate::propose::queue::Pending;
-
-/// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
-const MAX_BACKLOG: u64 = 5000;
-
-/// The limit on the bytes of all keys beyond their first KiB. A deletion copies its keys, and a comparison reads them
-/// from disk. For this many bytes, either takes about 0.3 s.
-const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
-
-/// The maximum bytes of all v2 paths. One deletion can copy and compare them all while it locks the store.
-const MAX_V2_PATH_BYTES: usize = 64 << 20;
 
 /// A smaller proposal is not charged: the charge of its call covers it.
 const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
@@ -51,12 +37,6 @@ const COMPARED_KEY_BYTES: usize = 64;
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
 
 
-/// The expiry of a lease is one step too, and cannot be rejected. This many keys take nearly 2 s.
-const MAX_LEASE_KEYS: usize = 1 << 20;
-
-/// Kubernetes writes a revision to this key before each compaction. A member whose memory is full needs that compaction.
-const COMPACTION_KEY: &[u8] = b"compact_rev_key";
-const REVISION_DIGITS: usize = i64::MAX.ilog10() as usize + 1;
 
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
@@ -101,14 +81,10 @@ impl Node {
         if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped);
         }
-        let applied = inner.state.index();
-        // Revoking a lease frees resources, so revocations have a higher backlog limit.
-        let is_revocation = matches!(command, Command::LeaseRevoke(_));
-        let most = MAX_BACKLOG * if is_revocation { 2 } else { 1 };
         // Reject the proposal if a damaged record blocks this member from applying entries: it could never send the
         // response.
         let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
-        if is_blocked || inner.log.committed().saturating_sub(applied) > most {
+        if is_blocked || self.has_backlog(command) {
             return Err(ApiError::TooManyRequests);
         }
         if self.lacks_space() && command::cost(command) > 0 {
@@ -122,25 +98,7 @@ impl Node {
         {
             return Err(ApiError::NoSpace);
         }
-        if BUDGET.is_full()
-            && command::cost(command) > 0
-            && !self.admit_compaction_key(command, caller)
-        {
-            return Err(ApiError::TooManyRequests);
-        }
-        Ok(())
-    }
-
-    /// Returns true for one permitted write of [`COMPACTION_KEY`] in each second.
-    fn admit_compaction_key(&self, command: &Command, caller: &Caller) -> bool {
-        let is_other = |put: &PutRequest| {
-            put.key != COMPACTION_KEY || put.value.len() > REVISION_DIGITS || put.ignore_value
-        };
-        let second = self.0.clock.uptime().0.as_secs();
-        matches!(command, Command::Txn(_))
-            && command::sum_puts(command, |put| u64::from(is_other(put))) == 0
-            && self.machine().check_access(&caller.who, command).is_ok()
-            && self.0.compaction_key_second.swap(second, Ordering::Relaxed) != second
+        self.admit_growth(command, caller)
     }
 
     /// Returns the proposal for a command, and its bytes in memory. Fails if it is too large.
@@ -250,112 +208,6 @@ impl Node {
         };
         metrics::PROPOSALS_FAILED.inc();
         Err(result)
-    }
-
-    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory or on the disk. Such a deletion stops
-    /// every member, also after a restart. Returns how many keys must be left when it is applied: other members may accept
-    /// deletions for the same memory.
-    fn admit_deletion(&self, bytes: usize) -> Result<u64, Unlisted> {
-        if !self.has_space_to_delete(bytes) {
-            return Err(Unlisted::DeletionLacksSpace);
-        }
-        if bytes <= BUDGET.limit() / 16 {
-            return Ok(0);
-        }
-        // Count the keys first. A deletion that is applied meanwhile then shows in the count, if not in the memory.
-        let (keys, key_bytes) = self.query_local(|machine| {
-            let keys = machine.store.live_keys().max(1);
-            (
-                keys,
-                machine.store.deletion_bytes(keys as usize) / keys as usize,
-            )
-        });
-        let left = process_memory::spare_for_deletion()
-            .checked_sub(bytes)
-            .ok_or(Unlisted::DeletionTooLarge)?;
-        // Leave some room for the small deletions of other clients.
-        let others = left.max(BUDGET.limit() / 32) / key_bytes;
-        Ok(keys.saturating_sub(others as u64))
-    }
-
-    /// Fails if a command adds keys whose later deletion would not fit into memory. Also fails if it deletes more v2 keys
-    /// than the disk can take, or would take the last space from a compaction.
-    fn check_size(&self, command: &Command) -> Result<(), Unlisted> {
-        // Even a deletion that finds no key takes space in the log.
-        if command::changes_data(command)
-            && !matches!(command, Command::Compaction(_))
-            && self.has_space_only_to_compact()
-        {
-            return Err(Unlisted::DeletionLacksSpace);
-        }
-        // A v2 directory can contain all nodes, and can expire. Its deletion copies each path several times.
-        if let Command::V2(request) = command {
-            // At most a fifth of the memory limit is reserved for that.
-            let most = MAX_V2_PATH_BYTES.min(BUDGET.limit() / 5 / DELETED_PATH_COPIES);
-            if self.machine().v2.lacks_space_for_path(request, most) {
-                return Err(Unlisted::V2PathsTooLong);
-            }
-            // v2 values stay in memory, and must not take all of it from v3 writes.
-            if self
-                .machine()
-                .v2
-                .lacks_space_for_value(request, BUDGET.limit() / 3)
-            {
-                return Err(Unlisted::V2ValuesTooLong);
-            }
-            let has_space = |bytes| self.has_space_to_delete(bytes);
-            if request.action() == V2Action::Delete
-                && request.recursive
-                && !self.machine().v2.can_delete(&request.path, has_space)
-            {
-                return Err(Unlisted::DeletionLacksSpace);
-            }
-        }
-        // Ordinary puts do not take the store's lock.
-        let is_limited = |put: &PutRequest| put.lease != 0 || excess_bytes(&put.key) > 0;
-        if command::sum_puts(command, |put| u64::from(is_limited(put))) == 0 {
-            return Ok(());
-        }
-        let machine = self.machine();
-        let (store, lessor) = (&machine.store, &machine.lessor);
-        // A deletion's three copies of long keys have to fit into the last fifth of the memory limit. Concurrent puts can
-        // exceed their limit, but that must not take the rest of the fifth from all leases.
-        let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 16) as u64;
-        let long_key_bytes = 3 * store.excess_key_bytes().min(most) as usize;
-        // The expiry of a lease cannot be rejected, so it has to fit into that fifth too, even with all long keys.
-        let overfills = |put: &PutRequest| {
-            let id = LeaseId(put.lease);
-            let keys = lessor.key_count(id);
-            let is_full = keys >= MAX_LEASE_KEYS
-                || keys >= KEYS_AT_ONCE
-                    && store.deletion_bytes(keys) + long_key_bytes >= BUDGET.limit() / 5;
-            u64::from(is_full && lessor.holder(&put.key) != Some(id))
-        };
-        if command::sum_puts(command, overfills) > 0 {
-            return Err(Unlisted::LeaseTooLarge);
-        }
-        let excess = command::sum_puts(command, |put| match excess_bytes(&put.key) {
-            bytes if bytes > 0 && !store.contains(&put.key) => bytes,
-            _ => 0,
-        });
-        if excess > 0 && store.excess_key_bytes() + excess > most {
-            return Err(Unlisted::KeysTooLong);
-        }
-        Ok(())
-    }
-
-    /// An upper bound for the memory that a command needs to delete keys now.
-    fn deletion_bytes(&self, command: &Command) -> usize {
-        let keys = match command::class(command) {
-            Class::Delete(request) => self.machine().store.deleted_by(request) as usize,
-            // Transactions without a deletion do not take the store's lock.
-            Class::Txn(request) if mvcc::txn::has_deletion(request, |_| true) => {
-                self.machine().store.deleted_by_txn(request) as usize
-            }
-            Class::Revoke(request) => self.machine().lessor.key_count(LeaseId(request.id)),
-            Class::Put(_) | Class::Txn(_) | Class::V2(_) | Class::Other => return 0,
-        };
-        self.machine().store.deletion_bytes(keys)
     }
 
     /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied

@@ -5,6 +5,7 @@
 
 mod alarms;
 mod calls;
+mod capacity;
 mod components;
 mod election;
 mod given_up;

@@ -122,7 +122,7 @@ impl Installer {
             took = %text::format_duration(clock.uptime().saturating_sub(start)),
             "applied snapshot"
         );
-        Ok((replaced, received.guards))
+        Ok((replaced, received.lock))
     }
 
     /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From

@@ -14,7 +14,6 @@ use kv_base::tables::{Budget, Pair, Table, View};
 use kv_base::{Fault, metrics, text};
 use kv_runtime::blocking::discard;
 use kv_runtime::process_memory;
-use kv_runtime::process_memory::SecondIndex;
 use kv_state::machine;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
@@ -108,7 +107,6 @@ pub(crate) struct Receiver {
     start: Instant,
     _active: ActiveTransfer,
     durations: Histogram,
-    memory: SecondIndex<'static>,
     /// The directory lock. Dropped last, because the next owner of the directory may use the same file names.
     lock: Arc<DirLock>,
 }
@@ -136,8 +134,8 @@ pub(crate) struct Received {
     pub(crate) ready: Ready,
     /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
     pub(crate) committed: CancellationToken,
-    /// The memory reserve and the directory lock. Dropped last, as in [`Receiver`].
-    pub(crate) guards: (SecondIndex<'static>, Arc<DirLock>),
+    /// The directory lock. Dropped last, as in [`Receiver`].
+    pub(crate) lock: Arc<DirLock>,
 }
 
 /// Tables whose scans fail with [`Fault::NoResource`] while the process is larger than `memory_bytes`.
@@ -192,7 +190,6 @@ impl Receiver {
                 metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[from]),
             ),
             durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[from]),
-            memory: process_memory::LIMIT.second_index(),
             lock,
         })
     }
@@ -264,7 +261,7 @@ impl Receiver {
             machine,
             ready,
             committed: CancellationToken::new(),
-            guards: (self.memory, self.lock),
+            lock: self.lock,
         };
         Ok((meta, received))
     }

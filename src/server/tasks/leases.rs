@@ -9,7 +9,6 @@ use std::time::Duration;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{LeaseExpireRequest, V2ExpireRequest};
 use kv_base::{Uptime, metrics};
-use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::process_memory;
 use kv_state::lease::{LeaseId, Lessor};
@@ -25,9 +24,11 @@ const LEASES_PER_ENTRY: usize = 250;
 /// The pause between two log entries that revoke expired leases, while more leases have expired. It leaves about half
 /// of the time to other requests.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
-/// The pause between the expiries of two leases with many keys while memory is short, or after a slow one. The first
-/// deletion is flushed and freed meanwhile, and the renewals that it has delayed are handled.
+/// The pause between the expiries of two leases with many keys, if the first was slow. The renewals that it has delayed
+/// are handled meanwhile.
 const LARGE_PAUSE: Duration = Duration::from_secs(1);
+/// A large expiry that lacks memory waits at most this long after the previous one, whose memory is freed meanwhile.
+const MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// A deletion that needs more memory is large under any limit. It has over 100,000 keys.
 const LARGE_BYTES: usize = 64 << 20;
 /// Maximum number of lease checkpoints in one log entry, as in etcd.
@@ -71,7 +72,7 @@ fn term(member: &Member) -> Option<u64> {
 }
 
 fn is_large(deletion_bytes: usize) -> bool {
-    deletion_bytes > LARGE_BYTES.min(flow::BUDGET.limit() / 32)
+    deletion_bytes > LARGE_BYTES.min(process_memory::limit() / 32)
 }
 
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
@@ -81,10 +82,12 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
         if machine.cluster.has_alarm(AlarmType::Corrupt) {
             return LeaseExpireRequest::default();
         }
-        let has_space = |keys| {
-            let bytes = machine.store.deletion_bytes(keys);
-            node.has_space_to_delete(bytes) && (now >= large_from || !is_large(bytes))
+        let is_due = |bytes| {
+            now >= large_from + MEMORY_WAIT
+                || now >= large_from && bytes <= process_memory::spare_for_deletion()
         };
+        let has_space =
+            |bytes| node.has_space_to_delete(bytes) && (!is_large(bytes) || is_due(bytes));
         let ids = machine
             .lessor
             .expired_if(now, LEASES_PER_ENTRY, has_space)
@@ -107,11 +110,9 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
         return false;
     }
     let bytes = member.node.query_local(|machine| {
-        let keys = request
-            .leases
-            .iter()
-            .map(|id| machine.lessor.key_count(LeaseId(*id)));
-        machine.store.deletion_bytes(keys.sum())
+        let ids = request.leases.iter();
+        ids.map(|id| machine.lessor.deletion_bytes(LeaseId(*id)))
+            .sum()
     });
     match member
         .node
@@ -122,8 +123,8 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
             metrics::LEASES_EXPIRED.inc_by(count as u64);
             let end = member.node.clock().uptime();
             let is_slow = end > now + Lessor::SCAN_INTERVAL;
-            if is_large(bytes) && (is_slow || bytes > process_memory::spare_for_deletion()) {
-                *large_from = end + LARGE_PAUSE;
+            if is_large(bytes) {
+                *large_from = end + LARGE_PAUSE * u32::from(is_slow);
             }
             !expired(&member.node, now, *large_from).leases.is_empty()
         }

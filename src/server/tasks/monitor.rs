@@ -12,7 +12,6 @@ use kv_net::flow;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
 use kv_runtime::process_memory;
-use kv_state::lease::Lessor;
 use kv_state::machine::Command;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -28,8 +27,10 @@ const FILES_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a failed attempt to publish this member's attributes. It is short, because clients are not served
 /// until then.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
-/// Memory for what connections allocate until the next measurement stops them. It does not depend on the limit.
-const BURST_BYTES: usize = 32 << 20;
+/// While the memory is full, the events of a large deletion are kept for watchers only this long.
+const KEPT_TIME_IF_FULL: Duration = Duration::from_secs(2);
+/// A flush holds about this many copies of the buffered writes.
+const FLUSH_COPIES: usize = 3;
 
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
@@ -135,25 +136,18 @@ pub(crate) async fn watch_files(stop: CancellationToken) {
 /// Enforces `--memory-limit`, until `stop`.
 pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
     let limit_cache = |percent| node.limit_cache(percent);
-    let reserve = async {
-        loop {
-            let before = node.clock().uptime().0.saturating_sub(KEPT_TIME);
-            node.evict_idle_history(Uptime(before));
-            let (expiry, promotion) = node
-                .query_local(|machine| (machine.expiry_bytes(), machine.lessor.promotion_bytes()));
-            let limit = flow::BUDGET.limit();
-            let (expiry, index) = (
-                expiry.min(limit / 5),
-                node.tables().index_bytes().min(limit / 5 * 2),
-            );
-            // Writes continue until the next measurement, so the process passes the threshold at which they stop.
-            let expiry = expiry + expiry.min(limit / 25);
-            let at_once = expiry + promotion.min(limit / 5);
-            process_memory::LIMIT.reserve(at_once.max(BURST_BYTES.min(limit / 8)), index);
-            tokio::time::sleep(Lessor::SCAN_INTERVAL).await;
-        }
+    let unflushed = || {
+        let kept = if flow::BUDGET.is_full() {
+            KEPT_TIME_IF_FULL
+        } else {
+            KEPT_TIME
+        };
+        node.evict_idle_history(Uptime(node.clock().uptime().0.saturating_sub(kept)));
+        let expiry = node.query_local(|machine| machine.reserved_bytes());
+        process_memory::reserve(expiry.max(node.tables().index_bytes()));
+        FLUSH_COPIES * node.tables().buffered() as usize
     };
-    stop.run_until_cancelled(async { tokio::join!(flow::enforce(limit_cache), reserve) })
+    stop.run_until_cancelled(flow::enforce(limit_cache, unflushed))
         .await;
 }
 

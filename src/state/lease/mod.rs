@@ -25,6 +25,8 @@ use kv_base::{Fault, Uptime, metrics, tables};
 use prost::Message;
 pub(crate) use table::Leases;
 
+use crate::mvcc::deletion_bytes;
+
 /// How often the remaining time of a long lease is replicated to the other members.
 pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -34,9 +36,10 @@ const SPREAD_FROM: usize = 1000;
 /// After a new leader has spread the deadlines, at most this many leases expire within one second.
 const SPREAD_PER_SECOND: usize = 750;
 
-/// The maximum number of keys of expired leases that one log entry deletes. Deleting that many locks the store for a
-/// few milliseconds.
-pub const KEYS_AT_ONCE: usize = 2000;
+/// One log entry deletes at most this many short keys of expired leases, or longer ones that take as much memory. That
+/// locks the store for a few milliseconds.
+const KEYS_AT_ONCE: usize = 2000;
+const BYTES_AT_ONCE: usize = KEYS_AT_ONCE * deletion_bytes(0);
 
 /// The memory in bytes for the deadline and the next checkpoint of a lease, which only the leader has.
 const SCHEDULE_BYTES: usize = 90;
@@ -80,6 +83,8 @@ struct Lease {
     generation: u32,
     /// Number of attached keys.
     keys: usize,
+    /// The memory that the deletion of these keys takes.
+    deletion_bytes: usize,
     deadline: Option<Uptime>,
     checkpoint_at: Option<Uptime>,
     /// True if this member has proposed a checkpoint of the lease that is not applied yet.
@@ -123,7 +128,7 @@ pub struct Lessor {
     keys: BTreeSet<(LeaseId, Key)>,
     /// The lease of each attached key. Not a hash map, which would block all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
-    /// The leases with at least [`KEYS_AT_ONCE`] keys.
+    /// The leases whose deletion takes at least [`BYTES_AT_ONCE`].
     large: BTreeSet<LeaseId>,
     primary: bool,
     /// The time at which the leader last checked for expired leases, in [`Lessor::scan`].
@@ -169,6 +174,7 @@ impl Lessor {
             ttl,
             remaining,
             keys: 0,
+            deletion_bytes: 0,
             deadline: None,
             checkpoint_at: None,
             checkpoint_under_way: false,
@@ -276,7 +282,8 @@ impl Lessor {
         if let Some(lease) = self.leases.get_mut(id) {
             let key = Key::from(key);
             lease.keys += 1;
-            if lease.keys == KEYS_AT_ONCE {
+            lease.deletion_bytes += deletion_bytes(key.len());
+            if lease.deletion_bytes >= BYTES_AT_ONCE {
                 self.large.insert(id);
             }
             self.holders.insert(key.clone(), id);
@@ -294,7 +301,8 @@ impl Lessor {
         if let Some((key, id)) = self.holders.remove_entry(key)
             && let Some(lease) = self.leases.get_mut(id)
         {
-            if lease.keys == KEYS_AT_ONCE {
+            lease.deletion_bytes -= deletion_bytes(key.len());
+            if lease.deletion_bytes < BYTES_AT_ONCE {
                 self.large.remove(&id);
             }
             lease.keys -= 1;
@@ -305,7 +313,9 @@ impl Lessor {
 
     /// Detaches all keys of a lease, and returns them in byte order. Returns `None` if the lease does not exist.
     pub(crate) fn take_keys(&mut self, id: LeaseId) -> Option<Vec<Key>> {
-        let count = std::mem::take(&mut self.leases.get_mut(id)?.keys);
+        let lease = self.leases.get_mut(id)?;
+        let count = std::mem::take(&mut lease.keys);
+        lease.deletion_bytes = 0;
         self.large.remove(&id);
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
@@ -326,15 +336,20 @@ impl Lessor {
         self.leases.get(id).map_or(0, |lease| lease.keys)
     }
 
+    /// The memory in bytes that the deletion of a lease's keys takes; 0 if there is no such lease.
+    pub fn deletion_bytes(&self, id: LeaseId) -> usize {
+        self.leases.get(id).map_or(0, |lease| lease.deletion_bytes)
+    }
+
     /// The memory in bytes that the deadlines would take if this member became the leader.
-    pub fn promotion_bytes(&self) -> usize {
+    pub(crate) fn promotion_bytes(&self) -> usize {
         usize::from(!self.primary) * self.len() * SCHEDULE_BYTES
     }
 
-    /// An upper bound for the number of keys that the next expiry deletes.
-    pub(crate) fn most_expiring_keys(&self) -> usize {
-        let counts = self.large.iter().map(|id| self.key_count(*id));
-        counts.max().unwrap_or(KEYS_AT_ONCE)
+    /// An upper bound for the memory in bytes that the next expiry takes.
+    pub(crate) fn expiry_bytes(&self) -> usize {
+        let bytes = self.large.iter().map(|id| self.deletion_bytes(*id));
+        bytes.max().unwrap_or(BYTES_AT_ONCE)
     }
 
     /// The keys of a lease in byte order; `None` if there is no such lease.
@@ -428,8 +443,8 @@ impl Lessor {
         }
     }
 
-    /// Returns up to `limit` leases that have expired at `now`, oldest first. Revokes nothing. Together they have at
-    /// most [`KEYS_AT_ONCE`] keys, unless a single lease has more. Skips those for whose number of keys `may_delete` is false.
+    /// Returns up to `limit` leases that have expired at `now`, oldest first. Revokes nothing. Together they take at
+    /// most [`BYTES_AT_ONCE`], unless a single lease takes more. Skips those for whose bytes `may_delete` is false.
     pub fn expired_if(
         &self,
         now: Uptime,
@@ -440,15 +455,15 @@ impl Lessor {
             .deadlines
             .iter()
             .take_while(|(at, _)| self.with_grace(*at) <= now);
-        let mut keys = 0;
+        let mut bytes = 0;
         let fits = |id: &LeaseId| {
-            let own = self.leases.get(*id).map_or(0, |lease| lease.keys);
-            keys += own;
-            keys == own || keys <= KEYS_AT_ONCE
+            let own = self.deletion_bytes(*id);
+            bytes += own;
+            bytes == own || bytes <= BYTES_AT_ONCE
         };
         let ids = due
             .map(|(_, id)| *id)
-            .filter(|id| may_delete(self.key_count(*id)));
+            .filter(|id| may_delete(self.deletion_bytes(*id)));
         ids.take_while(fits).take(limit).collect()
     }
 
@@ -545,11 +560,6 @@ impl Lessor {
         self.scanned = Some(now);
     }
 
-    /// The time of the last [`Lessor::scan`].
-    pub fn last_scan(&self) -> Option<Uptime> {
-        self.scanned
-    }
-
     /// Returns when a lease with this deadline expires.
     fn with_grace(&self, deadline: Uptime) -> Uptime {
         if deadline > self.grace.start {
@@ -612,7 +622,10 @@ impl Lessor {
         let mut attached = 0;
         for (id, lease) in self.leases.iter() {
             assert_eq!(self.keys(*id).map(Iterator::count), Some(lease.keys));
-            assert_eq!(self.large.contains(id), lease.keys >= KEYS_AT_ONCE);
+            let keys = self.keys(*id).into_iter().flatten();
+            let bytes: usize = keys.map(|key| deletion_bytes(key.len())).sum();
+            assert_eq!(lease.deletion_bytes, bytes);
+            assert_eq!(self.large.contains(id), bytes >= BYTES_AT_ONCE);
             attached += lease.keys;
         }
         assert_eq!(attached, self.keys.len(), "a key has an unknown lease");

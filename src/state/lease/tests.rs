@@ -398,7 +398,10 @@ fn a_lease_that_may_not_be_deleted_does_not_delay_later_ones() {
     let mut lessor = granted(&[(1, 5), (2, 6)]);
     lessor.attach(b"key", LeaseId(1));
     lessor.promote(at(0), Duration::ZERO);
-    assert_eq!(lessor.expired_if(at(10), 9, |keys| keys == 0), [LeaseId(2)]);
+    assert_eq!(
+        lessor.expired_if(at(10), 9, |bytes| bytes == 0),
+        [LeaseId(2)]
+    );
 }
 
 #[test]
@@ -408,12 +411,22 @@ fn the_largest_lease_bounds_an_expiry() {
         let id = if key <= 2 * KEYS_AT_ONCE { 1 } else { 2 };
         lessor.attach(&key.to_be_bytes(), LeaseId(id));
     }
-    assert_eq!(lessor.most_expiring_keys(), 2 * KEYS_AT_ONCE + 1);
+    assert_eq!(lessor.expiry_bytes(), 512 * (2 * KEYS_AT_ONCE + 1));
     lessor.take_keys(LeaseId(1));
-    assert_eq!(lessor.most_expiring_keys(), KEYS_AT_ONCE + 1);
+    assert_eq!(lessor.expiry_bytes(), 512 * (KEYS_AT_ONCE + 1));
     for key in [0, 1] {
         lessor.detach(&(3 * KEYS_AT_ONCE + key).to_be_bytes());
         lessor.validate();
     }
-    assert_eq!(lessor.most_expiring_keys(), KEYS_AT_ONCE);
+    assert_eq!(lessor.expiry_bytes(), 512 * KEYS_AT_ONCE);
+}
+
+#[test]
+fn long_keys_count_only_for_their_own_lease() {
+    let mut lessor = granted(&[(1, 5), (2, 5)]);
+    lessor.attach(&vec![1; (1 << 20) + 64], LeaseId(1));
+    lessor.attach(b"short", LeaseId(2));
+    lessor.validate();
+    assert_eq!(lessor.expiry_bytes(), 512 + (3 << 20));
+    assert_eq!(lessor.deletion_bytes(LeaseId(2)), 512);
 }

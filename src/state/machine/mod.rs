@@ -262,11 +262,10 @@ impl Machine {
         self.seal(batch, context)
     }
 
-    /// An upper bound for the memory that the expiry of a lease or of a v2 directory needs.
-    pub fn expiry_bytes(&self) -> usize {
-        let keys = self.store.deletion_bytes(self.lessor.most_expiring_keys());
-        let long_keys = 3 * self.store.excess_key_bytes() as usize;
-        self.v2.deletion_bytes().max(keys + long_keys)
+    /// An upper bound for the memory that this member needs for work that it cannot reject: the expiry of a lease or of
+    /// a v2 directory, and the deadlines of all leases if it becomes the leader.
+    pub fn reserved_bytes(&self) -> usize {
+        self.v2.deletion_bytes().max(self.lessor.expiry_bytes()) + self.lessor.promotion_bytes()
     }
 
     /// The last applied entry; `None` if none was applied yet.
@@ -371,7 +370,7 @@ impl Machine {
         };
         let mut allowed = allowed.map_err(Error::from);
         if header.is_some_and(|header| self.store.live_keys() < header.min_keys) {
-            allowed = allowed.and(Err(Unlisted::DeletionTooLarge.into()));
+            allowed = allowed.and(Err(Unlisted::DeletionOvertaken.into()));
         }
         let reply =
             allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values?));
@@ -573,11 +572,11 @@ impl Machine {
     /// Deletes the keys of a lease in one revision, then the lease.
     fn revoke(&mut self, batch: &mut Batch, id: LeaseId, origin: &Origin) -> Result<(), ApiError> {
         let keys = self.lessor.take_keys(id).ok_or(ApiError::LeaseNotFound)?;
-        let lease = id.0;
+        let (lease, count) = (id.0, keys.len());
         let deleted = self
             .store
-            .delete_keys(batch, &keys, Source { origin, lease });
-        debug_assert_eq!(deleted, keys.len(), "every key of a lease exists");
+            .delete_keys(batch, keys, Source { origin, lease });
+        debug_assert_eq!(deleted, count, "every key of a lease exists");
         self.lessor.revoke(batch, id)?;
         Ok(())
     }

@@ -76,6 +76,14 @@ impl Revision {
 /// Bytes that a put is charged against the quota, in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
 
+/// Returns the memory in bytes that the deletion of a key of `length` bytes takes until it is flushed.
+///
+/// Its event, its record, its tombstone in the index and the engine take 512 bytes with a key of up to 64. The rest of
+/// the key is in the record, which the event shares, and twice in the engine.
+pub(crate) const fn deletion_bytes(length: usize) -> usize {
+    512 + 3 * length.saturating_sub(64)
+}
+
 /// Returns the bytes that a put is charged against the storage quota.
 pub fn put_cost(put: &PutRequest) -> u64 {
     PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64

@@ -25,7 +25,7 @@ use super::pin::Pin;
 use super::range::{RangeScan, header};
 use super::record::{Encoder, Loader, Pages};
 use super::values::Values;
-use super::{Event, Revision, record};
+use super::{Event, Revision, deletion_bytes, record};
 
 /// The keys of new records share buffers of this many bytes, which saves two allocations for each record.
 const RECORD_KEYS_BYTES: usize = 1 << 10;
@@ -178,11 +178,6 @@ impl Store {
         self.index.live()
     }
 
-    /// Returns true if `key` exists now.
-    pub fn contains(&self, key: &[u8]) -> bool {
-        self.index.get(key).is_some()
-    }
-
     /// The number of all records that are not reclaimed.
     pub fn records(&self) -> u64 {
         self.sizes.records()
@@ -198,14 +193,10 @@ impl Store {
         self.index.bytes(self.records() as usize)
     }
 
-    /// The sum of [`excess_bytes`](super::index::excess_bytes) over the keys that exist now.
-    pub fn excess_key_bytes(&self) -> u64 {
-        self.index.long_keys().excess
-    }
-
-    /// See [`LongKeys::deletion_bytes`](super::index::LongKeys::deletion_bytes).
-    pub fn deletion_bytes(&self, keys: usize) -> usize {
-        self.index.long_keys().deletion_bytes(keys)
+    /// Estimates how many keys of average length can be deleted in `bytes` of memory.
+    pub fn deletable_keys(&self, bytes: usize) -> u64 {
+        let length = self.index.bytes(0) / self.live_keys().max(1) as usize;
+        (bytes / deletion_bytes(length)) as u64
     }
 
     /// The bytes that cached values take.
@@ -257,18 +248,21 @@ impl Store {
     }
 
     /// Deletes the given keys in ascending order and in one revision. Returns how many existed.
+    ///
+    /// Each key is freed as soon as its record has a copy.
     pub(crate) fn delete_keys<'a>(
         &mut self,
         batch: &mut Batch,
-        keys: &[impl AsRef<[u8]>],
+        mut keys: Vec<impl AsRef<[u8]>>,
         source: impl Into<Source<'a>>,
     ) -> usize {
-        let mut keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
-        keys.sort_unstable();
+        keys.sort_unstable_by(|a, b| a.as_ref().cmp(b.as_ref()));
         metrics::DELETES.inc_by(keys.len() as u64);
         let mut change = self.begin(source);
-        self.reserve(batch, keys.len());
+        let bytes = keys.iter().map(|key| deletion_bytes(key.as_ref().len()));
+        self.reserve(batch, keys.len(), bytes.sum());
         for key in keys {
+            let key = key.as_ref();
             if let Some(before) = self.index.delete(key, change.next) {
                 self.log_deletion(batch, &mut change, key, before);
             }
@@ -396,7 +390,7 @@ impl Store {
         }
         if !request.range_end.is_empty() {
             let keys = self.index.count(&range, i64::MAX);
-            self.reserve(batch, keys as usize);
+            self.reserve(batch, keys as usize, self.index.deletion_bytes(&range));
         }
         // Move the index out, so that the callback can borrow the rest of the store.
         let mut index = std::mem::take(&mut self.index);
@@ -419,9 +413,9 @@ impl Store {
 
     /// Allocates the lists for the deletion of this many keys, because growing lists would be copied many times. The
     /// additional eighth is for the later writes of the log entry.
-    fn reserve(&mut self, batch: &mut Batch, keys: usize) {
-        // The member that has admitted the deletion may have an empty cache, and so more free memory than this one.
-        self.cache.make_room(self.deletion_bytes(keys));
+    fn reserve(&mut self, batch: &mut Batch, keys: usize, bytes: usize) {
+        // The deletion was admitted with the memory of the cache.
+        self.cache.make_room(bytes);
         batch.writes.reserve(keys + keys / 8);
         self.events.reserve(keys + keys / 8);
     }

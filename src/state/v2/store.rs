@@ -20,6 +20,7 @@ use super::path::MAX_LEVELS;
 use super::stats::Stats;
 use super::watchers::{EventSink, WatchOptions, Watchers};
 use super::{AUTH, Code, FIRST_INDEX, INSUFFICIENT, KEYS, NodePath, Refusal, Watch, shown};
+use crate::mvcc;
 
 /// The first byte of a key in the v2 table says whether the record is a node or an event.
 const NODE: u8 = b'n';
@@ -38,12 +39,10 @@ const EXPIRE_BYTES: usize = 4 << 20;
 /// Bytes charged to the quota for each write, in addition to its path and value.
 const OVERHEAD_BYTES: u64 = 256;
 
-/// The bytes that each copy of a deleted path needs in addition to its length.
-const PATH_OVERHEAD_BYTES: usize = 64;
-
-/// A deletion needs at most this many times the bytes of its stored paths. Short keys and the default engine took a
-/// little more than seven times.
-pub const DELETED_PATH_COPIES: usize = 9;
+/// Returns the memory in bytes that the deletion of a node takes. Unlike a v3 key, it makes the engine load its page.
+fn deletion_bytes(node_path: &NodePath) -> usize {
+    mvcc::deletion_bytes(node_path.as_bytes().len()) + 256
+}
 
 /// The bytes that a request is charged against the quota.
 pub(crate) fn cost(request: &V2Request) -> u64 {
@@ -70,10 +69,8 @@ pub fn path_bytes(request: &V2Request) -> usize {
 /// The tree of nodes, with its history and watchers.
 pub struct Store {
     nodes: Nodes,
-    /// The lengths of all stored paths, and [`PATH_OVERHEAD_BYTES`] for each.
-    stored_path_bytes: usize,
-    /// The lengths of all stored values.
-    value_bytes: usize,
+    /// The memory that the deletion of the whole tree takes.
+    deletion_bytes: usize,
     /// The nodes with a TTL, ordered by expiration time.
     deadlines: BTreeSet<(i64, NodePath)>,
     index: u64,
@@ -94,8 +91,7 @@ impl Default for Store {
         }
         Store {
             nodes,
-            stored_path_bytes: 0,
-            value_bytes: 0,
+            deletion_bytes: 0,
             deadlines: BTreeSet::new(),
             index: FIRST_INDEX,
             history: History::default(),
@@ -168,15 +164,9 @@ impl Store {
         first.is_some_and(|(deadline, _)| *deadline <= now_ms)
     }
 
-    /// Estimates the memory of all nodes.
-    pub fn bytes(&self) -> usize {
-        // With its place in the map, a short node takes about three times the bytes that its path counts as.
-        3 * self.stored_path_bytes + self.value_bytes
-    }
-
     /// The bytes that the deletion of the whole tree needs.
     pub(crate) fn deletion_bytes(&self) -> usize {
-        self.stored_path_bytes * DELETED_PATH_COPIES
+        self.deletion_bytes
     }
 
     /// Returns true if `fits` accepts the bytes that the deletion of a node needs, with everything below it.
@@ -196,7 +186,7 @@ impl Store {
         let mut bytes = 0;
         fits(self.deletion_bytes())
             || self.all_below(node_path).all(|path| {
-                bytes += (path.as_bytes().len() + PATH_OVERHEAD_BYTES) * DELETED_PATH_COPIES;
+                bytes += deletion_bytes(path);
                 fits(bytes)
             })
     }
@@ -211,19 +201,6 @@ impl Store {
     pub fn copied_bytes(&self, request: &V2Request) -> usize {
         let levels = request.path.matches('/').count().min(MAX_LEVELS);
         levels * request.path.len() + self.read(&request.path).map_or(0, str::len)
-    }
-
-    /// Returns true if the request makes a key's value longer, and all values already take `max_bytes` or more.
-    pub fn lacks_space_for_value(&self, request: &V2Request, max_bytes: usize) -> bool {
-        self.value_bytes >= limit_for(request, max_bytes)
-            && request.value.len() > self.read(&request.path).map_or(0, str::len)
-    }
-
-    /// Returns true if the request can add a node, and the stored paths already take `max_bytes` or more.
-    pub fn lacks_space_for_path(&self, request: &V2Request, max_bytes: usize) -> bool {
-        self.stored_path_bytes >= limit_for(request, max_bytes)
-            && matches!(request.action(), V2Action::Set | V2Action::Create)
-            && (request.in_order || self.nodes.get(&NodePath::new(&request.path)).is_none())
     }
 
     /// The names in a directory, sorted. The iterator reads a copy of the tree, so it needs no lock.
@@ -514,10 +491,8 @@ impl Store {
 
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
         let before = self.nodes.get(&node_path);
-        self.value_bytes += value_len(&node);
-        self.value_bytes -= before.map_or(0, |before| value_len(before));
         if before.is_none() {
-            self.stored_path_bytes += node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
+            self.deletion_bytes += deletion_bytes(&node_path);
         }
         if let Some(before) = before.filter(|before| before.expires_ms != 0) {
             let was_listed = self
@@ -540,9 +515,8 @@ impl Store {
             let was_listed = self.deadlines.remove(&(node.expires_ms, node_path.clone()));
             debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
-        self.value_bytes -= value_len(node);
         self.nodes.remove(node_path);
-        self.stored_path_bytes -= node_path.as_bytes().len() + PATH_OVERHEAD_BYTES;
+        self.deletion_bytes -= deletion_bytes(node_path);
     }
 
     fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, Refusal> {
@@ -664,19 +638,6 @@ fn event(
         time_ms: now_ms,
         quiet,
     }
-}
-
-/// Users and roles may exceed a limit by a quarter, so that root can still add them when keys fill it.
-fn limit_for(request: &V2Request, max_bytes: usize) -> usize {
-    if request.path.starts_with(KEYS) {
-        max_bytes
-    } else {
-        max_bytes + max_bytes / 4
-    }
-}
-
-fn value_len(node: &V2Node) -> usize {
-    node.value.as_ref().map_or(0, String::len)
 }
 
 /// The expiration time in milliseconds since the Unix epoch; 0 without a TTL.

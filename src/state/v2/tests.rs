@@ -465,33 +465,6 @@ fn listings_skip_hidden_nodes_but_not_their_neighbours() {
 }
 
 #[test]
-fn paths_count_toward_their_limit_until_they_are_removed() {
-    let mut world = World::new();
-    let is_rejected = |store: &Store, path: &str, in_order: bool| {
-        let request = V2Request {
-            action: V2Action::Set as i32,
-            path: format!("{KEYS}{path}"),
-            in_order,
-            ..V2Request::default()
-        };
-        store.lacks_space_for_path(&request, 3000)
-    };
-    let long = "a".repeat(1000);
-    for _ in 0..3 {
-        world.run(&format!("set /d/{long}/b"));
-    }
-    assert!(!is_rejected(&world.store, "/new", false));
-    world.run(&format!("set /d/{long}/c"));
-    assert!(is_rejected(&world.store, "/new", false));
-    assert!(is_rejected(&world.store, "/d", true));
-    assert!(!is_rejected(&world.store, &format!("/d/{long}/c"), false));
-    let restored = Store::restore(&world.engine).expect("readable");
-    assert!(is_rejected(&restored, "/new", false));
-    world.run("delete /d recursive");
-    assert!(!is_rejected(&world.store, "/new", false));
-}
-
-#[test]
 fn only_a_large_directory_lacks_space_for_its_deletion() {
     let mut world = World::new();
     world.run("set /small/k value=v ttl=1");

@@ -267,9 +267,10 @@ impl Shared {
 
     /// Runs `work`, during which nothing is flushed. Writers may buffer more meanwhile, so that they need not wait for it.
     pub(super) fn with_larger_backlog(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        // A flush holds about three copies of its bytes in memory, and they must fit on the disk.
+        // A flush holds about three copies of its bytes in memory, and they must fit on the disk. Most of the free memory
+        // stays for clients.
         let disk = self.free_space.get().map_or(u64::MAX, |space| space.free());
-        let free = process_memory::spare().min(usize::try_from(disk).unwrap_or(usize::MAX));
+        let free = (process_memory::spare() / 2).min(usize::try_from(disk).unwrap_or(usize::MAX));
         let bytes = (free / 4).clamp(min_backlog_bytes(), MAX_BACKLOG_BYTES);
         self.backlog_bytes.fetch_max(bytes, Ordering::Relaxed);
         drop(self.control.lock());

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::{Batch, Budget, Engine, Pair, Result, Table, View};
-use kv_runtime::process_memory::LIMIT;
+use kv_runtime::process_memory;
 use kv_runtime::worker::Worker;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
@@ -59,13 +59,13 @@ pub const SLOW_READ_RECORDS: usize = 64;
 /// Returns the number of compacted records after which the engine has to flush. Each can make it load a page, and pages of
 /// 16 KiB then take an eighth of the memory limit.
 pub fn deletions_per_flush() -> usize {
-    (LIMIT.bytes() / (128 << 10)).max(1024)
+    (process_memory::limit() / (128 << 10)).max(1024)
 }
 
 /// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed. A flush holds
 /// about three copies of them, so a small memory limit lowers it.
 fn min_backlog_bytes() -> usize {
-    (LIMIT.bytes() / 64).clamp(2 << 20, 16 << 20)
+    (process_memory::limit() / 64).clamp(2 << 20, 16 << 20)
 }
 
 /// The same limit while the engine is reopened or defragmented, if memory allows. That can take seconds.

@@ -274,12 +274,6 @@ impl Export {
         self.total
     }
 
-    /// How many bytes of the snapshot [`Export::next`] has not returned yet; `None` until [`Export::measure`] has
-    /// finished.
-    pub fn remaining(&self) -> Option<u64> {
-        self.total.map(|total| total - self.sent)
-    }
-
     /// Returns true while records remain to be read. No compaction frees any space until then.
     pub fn is_reading(&self) -> bool {
         self.pin.is_some()

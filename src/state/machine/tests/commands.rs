@@ -208,8 +208,6 @@ fn export(machine: &Machine, view: &dyn View) -> (Vec<u8>, u64) {
     let mut bytes = Vec::new();
     while let Some(piece) = export.next(view).expect("more bytes") {
         bytes.extend_from_slice(&piece);
-        let left = total - bytes.len() as u64;
-        assert_eq!(export.remaining(), Some(left));
     }
     assert_eq!(bytes.len() as u64, total);
     assert_eq!(total % BLOCK_BYTES, 0);
@@ -1065,7 +1063,6 @@ fn snapshot_excludes_writes_applied_during_the_export() {
         bytes.extend_from_slice(&piece);
         put_many(&mut member, 1, 1500);
     }
-    assert_eq!(export.remaining(), Some(0));
     drop(export);
     member.reclaim();
 

@@ -4,7 +4,7 @@ use super::entry::Entry;
 use super::leaf::{INLINE_KEY, Keys, Leaf};
 use super::node::Node;
 use super::stamp::Stamp;
-use super::{Handle, Index, LongKeys, Version, bytes, key_bytes};
+use super::{Handle, Index, Version, bytes, key_bytes};
 
 /// Builds an index from versions that are sorted by key, then by revision.
 pub(crate) struct Builder<const N: usize = 64> {
@@ -15,7 +15,7 @@ pub(crate) struct Builder<const N: usize = 64> {
     row: Vec<(Vec<u8>, Node<N>)>,
     newest: i64,
     key_bytes: usize,
-    long_keys: LongKeys,
+    longest_key: usize,
 }
 
 impl Default for Builder {
@@ -33,7 +33,7 @@ impl<const N: usize> Builder<N> {
             row: Vec::new(),
             newest: 0,
             key_bytes: 0,
-            long_keys: LongKeys::default(),
+            longest_key: 0,
         }
     }
 
@@ -58,6 +58,7 @@ impl<const N: usize> Builder<N> {
             }
             self.keys.push(key);
             self.key_bytes += key_bytes(key.len());
+            self.longest_key = self.longest_key.max(key.len());
             self.entries.push(Entry::new(version, Handle::BARE));
         } else {
             return false;
@@ -76,7 +77,7 @@ impl<const N: usize> Builder<N> {
         Index {
             live: root.live().into(),
             key_bytes: self.key_bytes,
-            long_keys: self.long_keys,
+            longest_key: self.longest_key,
             root,
             compacted: compacted.max(0),
         }
@@ -102,13 +103,6 @@ impl<const N: usize> Builder<N> {
         let mut entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
         self.entries.extend(entries.drain(count..));
         let rest = self.keys.split_off(count);
-        for (index, _) in entries
-            .iter()
-            .enumerate()
-            .filter(|(_, entry)| entry.is_live())
-        {
-            self.long_keys.add(self.keys.get(index), 1);
-        }
         let separator = if self.row.is_empty() {
             Vec::new()
         } else {

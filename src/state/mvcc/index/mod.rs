@@ -28,7 +28,7 @@ pub(crate) use self::build::Builder;
 pub(crate) use self::entry::Versions;
 use self::node::{Allowance, Node, Span, Write};
 pub use self::stamp::REVISION_LIMIT;
-use crate::mvcc::Revision;
+use crate::mvcc::{Revision, deletion_bytes};
 
 /// The callback of a walk over the index, called for each key. `Break` ends the walk.
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
@@ -91,7 +91,8 @@ pub struct Index<const N: usize = 64> {
     live: u64,
     /// The sum of [`key_bytes`] over all keys, including deleted ones that are not compacted.
     key_bytes: usize,
-    long_keys: LongKeys,
+    /// The length of the longest key that this index has ever had.
+    longest_key: usize,
     compacted: i64,
 }
 
@@ -113,7 +114,7 @@ impl<const N: usize> Index<N> {
             root: Node::new(),
             live: 0,
             key_bytes: 0,
-            long_keys: LongKeys::default(),
+            longest_key: 0,
             compacted: 0,
         }
     }
@@ -161,13 +162,9 @@ impl<const N: usize> Index<N> {
         if range.is_empty() {
             return 0;
         }
-        let mut visit = |key: &[u8], before: Handle| {
-            self.long_keys.add(key, -1);
-            visit(key, before);
-        };
         let deleted = self
             .root
-            .delete(span(range), &mut at, &mut Vec::new(), &mut visit);
+            .delete(span(range), &mut at, &mut Vec::new(), visit);
         self.live -= u64::from(deleted);
         deleted
     }
@@ -199,9 +196,9 @@ impl<const N: usize> Index<N> {
             "only a counted key can be deleted"
         );
         self.live = self.live.wrapping_add_signed(outcome.delta.into());
-        self.long_keys.add(key, outcome.delta.into());
         if outcome.is_new_key {
             self.key_bytes += key_bytes(key.len());
+            self.longest_key = self.longest_key.max(key.len());
         }
         if let Some(split) = outcome.split {
             self.root.grow_root(split);
@@ -298,8 +295,17 @@ impl<const N: usize> Index<N> {
         self.live
     }
 
-    pub(crate) fn long_keys(&self) -> LongKeys {
-        self.long_keys
+    /// Returns the memory in bytes that the deletion of `range` would take now. Visits its keys, unless all are short.
+    pub(crate) fn deletion_bytes(&self, range: &KeyRange) -> usize {
+        if deletion_bytes(self.longest_key) == deletion_bytes(0) {
+            return self.count(range, i64::MAX) as usize * deletion_bytes(0);
+        }
+        let mut bytes = 0;
+        self.walk(range, i64::MAX, &mut |key, _, _| {
+            bytes += deletion_bytes(key.len());
+            ControlFlow::Continue(())
+        });
+        bytes
     }
 
     /// Estimates the memory of the index, given the number of its versions. Shared prefixes make it smaller.
@@ -314,40 +320,6 @@ const VERSION_BYTES: usize = 32;
 /// The memory of a key of `length` bytes, without its versions. Its slot in a partly filled leaf takes about 48 bytes.
 fn key_bytes(length: usize) -> usize {
     length + 48
-}
-
-/// The bytes of a key beyond its first KiB. Their sum is limited, because the limits on requests count only keys.
-pub fn excess_bytes(key: &[u8]) -> u64 {
-    key.len().saturating_sub(LONG_KEY_BYTES) as u64
-}
-
-/// The lengths in bytes up to which a key is short, and from which it is long.
-const SHORT_KEY_BYTES: usize = 64;
-const LONG_KEY_BYTES: usize = 1 << 10;
-
-/// Sums over the live keys that are not short.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct LongKeys {
-    /// The bytes between [`SHORT_KEY_BYTES`] and [`LONG_KEY_BYTES`].
-    middle: u64,
-    /// The sum of [`excess_bytes`].
-    pub(crate) excess: u64,
-}
-
-impl LongKeys {
-    fn add(&mut self, key: &[u8], count: i64) {
-        let middle = key.len().clamp(SHORT_KEY_BYTES, LONG_KEY_BYTES) - SHORT_KEY_BYTES;
-        self.middle = self.middle.wrapping_add_signed(count * middle as i64);
-        let excess = count * excess_bytes(key) as i64;
-        self.excess = self.excess.wrapping_add_signed(excess);
-    }
-
-    /// An upper bound for the memory that the deletion of any `keys` keys takes, without their [`excess_bytes`]. A short
-    /// key takes 512 bytes until its event and its record are written. The rest of a key is copied three times.
-    pub(crate) fn deletion_bytes(self, keys: usize) -> usize {
-        let most = keys * (LONG_KEY_BYTES - SHORT_KEY_BYTES);
-        keys * 512 + 3 * most.min(self.middle as usize)
-    }
 }
 
 fn span(range: &KeyRange) -> Span<'_> {

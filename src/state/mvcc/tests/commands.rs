@@ -219,7 +219,8 @@ impl Fixture {
     fn expire(&mut self, line: &mut Line) -> Printed {
         let keys: Vec<Vec<u8>> = line.rest().iter().map(|word| unescape(word)).collect();
         let origin = Origin::default();
-        let deleted = self.write(|store, batch, _| Ok(store.delete_keys(batch, &keys, &origin)))?;
+        let deleted =
+            self.write(|store, batch, _| Ok(store.delete_keys(batch, keys.to_vec(), &origin)))?;
         Ok(format!("deleted={deleted} rev={}", self.store.revision()))
     }
 

@@ -326,6 +326,21 @@ impl<'a> Decision<'a> {
     }
 }
 
+/// Returns the key ranges that any branch of a transaction deletes.
+fn deleted_ranges(request: &TxnRequest) -> KeyRanges {
+    let mut ranges = KeyRanges::default();
+    for op in branches(request) {
+        match &op.request {
+            Some(Request::RequestDeleteRange(delete)) => {
+                ranges.add(KeyRange::new(&delete.key, &delete.range_end));
+            }
+            Some(Request::RequestTxn(txn)) => ranges.join(deleted_ranges(txn)),
+            _ => {}
+        }
+    }
+    ranges
+}
+
 fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     if succeeded {
         &request.success
@@ -381,25 +396,19 @@ impl Store {
         request.compare.iter().map(keys).chain(nested).sum()
     }
 
-    /// An upper bound for the number of keys that a deletion would delete now.
-    pub fn deleted_by(&self, request: &DeleteRangeRequest) -> u64 {
+    /// Returns the memory in bytes that a deletion would take now.
+    pub fn deletion_bytes(&self, request: &DeleteRangeRequest) -> usize {
         if request.range_end.is_empty() {
-            return 1;
+            return super::deletion_bytes(request.key.len());
         }
-        let range = KeyRange::new(&request.key, &request.range_end);
-        self.index.count(&range, self.revision)
+        self.index
+            .deletion_bytes(&KeyRange::new(&request.key, &request.range_end))
     }
 
-    /// An upper bound for the number of existing keys that a transaction would delete now.
-    pub fn deleted_by_txn(&self, request: &TxnRequest) -> u64 {
-        let keys = |op: &RequestOp| match &op.request {
-            Some(Request::RequestDeleteRange(delete)) => self.deleted_by(delete),
-            Some(Request::RequestTxn(txn)) => self.deleted_by_txn(txn),
-            _ => 0,
-        };
-        let sum = |ops: &[RequestOp]| ops.iter().map(keys).sum::<u64>();
-        let most = sum(&request.success).max(sum(&request.failure));
-        most.min(self.live_keys())
+    /// Returns the memory in bytes that the deletions in all branches of a transaction would take now.
+    pub fn txn_deletion_bytes(&self, request: &TxnRequest) -> usize {
+        let ranges = deleted_ranges(request).into_ranges();
+        ranges.map(|range| self.index.deletion_bytes(&range)).sum()
     }
 
     /// Evaluates one comparison of a read-only transaction at the revision of `values`. Fails with `Compacted` if a

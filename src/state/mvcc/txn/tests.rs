@@ -382,7 +382,7 @@ fn a_read_only_transaction_copies_few_values_under_the_lock() {
 }
 
 #[test]
-fn deleted_keys_are_counted_in_the_larger_branch() {
+fn deleted_keys_of_all_branches_are_counted_once() {
     let delete = |key: &str, range_end: &str| {
         operation(Request::RequestDeleteRange(DeleteRangeRequest {
             key: key.into(),
@@ -394,7 +394,7 @@ fn deleted_keys_are_counted_in_the_larger_branch() {
         failure: vec![delete("000000", "000003")],
         ..nested(vec![delete("000005", "1"), delete("000000", "")], 2)
     };
-    assert_eq!(Bench::new(10).store.deleted_by_txn(&request), 6);
+    assert_eq!(Bench::new(10).store.txn_deletion_bytes(&request), 8 * 512);
     assert!(has_deletion(&nested(vec![delete("k", "")], 2), |_| true));
     assert!(!has_deletion(&nested(vec![put("k")], 2), |_| true));
 }

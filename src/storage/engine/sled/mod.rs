@@ -281,10 +281,17 @@ impl Sled {
             self.read_bytes.store(0, Ordering::Relaxed);
         }
         let kept = writer.written.max(growth);
-        let is_short = size >= memory_limit / 5 * 4;
-        let is_postponed =
-            self.opened.lock().is_postponed(writer.written) && size < memory_limit / 2;
-        let due = (self.is_due(writer.written, REOPEN_BYTES) && !is_postponed)
+        let used = process_memory::used();
+        let is_short = used >= memory_limit / 5 * 4;
+        // Above half of the limit, written leaves take memory that clients need.
+        let is_due = if used >= memory_limit / 2 {
+            writer.written >= REOPEN_BYTES.max(memory_limit / 16)
+                || self.is_due(writer.written, REOPEN_BYTES)
+        } else {
+            self.is_due(writer.written, REOPEN_BYTES)
+                && !self.opened.lock().is_postponed(writer.written)
+        };
+        let due = is_due
             || (is_short && writer.written > 0 && kept >= memory_limit / 16)
             || (is_short && writer.written >= REOPEN_BYTES)
             || writer.needs_blocks
@@ -338,7 +345,7 @@ impl Sled {
 
     /// Closes and reopens sled, which frees the leaves that it holds in memory.
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
-        let (start, _memory) = (Instant::now(), process_memory::LIMIT.second_index());
+        let start = Instant::now();
         self.flush_until_idle(COMPACT_ROUNDS)?;
         let direct = self.load_direct(writer.sequence).inspect_err(|error| {
             tracing::warn!(%error, "reads from disk wait until the storage engine is reopened");
@@ -562,14 +569,11 @@ impl Engine for Sled {
 
 impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
-        self.refresh_within(process_memory::LIMIT.working_limit())
+        self.refresh_within(process_memory::limit())
     }
 
     fn is_refresh_due(&self) -> bool {
-        self.needs_reopen(
-            &mut self.writer.lock(),
-            process_memory::LIMIT.working_limit(),
-        )
+        self.needs_reopen(&mut self.writer.lock(), process_memory::limit())
     }
 
     fn note_growth(&self, bytes: usize) {

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use kv_api::KeyRange;
 
 use super::node::{REPLAY_LIMIT, Span, touched};
-use super::{Builder, Freed, Handle, Index, Version, excess_bytes, key_bytes};
+use super::{Builder, Freed, Handle, Index, Version, key_bytes};
 use crate::mvcc::Revision;
 
 impl<const N: usize> Index<N> {
@@ -28,12 +28,6 @@ impl<const N: usize> Index<N> {
             ControlFlow::Continue(())
         });
         assert_eq!(self.key_bytes, expected);
-        let mut excess = 0;
-        self.walk(&all, i64::MAX, &mut |key, _, _| {
-            excess += excess_bytes(key);
-            ControlFlow::Continue(())
-        });
-        assert_eq!(self.long_keys.excess, excess);
     }
 }
 
@@ -818,7 +812,7 @@ fn compaction_frees_the_separator_between_two_long_keys() {
 #[test]
 fn a_range_deletion_equals_the_deletion_of_each_key() {
     let mut pair = Pair::<4>::new(1, 300);
-    // Some keys get more than 1 KiB, so that `check` covers their excess bytes.
+    // Some keys get more than 1 KiB, so that they have their own allocations.
     for key in pair.keys.iter_mut().step_by(10) {
         key.extend_from_slice(&[7; 1100]);
     }
@@ -841,15 +835,16 @@ fn a_range_deletion_equals_the_deletion_of_each_key() {
 }
 
 #[test]
-fn memory_of_a_deletion_grows_with_the_length_of_live_keys() {
+fn memory_of_a_deletion_depends_only_on_its_own_keys() {
     let mut index = Index::new();
-    let at = |main| Revision { main, sub: 0 };
+    let (short, all) = (KeyRange::new(&[1], &[2]), KeyRange::new(&[1], &[3]));
     index.put(&[1; 64], at(2), Handle::BARE);
-    assert_eq!(index.long_keys().deletion_bytes(2), 1024);
+    assert_eq!(index.deletion_bytes(&all), 512);
     index.put(&[2; 1000], at(3), Handle::BARE);
-    assert_eq!(index.long_keys().deletion_bytes(2), 1024 + 3 * 936);
+    assert_eq!(index.deletion_bytes(&short), 512);
+    assert_eq!(index.deletion_bytes(&all), 1024 + 3 * 936);
     index.delete(&[2; 1000], at(4));
-    assert_eq!(index.long_keys().deletion_bytes(2), 1024);
+    assert_eq!(index.deletion_bytes(&all), 512);
 }
 
 #[test]
