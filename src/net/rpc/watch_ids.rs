@@ -7,11 +7,10 @@ use kv_api::etcdserverpb::watch_create_request::FilterType;
 
 use crate::flow::{Account, Charge, Kind};
 
-/// The estimated bytes of memory for a watcher, without its key range.
-const WATCH_BYTES: usize = 1024;
-/// A watcher's key range is charged to the memory budget this many times, because the server keeps several copies of
-/// it.
-const KEY_COPIES: usize = 5;
+/// The bytes of memory for a watcher without its key range: its slot, its ID and its entry in the index of keys.
+const WATCH_BYTES: usize = 512;
+/// The watcher has the start and the end of its range, and the index has another copy.
+const KEY_COPIES: usize = 3;
 
 /// Charges a new watch to a connection, if the budget allows it.
 pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
@@ -57,6 +56,20 @@ impl WatchIds {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A container of 512 MiB has a limit of 384 MiB. An idle member leaves 280 MiB of it to clients.
+    #[test]
+    fn a_lone_client_gets_120_000_watches_on_10_000_streams_in_512_mib() {
+        let [account] = crate::testing::accounts(280 << 20);
+        let streams = Vec::from_iter((0..10_000).map_while(|_| account.open_call(0).ok()));
+        let request = WatchCreateRequest {
+            key: vec![1; 100],
+            range_end: vec![2; 100],
+            ..WatchCreateRequest::default()
+        };
+        let watches = Vec::from_iter((0..120_000).map_while(|_| charge_watch(&account, &request)));
+        assert_eq!((streams.len(), watches.len()), (10_000, 120_000));
+    }
 
     #[test]
     fn a_watch_gets_the_requested_id_if_free_or_the_next_automatic_id() {

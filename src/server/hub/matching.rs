@@ -1,8 +1,8 @@
-//! Finds the watchers of a key. Single keys are in a hash map, ranges in interval trees.
+//! Finds the watchers of a key. Single keys are in a hash map, ranges in an interval tree.
 //!
 //! `core/mod.rs` decides whether a watcher is synced.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 
 use kv_api::KeyRange;
 use kv_state::mvcc::{Event, EventType};
@@ -18,6 +18,7 @@ pub(crate) struct Synced {
     started: [Matching; 4],
     /// The watchers that start at a future revision, ordered by that revision.
     future: BTreeSet<(i64, usize)>,
+    len: usize,
 }
 
 fn filter_index(puts: bool, deletes: bool) -> usize {
@@ -26,21 +27,24 @@ fn filter_index(puts: bool, deletes: bool) -> usize {
 
 impl Synced {
     pub(crate) fn len(&self) -> usize {
-        self.started.iter().map(Matching::len).sum::<usize>() + self.future.len()
+        self.len
     }
 
     /// Adds a watcher. It starts at once if it needs `revision` or an earlier one. Returns false if it was listed.
     pub(crate) fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
+        self.len += 1;
         if watcher.next > revision {
             self.future.insert((watcher.next, id))
         } else {
-            self.started_like(watcher).add(id, watcher.range.clone())
+            self.started_like(watcher).add(id, &watcher.range)
         }
     }
 
+    /// Removes a watcher, if it is listed.
     pub(crate) fn remove(&mut self, id: usize, watcher: &Watcher) {
-        self.future.remove(&(watcher.next, id));
-        self.started_like(watcher).remove(id);
+        let was_listed = self.future.remove(&(watcher.next, id))
+            || self.started_like(watcher).remove(id, &watcher.range);
+        self.len -= usize::from(was_listed);
     }
 
     /// Returns the started watchers with the same filters as `watcher`.
@@ -52,17 +56,8 @@ impl Synced {
     /// Removes and returns a watcher that has not started, but needs `revision` or an earlier one.
     pub(crate) fn pop_due(&mut self, revision: i64) -> Option<usize> {
         self.future.first().filter(|(next, _)| *next <= revision)?;
+        self.len -= 1;
         self.future.pop_first().map(|(_, id)| id)
-    }
-
-    /// Returns all watchers, in no particular order.
-    pub(crate) fn ids(&self) -> Vec<usize> {
-        let started = self
-            .started
-            .iter()
-            .flat_map(|started| started.watching.keys());
-        let future = self.future.iter().map(|(_, id)| id);
-        started.chain(future).copied().collect()
     }
 
     /// Visits every started watcher that accepts `event` once.
@@ -78,67 +73,37 @@ impl Synced {
 #[derive(Default)]
 struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
-    /// The watchers of key ranges, in one interval tree per [`size_class`] of the range end. A tree copies and compares
-    /// the ends of its ranges. Separate trees keep a range end of several megabytes from slowing down short ranges.
-    ranges: BTreeMap<u32, Intervals>,
-    watching: HashMap<usize, KeyRange>,
+    ranges: Intervals,
 }
 
 impl Matching {
-    pub(crate) fn len(&self) -> usize {
-        self.watching.len()
-    }
-
-    /// Adds a watcher. Returns false, and changes nothing, if the id is taken.
-    pub(crate) fn add(&mut self, id: usize, range: KeyRange) -> bool {
-        if self.watching.contains_key(&id) {
-            return false;
-        }
-        let is_new = match single(&range) {
+    /// Adds a watcher. Returns false if it was listed.
+    fn add(&mut self, id: usize, range: &KeyRange) -> bool {
+        match single(range) {
             Some(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            None => self.tree(&range).insert(&range, id),
-        };
-        debug_assert!(is_new, "a removed watcher is not listed for any key");
-        self.watching.insert(id, range);
-        true
-    }
-
-    /// Removes a watcher and returns its range.
-    pub(crate) fn remove(&mut self, id: usize) -> Option<KeyRange> {
-        let range = self.watching.remove(&id)?;
-        match single(&range) {
-            Some(key) => {
-                if let Some(ids) = self.keys.get_mut(key) {
-                    ids.remove(&id);
-                    if ids.is_empty() {
-                        self.keys.remove(key);
-                    }
-                }
-            }
-            None => self.tree(&range).remove(&range, id),
+            None => self.ranges.insert(range, id),
         }
-        Some(range)
     }
 
-    fn tree(&mut self, range: &KeyRange) -> &mut Intervals {
-        self.ranges.entry(size_class(range)).or_default()
+    /// Removes a watcher. Returns false if it was not listed.
+    fn remove(&mut self, id: usize, range: &KeyRange) -> bool {
+        let Some(key) = single(range) else {
+            return self.ranges.remove(range, id);
+        };
+        let was_listed = self.keys.get_mut(key).is_some_and(|ids| ids.remove(&id));
+        if self.keys.get(key).is_some_and(BTreeSet::is_empty) {
+            self.keys.remove(key);
+        }
+        was_listed
     }
 
     /// Visits every watcher of `key` once.
-    pub(crate) fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
+    fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().copied().for_each(&mut visit);
         }
-        for ranges in self.ranges.values() {
-            visit_ranges(&ranges.root, key, &mut visit);
-        }
+        visit_ranges(&self.ranges.root, key, &mut visit);
     }
-}
-
-/// Groups ranges by the length of their end: under 256 bytes, under 512 bytes, under 1024 bytes, and so on.
-fn size_class(range: &KeyRange) -> u32 {
-    let bytes = range.end.as_ref().map_or(0, Vec::len);
-    (bytes / 128).max(1).ilog2()
 }
 
 /// Returns the key if the range contains exactly one key.
@@ -231,15 +196,15 @@ impl Intervals {
         true
     }
 
-    fn remove(&mut self, range: &KeyRange, id: usize) {
+    fn remove(&mut self, range: &KeyRange, id: usize) -> bool {
         let Some(node) = find(&mut self.root, range) else {
-            return;
+            return false;
         };
-        node.ids.remove(&id);
+        let was_listed = node.ids.remove(&id);
         if node.ids.is_empty() {
-            let root = self.root.take();
-            self.root = remove(root, range);
+            self.root = remove(self.root.take(), range);
         }
+        was_listed
     }
 }
 
@@ -362,17 +327,16 @@ mod tests {
         ];
         let mut watchers = Matching::default();
         for (id, (key, end)) in cases.iter().enumerate() {
-            assert!(watchers.add(id, KeyRange::new(key, end)));
+            assert!(watchers.add(id, &KeyRange::new(key, end)));
         }
-        assert!(!watchers.add(3, KeyRange::new(b"x", b"")));
+        assert!(!watchers.add(0, &KeyRange::new(b"a", b"")));
         assert_eq!(hits(&watchers, b"a"), [0, 1, 3, 5, 6]);
         assert_eq!(hits(&watchers, b"a\0"), [1, 3, 5]);
         assert_eq!(hits(&watchers, b"b"), [1, 2, 3, 5]);
         assert_eq!(hits(&watchers, b"zz"), [2, 3, 5]);
-        assert_eq!(watchers.remove(1), Some(KeyRange::new(b"a", b"c")));
-        assert_eq!(watchers.remove(1), None);
+        assert!(watchers.remove(1, &KeyRange::new(b"a", b"c")));
+        assert!(!watchers.remove(1, &KeyRange::new(b"a", b"c")));
         assert_eq!(hits(&watchers, b"a\0"), [3, 5]);
-        assert_eq!(watchers.len(), 6);
     }
 
     #[test]
@@ -391,11 +355,11 @@ mod tests {
                     1 => KeyRange::new(&start, b"\0"),
                     _ => KeyRange::new(&start, &end),
                 };
-                watchers.add(id, range.clone());
+                watchers.add(id, &range);
                 list.push((id, range));
                 if random.u8(0..3) == 0 {
-                    let (id, _) = list.swap_remove(random.usize(..list.len()));
-                    assert!(watchers.remove(id).is_some());
+                    let (id, range) = list.swap_remove(random.usize(..list.len()));
+                    assert!(watchers.remove(id, &range));
                 }
                 let probe = vec![random.u8(b'a'..=b'e'); random.usize(1..=4)];
                 if id % 10 == 0 {
@@ -414,42 +378,18 @@ mod tests {
     #[test]
     fn sorted_insertions_keep_the_tree_balanced() {
         let mut watchers = Matching::default();
-        for id in 0..10_000 {
+        let range = |id| {
             let key = format!("/pods/{id:05}/");
-            watchers.add(
-                id,
-                KeyRange::new(key.as_bytes(), format!("{key}~").as_bytes()),
-            );
+            KeyRange::new(key.as_bytes(), format!("{key}~").as_bytes())
+        };
+        for id in 0..10_000 {
+            watchers.add(id, &range(id));
         }
-        assert!(depth(&watchers.ranges[&0].root) < 50);
+        assert!(depth(&watchers.ranges.root) < 50);
         assert_eq!(hits(&watchers, b"/pods/07777/x"), [7777]);
         for id in 0..10_000 {
-            watchers.remove(id);
+            watchers.remove(id, &range(id));
         }
-        assert!(watchers.ranges[&0].root.is_none() && watchers.watching.is_empty());
-    }
-
-    #[test]
-    fn a_long_range_end_is_not_copied_to_short_ranges() {
-        fn copied(tree: &Tree) -> usize {
-            tree.as_ref().map_or(0, |node| {
-                node.furthest.as_ref().map_or(0, Vec::len)
-                    + copied(&node.left)
-                    + copied(&node.right)
-            })
-        }
-        let mut watchers = Matching::default();
-        watchers.add(0, KeyRange::new(b"k500", &[b'z'; 100_000]));
-        for id in 1..1000 {
-            watchers.add(id, KeyRange::new(format!("k{id:03}").as_bytes(), b"l"));
-        }
-        let copied: usize = watchers
-            .ranges
-            .values()
-            .map(|intervals| copied(&intervals.root))
-            .sum();
-        assert_eq!(copied, 100_000 + 999);
-        assert_eq!(hits(&watchers, b"m"), [0]);
-        assert_eq!(hits(&watchers, b"k500").len(), 501);
+        assert!(watchers.ranges.root.is_none());
     }
 }

@@ -597,7 +597,9 @@ impl Core {
     pub(crate) async fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
-        for id in self.matching.ids() {
+        let watchers = self.watchers.iter();
+        let synced = watchers.filter(|(_, watcher)| watcher.state == State::Synced);
+        for id in Vec::from_iter(synced.map(|(id, _)| id)) {
             self.continue_at(id, missed);
             self.yield_if_due().await;
         }

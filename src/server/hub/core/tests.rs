@@ -84,19 +84,14 @@ impl Bench {
         self.core.create(1, &request, None, self.core.tip());
     }
 
-    /// Creates the first watchers. They match all keys, but get no history, so that their outbox does not fill.
-    fn create_idle(&mut self, watchers: usize) {
-        for id in 0..watchers {
-            self.create("", 0);
-            self.core.watchers[id].range = KeyRange::new(b"unused", b"");
-        }
+    fn create_many(&mut self, key: &str, watchers: usize) {
+        (0..watchers).for_each(|_| self.create(key, 0));
     }
 
-    /// Makes the idle watchers, which must be unsynced, find all events in the history but accept none.
-    fn filter_idle(&mut self, watchers: usize) {
+    /// Makes the first watchers, which must be unsynced, accept no event. Their outbox then does not fill.
+    fn filter_first(&mut self, watchers: usize) {
         for id in 0..watchers {
             let watcher = &mut self.core.watchers[id];
-            watcher.range = KeyRange::new(b"\0", b"\0");
             (watcher.puts, watcher.deletes) = (false, false);
         }
     }
@@ -375,7 +370,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     const KEYS: usize = 10_000;
     const AT_ONCE: usize = MAX_PAIRS / KEYS;
     let mut bench = Bench::new();
-    bench.create_idle(2 * AT_ONCE);
+    bench.create_many("", 2 * AT_ONCE);
     bench.create("", 0);
     bench.create("a", 0);
     bench.read();
@@ -386,7 +381,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
         1,
         "a watcher of other keys stays synced"
     );
-    bench.filter_idle(2 * AT_ONCE);
+    bench.filter_first(2 * AT_ONCE);
     let encode = &mut |event: &Event| event.encoded();
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.catch_up(&bench.history, 3, encode));
@@ -461,11 +456,11 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     let mut bench = Bench::new();
     bench.history.push(Bench::event("a", LAST));
     run(bench.core.fall_behind(LAST));
-    bench.create_idle(3 * MAX_PAIRS / KEYS);
+    bench.create_many("", 3 * MAX_PAIRS / KEYS);
     bench.read();
     let keys: Vec<String> = descending_deletions(KEYS);
     bench.write(&keys.join(" "));
-    bench.filter_idle(3 * MAX_PAIRS / KEYS);
+    bench.filter_first(3 * MAX_PAIRS / KEYS);
     bench.write("a");
     bench.create("a", 2);
     bench.create("a", LAST + 2);
@@ -836,7 +831,7 @@ fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
 #[test]
 fn thousands_of_watchers_without_events_pass_one_slice() {
     let mut bench = Bench::new();
-    bench.create_idle(20 * WATCHERS_PER_SLICE);
+    bench.create_many("unused", 20 * WATCHERS_PER_SLICE);
     bench.read();
     run(bench.core.fall_behind(1001));
     let events = Vec::from_iter(
