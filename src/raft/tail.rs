@@ -9,14 +9,10 @@ use std::sync::Arc;
 use kv_api::KeyRange;
 use kv_base::Fault;
 use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory;
 use kv_state::mvcc::Event;
 
 use super::state::State;
 use super::state::recent_changes::{Behind, Change, Cursor};
-
-/// A read from the store may always use this much memory. It is enough for a put of the default size limit.
-const MIN_MEMORY_BYTES: usize = 8 << 20;
 
 pub struct Tail {
     state: Arc<State>,
@@ -30,7 +26,7 @@ pub enum Slice {
     Events(Vec<Arc<Event>>, i64),
     /// The requested revision is compacted. The value is the revision of the compaction.
     Compacted(i64),
-    /// The events of the requested revision do not fit into the free memory. The range contains all their keys.
+    /// The events of the requested revision do not fit into the given memory. The range contains all their keys.
     TooLarge(KeyRange),
     /// A snapshot replaced the data during the read.
     Replaced,
@@ -62,13 +58,14 @@ impl Tail {
     }
 
     /// Reads revisions `from..=upto`, but stops after about `revisions` revisions or `bytes` bytes. Reports damage only
-    /// if revision `from` itself cannot be read.
+    /// if revision `from` itself cannot be read. Events from the store take at most `memory` bytes.
     pub fn read_back(
         &self,
         from: i64,
         upto: i64,
         revisions: usize,
         bytes: usize,
+        memory: usize,
     ) -> impl Future<Output = Result<Slice, Fault>> + Send + use<> {
         let (past, compacted) = {
             let machine = self.state.machine.read();
@@ -86,7 +83,7 @@ impl Tail {
                 return Ok(Slice::Compacted(compacted));
             };
             blocking(move || {
-                let mut past = past.within(process_memory::spare().max(MIN_MEMORY_BYTES));
+                let mut past = past.within(memory);
                 Ok(match past.read(&*tables, revisions, bytes)? {
                     None => Slice::Replaced,
                     Some((_, next)) if next == from && from <= upto => past

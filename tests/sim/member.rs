@@ -562,7 +562,7 @@ async fn record_applied(host: Host, node: Node, recorder: Recorder) {
         let mut next = node.query_local(|machine| machine.store.compacted()) + 1;
         while next <= newest {
             let read = tail
-                .read_back(next, newest, EVENTS_PER_READ, usize::MAX)
+                .read_back(next, newest, EVENTS_PER_READ, usize::MAX, usize::MAX)
                 .await;
             // The revisions were compacted in the meantime, so they cannot be compared.
             let Ok(Slice::Events(events, after)) = read else {

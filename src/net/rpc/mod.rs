@@ -6,9 +6,11 @@ pub mod body;
 pub mod head;
 pub mod message;
 mod method;
+pub mod outbox;
 pub mod paths;
 pub mod renewals;
 pub mod shared_bytes;
+pub mod watch_frame;
 mod watch_ids;
 
 pub use message::{Encoding, Inbound};

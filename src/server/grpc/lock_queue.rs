@@ -29,6 +29,7 @@ use kv_client::concurrency;
 use kv_client::concurrency::{Calls, Events, QueueEntry, compare, delete_if, put_if};
 use kv_net::flow::Account;
 use kv_net::rpc::shared_bytes::Joined;
+use kv_net::rpc::watch_frame;
 use kv_runtime::task;
 use kv_state::auth::Access;
 use kv_state::lease::LeaseId;
@@ -41,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::super::call::Call;
-use super::super::hub::{Requests, Responses, frame};
+use super::super::hub::{Requests, Responses};
 use super::{kv, lease};
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
@@ -511,7 +512,7 @@ impl LocalWatch {
                 .iter()
                 .find(|event| Event::is_encoded_deletion(event));
             let needed = deletion.or(events.last()).cloned();
-            frame.events = needed.map_or(frame::Events::None, frame::Events::One);
+            frame.events = needed.map_or(watch_frame::Events::None, watch_frame::Events::One);
         }
         for frame in frames {
             let mut encoded = Joined::default();

@@ -4,46 +4,37 @@
 //! create and cancel. The end of the requests is not the end of the stream.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use bytes::BufMut;
-use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use kv_api::error::Error;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kv_base::metrics;
 use kv_net::flow::{Account, Charge, Kind};
-use kv_net::rpc::shared_bytes::{Data, Joined};
+use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
+use kv_net::rpc::shared_bytes::Data;
+use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{Inbound, reduce_filters, request_bytes};
 use kv_raft::{Arrival, Node};
 use kv_runtime::task;
 use kv_state::auth::Who;
+use tokio::task::coop::unconstrained;
 use tokio::time::{Interval, MissedTickBehavior};
 use tonic::Status;
 
 use super::super::call::Call;
 use super::super::hub;
-use super::super::hub::frame::Frame;
 use super::super::hub::{Requests, Responses};
 use crate::grpc::call_metrics::{Messages, Received};
 
-/// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.
-const TOGETHER_BYTES: usize = 32 << 10;
-
-/// Approximate size in bytes of an encoded watch response without its events.
-const RESPONSE_OVERHEAD: usize = 64;
-
-/// Limits on the requests that are read ahead while earlier requests wait: their number, and the bytes of their keys.
-const REQUESTS_AHEAD: usize = 1024;
-const AHEAD_BYTES: usize = 64 << 10;
-
-/// A watch request with fewer bytes of keys than this is accepted even if the memory budget is used up. Such a request
-/// needs less memory than is already charged for its stream.
-const SMALL_REQUEST_BYTES: usize = 4 << 10;
+/// The maximum number of requests that a stream reads ahead. A client can send the requests for all its watches at once,
+/// and the HTTP/2 library closes a connection with about 35,000 unread frames.
+const REQUESTS_AHEAD: usize = 1 << 17;
 
 /// A watch request (or the stream's end, or an error), this member's state when it arrived, and its memory charge.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
@@ -51,25 +42,22 @@ type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (call.member.clone(), call.account().clone());
     let opened = member.node.arrival();
-    let (requests, responses) = member
-        .hub
-        .open(Some(account.clone()), account.clone())
-        .await?;
+    let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
     let remote = call.remote.clone();
+    let arrivals = Arrivals::new(inbound, &member.node, call.account(), opened);
     let watching = Watching {
         call,
         requests,
         ticker: None,
     };
-    let arrivals = Arrivals::new(inbound, &member.node, opened);
     let follow = remote.in_turns(task::boxed(watching.follow(arrivals)));
     member.streams.spawn("watch", follow);
-    Ok(Sent(responses, account).boxed_unsync())
+    Ok(Sent(responses).boxed_unsync())
 }
 
 /// The response body of a watch stream. Batches responses that are ready. Ends with an error, which becomes the
 /// trailers.
-struct Sent(Responses, Arc<Account>);
+struct Sent(Responses);
 
 impl http_body::Body for Sent {
     type Data = Data;
@@ -79,24 +67,21 @@ impl http_body::Body for Sent {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Data>, Status>>> {
-        let ready = self.0.poll(cx, TOGETHER_BYTES);
-        // Give the outgoing frame its own memory charge. The charge of the stream's response queue is released at the
-        // next poll, and HTTP/2 polls again while it still buffers the frame.
-        let charged = |responses| timed(responses).charged_frame(self.1.charge(Kind::Events));
-        ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
+        let ready = self.0.poll(cx, BATCH_BYTES);
+        ready.map_ok(|responses| http_body::Frame::data(timed(&self.0.outbox, responses)))
     }
 }
 
 /// Encodes responses, and records the duration in the metric for their kind: events, progress notifications, or
 /// replies to requests.
-fn timed(responses: Vec<Frame>) -> Data {
+fn timed(outbox: &Outbox, responses: Vec<Frame>) -> Data {
     let events: usize = responses
         .iter()
         .map(|frame| frame.events.as_slice().len())
         .sum();
     let control = responses.iter().any(|frame| !frame.control.is_empty());
     let start = Instant::now();
-    let data = messages(responses);
+    let data = outbox.encode(responses);
     let took = start.elapsed().as_secs_f64();
     match (events, control) {
         (0, true) => metrics::WATCH_CONTROL_DURATION.observe(took),
@@ -107,18 +92,6 @@ fn timed(responses: Vec<Frame>) -> Data {
         }
     }
     data
-}
-
-/// Encodes responses as consecutive gRPC messages.
-fn messages(responses: Vec<Frame>) -> Data {
-    let mut out = Joined::default();
-    out.small().reserve(responses.len() * RESPONSE_OVERHEAD);
-    for frame in responses {
-        out.small().put_u8(0);
-        out.small().put_u32(frame.size() as u32);
-        frame.encode(&mut out);
-    }
-    out.finish()
 }
 
 /// The half of a watch stream that reads the client's requests and forwards them to the hub.
@@ -202,92 +175,83 @@ impl Watching {
 }
 
 /// Reads the requests of a stream as soon as they arrive. A watch must report every write after its request arrived,
-/// even if earlier requests are slow. While the connection is short of memory, it reads one request at a time.
+/// even if earlier requests are slow. While the client is short of memory, it reads one request at a time.
 struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
+    account: Arc<Account>,
     ahead: VecDeque<Arrived>,
-    /// The total size in bytes of the watch requests that were read since the read-ahead queue was last empty.
-    ahead_bytes: usize,
     has_ended: bool,
 }
 
 impl Arrivals {
     /// `opened` is the member's state when the stream was opened. Requests that are already buffered arrived at that
     /// time.
-    fn new(inbound: Inbound<Received>, node: &Node, opened: Arrival) -> Arrivals {
+    fn new(
+        inbound: Inbound<Received>,
+        node: &Node,
+        account: &Arc<Account>,
+        opened: Arrival,
+    ) -> Arrivals {
         let mut arrivals = Arrivals {
             inbound,
             node: node.clone(),
+            account: account.clone(),
             ahead: VecDeque::new(),
-            ahead_bytes: 0,
             has_ended: false,
         };
-        while arrivals.has_capacity()
-            && let Some(message) = arrivals.inbound.message().now_or_never()
-        {
-            arrivals.keep(message, opened);
-        }
+        arrivals.read_ahead(&mut Context::from_waker(Waker::noop()), Some(opened));
         arrivals
     }
 
-    fn has_capacity(&self) -> bool {
-        let memory = &self.inbound.remote.account();
-        !self.has_ended
+    fn read_ahead(&mut self, cx: &mut Context<'_>, arrival: Option<Arrival>) {
+        while !self.has_ended
             && self.ahead.len() < REQUESTS_AHEAD
-            && self.ahead_bytes < AHEAD_BYTES
-            && (self.ahead.is_empty() || memory.room(Kind::Requests) > 0)
-    }
-
-    /// Queues a request. A large request for which there is no memory ends the stream. A small one is always accepted,
-    /// so that other clients cannot end the stream by using up the budget. That does not apply without a login.
-    fn keep(&mut self, mut message: Result<Option<WatchRequest>, Status>, arrival: Arrival) {
-        let mut bytes = 0;
-        if let Ok(Some(request)) = &mut message
-            && let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union
+            && (self.ahead.is_empty() || self.account.room(Kind::Requests) > 0)
         {
-            reduce_filters(create);
-            bytes = request_bytes(create);
+            // Do not yield after 128 messages: the connection would receive frames faster than they are taken.
+            let next = unconstrained(self.inbound.message::<WatchRequest>());
+            let Poll::Ready(mut message) = pin!(next).poll(cx) else {
+                return;
+            };
+            let mut charge = self.account.charge(Kind::Requests);
+            charge.set(size_of::<Arrived>());
+            if let Ok(Some(request)) = &mut message
+                && let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union
+            {
+                reduce_filters(create);
+                charge.set(size_of::<Arrived>() + request_bytes(create));
+            }
+            self.has_ended = !matches!(message, Ok(Some(_)));
+            let arrival = arrival.unwrap_or_else(|| self.node.arrival());
+            self.ahead.push_back((message, arrival, charge));
         }
-        let mut charge = self.inbound.remote.account().charge(Kind::Requests);
-        if bytes < SMALL_REQUEST_BYTES {
-            charge.set(size_of::<Arrived>() + bytes);
-        } else if let Err(error) = charge.resize(size_of::<Arrived>() + bytes) {
-            message = Err(error.into());
-        }
-        self.ahead_bytes += bytes;
-        self.has_ended = !matches!(message, Ok(Some(_)));
-        self.ahead.push_back((message, arrival, charge));
     }
 
     /// Returns the next watch request, or the end of the client's requests. Further calls after the end never complete.
     async fn next(&mut self) -> Arrived {
-        loop {
-            if let Some(next) = self.ahead.pop_front() {
-                return next;
+        poll_fn(|cx| {
+            self.read_ahead(cx, None);
+            if self.ahead.is_empty() {
+                // Free the queue, so that an idle stream uses no memory for requests.
+                self.ahead = VecDeque::new();
             }
-            // Free the queue, so that an idle stream uses no memory for requests.
-            (self.ahead, self.ahead_bytes) = (VecDeque::new(), 0);
-            if self.has_ended {
-                return std::future::pending().await;
-            }
-            let message = self.inbound.message().await;
-            self.keep(message, self.node.arrival());
-        }
+            self.ahead.pop_front().map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
     }
 
-    /// Awaits `work`. Meanwhile, reads the client's next watch requests into the read-ahead queue.
+    /// Awaits `work`, and reads the client's next requests meanwhile.
     async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
-        loop {
-            tokio::select! {
-                biased;
-                done = &mut work => return done,
-                message = self.inbound.message(), if self.has_capacity() => {
-                    self.keep(message, self.node.arrival());
-                }
+        poll_fn(|cx| {
+            let done = work.as_mut().poll(cx);
+            if done.is_pending() {
+                self.read_ahead(cx, None);
             }
-        }
+            done
+        })
+        .await
     }
 }
 
@@ -312,54 +276,20 @@ async fn tick(ticker: &mut Option<Interval>) {
 mod tests {
     use std::convert::Infallible;
 
-    use bytes::{Buf, Bytes};
+    use bytes::Bytes;
     use futures_util::StreamExt;
     use http_body_util::{Full, StreamBody};
-    use kv_api::etcdserverpb::{PutRequest, ResponseHeader, WatchResponse};
-    use kv_api::mvccpb::KeyValue;
+    use kv_api::etcdserverpb::PutRequest;
     use kv_net::Remote;
     use kv_net::rpc::{Encoding, Method, message};
     use kv_net::testing::accounts;
     use kv_state::auth::Caller;
     use kv_state::machine::Command;
-    use kv_state::mvcc::Event;
-    use prost::Message;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::UnboundedReceiverStream;
 
-    use super::super::super::hub::frame;
-    use super::super::super::hub::frame::Events;
     use super::*;
     use crate::testing::single_member::{call, server, with_member};
-
-    fn decode(message: impl Buf) -> WatchResponse {
-        WatchResponse::decode(message).expect("a message")
-    }
-
-    #[test]
-    fn each_message_has_a_length_prefix() {
-        let told = frame::header(&ResponseHeader::default());
-        let event = Event::put(KeyValue {
-            key: "a".into(),
-            value: vec![7; 300].into(),
-            ..KeyValue::default()
-        });
-        let one = Frame::events(told.clone(), 1, Events::new(vec![event.encoded()]));
-        let two = Frame::control(told, -1, &WatchResponse::default());
-        let mut sent = messages(vec![one.clone(), two.clone()]);
-        let sent = sent.copy_to_bytes(sent.remaining());
-        let mut rest = &sent[..];
-        for frame in [one, two] {
-            assert_eq!(rest.get_u8(), 0);
-            let (message, behind) = rest.split_at(4 + frame.size());
-            assert_eq!(message[..4], (frame.size() as u32).to_be_bytes());
-            let mut alone = Joined::default();
-            frame.encode(&mut alone);
-            assert_eq!(decode(&message[4..]), decode(alone.finish()));
-            rest = behind;
-        }
-        assert!(rest.is_empty());
-    }
 
     #[tokio::test]
     async fn requests_are_read_while_earlier_ones_wait() {
@@ -370,7 +300,7 @@ mod tests {
             let body = Received::new(body, Method::Watch);
             let remote = Remote::new("127.0.0.1:1".into());
             let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-            let mut arrivals = Arrivals::new(inbound, node, node.arrival());
+            let mut arrivals = Arrivals::new(inbound, node, &remote.account(), node.arrival());
             let before = node.arrival().revision();
             let earlier = async {
                 // Five zero bytes are an empty gRPC message.
@@ -407,7 +337,7 @@ mod tests {
         let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
         let remote = kv_net::testing::remote(memory);
         let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
-        Arrivals::new(inbound, node, node.arrival())
+        Arrivals::new(inbound, node, memory, node.arrival())
     }
 
     #[tokio::test]
@@ -428,8 +358,18 @@ mod tests {
             };
             assert_eq!(request.filters, [1]);
             assert!(memory.used(Kind::Requests) >= 100_000);
-            drop(charge);
+            drop((charge, arrivals));
             assert_eq!(memory.used(Kind::Requests), 0);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_burst_of_requests_is_read_without_yielding() {
+        with_member("watch-burst", async |node, _| {
+            let [memory] = accounts(1 << 30);
+            let arrivals = arrived(node, &memory, WatchCreateRequest::default(), 50_000);
+            assert!(arrivals.has_ended && arrivals.ahead.len() > 50_000);
         })
         .await;
     }
@@ -471,21 +411,21 @@ mod tests {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             };
             watching.pass(request, node.arrival()).await.expect("a hub");
-            assert_eq!(memory.used(Kind::Requests), 0);
+            assert_eq!(memory.used(Kind::Watches), 0);
         })
         .await;
     }
 
     #[tokio::test]
-    async fn small_responses_are_charged_and_stop_further_requests() {
+    async fn small_responses_are_charged_until_they_are_sent() {
         with_member("watch-sent", async |node, _| {
             let [memory] = accounts(1 << 20);
             let (hub, task) = hub::Hub::new(node, 1 << 20, false);
             let opened = hub.open(Some(memory.clone()), memory.clone()).await;
             let (requests, responses) = opened.expect("a hub");
-            let create = || requests.create(WatchCreateRequest::default(), Ok(Who::Anonymous), 1);
-            create().await.expect("a hub");
-            let mut sent = Sent(responses, memory.clone());
+            let created = requests.create(WatchCreateRequest::default(), Ok(Who::Anonymous), 1);
+            created.await.expect("a hub");
+            let mut sent = Sent(responses);
             let frame = tokio::select! {
                 frame = sent.frame() => frame,
                 _ = task.run(Default::default()) => panic!("the hub has stopped"),
@@ -493,8 +433,6 @@ mod tests {
             assert!(memory.used(Kind::Events) > 0);
             drop(frame);
             assert_eq!(memory.used(Kind::Events), 0);
-            let _unread = memory.charge(Kind::Events).unsent(1 << 20);
-            assert!(create().now_or_never().is_none());
         })
         .await;
     }

@@ -8,26 +8,25 @@ mod backlog;
 mod by_key;
 mod core;
 mod encoded;
-pub(crate) mod frame;
 mod matching;
-mod outbox;
 mod previous;
 mod watcher;
 
-use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::OptionFuture;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest};
 use kv_base::Fault;
-use kv_net::flow::{Account, BUDGET, Charge, Kind};
-use kv_net::rpc::request_bytes;
+use kv_net::flow::{Account, BUDGET, Charge};
+use kv_net::rpc::charge_watch;
+use kv_net::rpc::outbox::Outbox;
+use kv_net::rpc::watch_frame::Frame;
 use kv_raft::{Change, Node, Slice, Tail};
 use kv_runtime::blocking::blocking_if;
 use kv_state::auth::Who;
@@ -38,8 +37,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::core::{Core, MAX_SYNCED_PREVIOUS, before};
-use self::frame::Frame;
-use self::outbox::{Drained, Outbox};
 use self::previous::Previous;
 pub(crate) use self::watcher::range;
 
@@ -55,9 +52,13 @@ const SLICE_REVISIONS: usize = 1000;
 const WATCHERS_PER_LENGTH: usize = 8192;
 /// Maximum bytes of events in one slice of history. Their previous values can take the same amount in addition.
 const SLICE_BYTES: usize = 16 << 20;
-/// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
-const SMALL_SLICE_BYTES: usize = 64 << 10;
+/// The slice for a client that is short of memory has this many bytes. The budget grants every client more.
+const SMALL_SLICE_BYTES: usize = 16 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
+/// One revision may always take this many bytes while it is read. That is enough for a put of the default size limit.
+const MIN_REVISION_BYTES: usize = 8 << 20;
+/// The previous values of a revision must fit into the largest gRPC message.
+const MAX_PREVIOUS_BYTES: usize = 2 << 30;
 
 /// The longest time for which a large change is kept for unsynced watchers.
 pub(crate) const KEPT_TIME: Duration = Duration::from_secs(30);
@@ -65,18 +66,19 @@ pub(crate) const KEPT_TIME: Duration = Duration::from_secs(30);
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
     Create(u64, Box<CreateRequest>),
+    /// Rejects a create request, with a reason and the revision for the header.
+    Refuse(u64, String, i64),
     Cancel(u64, i64),
     Progress(u64),
     Tick(u64),
 }
 
-/// A request to create a watch, with its user or the reason to reject it.
 struct CreateRequest {
     request: WatchCreateRequest,
-    who: Result<Who, ApiError>,
+    who: Who,
     /// A watch without a start revision reports the writes after this revision. See [`Node::watch_start`].
     now: i64,
-    /// The memory charge for the create request while it waits in the hub's queue.
+    /// The charge for the watch. It also covers the request in the hub's queue.
     charge: Charge,
 }
 
@@ -85,7 +87,6 @@ struct CreateRequest {
 pub(crate) struct Hub {
     commands: mpsc::Sender<Command>,
     closed: mpsc::UnboundedSender<u64>,
-    drained: Arc<Drained>,
     streams: Arc<AtomicU64>,
 }
 
@@ -96,7 +97,6 @@ pub(crate) struct HubTask {
     tail: Tail,
     commands: mpsc::Receiver<Command>,
     closed: mpsc::UnboundedReceiver<u64>,
-    drained: Arc<Drained>,
     /// Whether the headers of responses name the leader.
     leader_in_headers: bool,
     /// Signals each change of a user or role, and when authentication is turned on or off.
@@ -122,7 +122,6 @@ impl Hub {
         // This channel is unbounded, because a stream sends its ID from `Drop`, which cannot wait. Each stream sends
         // only once.
         let (closed, ended) = mpsc::unbounded_channel();
-        let drained = Arc::new(Drained::default());
         let identity = node.identity();
         let header = ResponseHeader {
             cluster_id: identity.cluster_id,
@@ -137,7 +136,6 @@ impl Hub {
             tail,
             commands: received,
             closed: ended,
-            drained: drained.clone(),
             leader_in_headers,
             auth: node.auth(),
             slice_bytes: SLICE_BYTES,
@@ -148,22 +146,20 @@ impl Hub {
         let hub = Hub {
             commands,
             closed,
-            drained,
             streams: Arc::default(),
         };
         (hub, task)
     }
 
-    /// Opens a stream. Its unread events are charged to `client`, and its watches to `watches`.
+    /// Opens a stream. Its unread events are charged to `client`, or to the member if it reads them itself. Its watches
+    /// are charged to `watches`.
     pub(crate) async fn open(
         &self,
         client: Option<Arc<Account>>,
         watches: Arc<Account>,
     ) -> Result<(Requests, Responses), Status> {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut outbox = Outbox::new(stream, self.drained.clone(), client);
-        outbox.watches = watches;
-        let outbox = Arc::new(outbox);
+        let outbox = Outbox::new(client.unwrap_or_default());
         let ended = CancellationToken::new();
         let responses = Responses {
             outbox: outbox.clone(),
@@ -174,7 +170,8 @@ impl Hub {
         let open = Command::Open(outbox.clone(), stream, ended.clone());
         let requests = Requests {
             stream,
-            outbox: outbox.clone(),
+            outbox,
+            watches,
             commands: self.commands.clone(),
             ended,
         };
@@ -187,6 +184,7 @@ impl Hub {
 pub(crate) struct Requests {
     stream: u64,
     outbox: Arc<Outbox>,
+    watches: Arc<Account>,
     commands: mpsc::Sender<Command>,
     ended: CancellationToken,
 }
@@ -205,21 +203,27 @@ impl Requests {
         who: Result<Who, ApiError>,
         now: i64,
     ) -> Result<(), Status> {
-        // Even a rejection takes memory. HTTP/2 moves it to its send buffer, so the outbox alone does not stop a client
-        // that does not read.
-        let is_full = || self.outbox.is_exhausted();
-        while is_full() && !self.ended.is_cancelled() {
-            tokio::time::sleep(outbox::RETRY_INTERVAL).await;
-        }
-        let mut charge = self.outbox.watches.charge(Kind::Requests);
-        charge.set(request_bytes(&request));
-        let asked = Box::new(CreateRequest {
-            request,
-            who,
-            now,
-            charge,
+        let admitted = who.and_then(|who| {
+            let charge = charge_watch(&self.watches, &request);
+            Ok((who, charge.ok_or(ApiError::TooManyRequests)?))
         });
-        self.send(Command::Create(self.stream, asked)).await
+        let command = match admitted {
+            // A negative start revision is reported as compacted, even to a user without permission.
+            _ if request.start_revision < 0 => {
+                Command::Refuse(self.stream, ApiError::Compacted.text().into(), now)
+            }
+            Err(error) => Command::Refuse(self.stream, reason(error), now),
+            Ok((who, charge)) => {
+                let asked = CreateRequest {
+                    request,
+                    who,
+                    now,
+                    charge,
+                };
+                Command::Create(self.stream, Box::new(asked))
+            }
+        };
+        self.send(command).await
     }
 
     pub(crate) async fn cancel(&self, watch_id: i64) -> Result<(), Status> {
@@ -252,7 +256,7 @@ impl Requests {
 
 /// The responses of one stream. Dropping it ends all of its watches.
 pub(crate) struct Responses {
-    outbox: Arc<Outbox>,
+    pub(crate) outbox: Arc<Outbox>,
     stream: u64,
     closed: mpsc::UnboundedSender<u64>,
     ended: CancellationToken,
@@ -283,53 +287,21 @@ impl HubTask {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let busy = self.step_and_read_back().await?;
-            let rested = OptionFuture::from(
-                self.core
-                    .rest_end()
-                    .filter(|_| !busy)
-                    .map(tokio::time::sleep_until),
-            );
-            let until = pin!(async {
-                tokio::select! {
-                    biased;
-                    () = &mut stopped => true,
-                    Some(()) = rested => false,
-                }
-            });
-            if self.wait(busy, until).await? == Some(true) {
+            if self.wait(busy, stopped.as_mut()).await?.is_some() {
                 return Ok(());
             }
         }
     }
 
-    /// Serves the synced watchers and those with a short history, and handles requests, until `read` is done.
+    /// Serves the synced watchers and handles requests, until `read` is done.
     async fn serve_during<T>(&mut self, read: impl Future<Output = T>) -> Result<T, Fault> {
-        let (mut read, mut busy) = (pin!(read), self.core.has_backlog());
+        let (mut read, mut busy) = (pin!(read), false);
         loop {
             if let Some(done) = self.wait(busy, read.as_mut()).await? {
                 return Ok(done);
             }
             busy = self.step().await?;
-            if (!busy || Instant::now() >= self.next_slice)
-                && let Some(interrupted) = self.core.interrupt()
-            {
-                busy |= self.send_short_history().await?;
-                self.core.restore(interrupted);
-            }
         }
-    }
-
-    /// Sends one slice while another one is interrupted. Returns true if a watcher could receive it. The future is boxed,
-    /// because the call is recursive.
-    fn send_short_history(&mut self) -> BoxFuture<'_, Result<bool, Fault>> {
-        Box::pin(async {
-            let (Some(from), start) = (self.core.select(), Instant::now()) else {
-                return Ok(false);
-            };
-            self.send_slice(from).await?;
-            self.next_slice = start + 2 * start.elapsed();
-            Ok(true)
-        })
     }
 
     /// Waits until there is work for a step, or returns the result of `until`. A `busy` hub only yields.
@@ -346,7 +318,7 @@ impl HubTask {
             Ok(()) = self.auth.changed() => self.recheck_permissions().await,
             () = self.tail.wait(), if !busy && !self.core.is_idle() => {}
             Some(_) = OptionFuture::from(self.late.as_mut()) => self.late = None,
-            () = self.drained.wait(), if !busy => {}
+            () = self.core.behind.wait(), if !busy => {}
             Some(stream) = self.closed.recv(), if !busy => self.core.close(stream).await,
             Some(command) = self.commands.recv(), if !busy => {
                 self.read_history().await?;
@@ -367,7 +339,6 @@ impl HubTask {
         }
         let has_read = self.read_back().await?;
         if has_read {
-            self.core.note_slice(start.elapsed());
             self.next_slice = start + 2 * start.elapsed();
         }
         Ok(busy || has_read)
@@ -395,8 +366,6 @@ impl HubTask {
             busy |= handled + 1 == ITEMS_PER_STEP;
             self.core.yield_if_due().await;
         }
-        let drained = self.drained.take();
-        self.core.resume(&drained);
         Ok(busy)
     }
 
@@ -407,6 +376,7 @@ impl HubTask {
             Command::Open(_, _, ended) if ended.is_cancelled() => {}
             Command::Open(outbox, stream, _) => self.core.open(stream, outbox),
             Command::Create(stream, asked) => self.create(stream, *asked),
+            Command::Refuse(stream, reason, now) => self.core.refuse(stream, &reason, now),
             Command::Cancel(stream, watch_id) => self.core.cancel(stream, watch_id),
             Command::Progress(stream) => self.core.progress(stream),
             Command::Tick(stream) => self.core.tick(stream),
@@ -418,25 +388,17 @@ impl HubTask {
             request,
             who,
             now,
-            charge: _charge,
+            charge,
         } = asked;
         let (compacted, allowed) = self.node.query_local(|machine| {
-            let allowed = who.and_then(|who| {
-                machine.watch(&who, &range(&request))?;
-                Ok(who)
-            });
+            let allowed = machine.watch(&who, &range(&request)).map(drop);
             (machine.store.compacted(), allowed)
         });
         self.core.set_compacted(compacted);
-        if request.start_revision < 0 {
-            // A negative start revision is reported as compacted, even to a user without permission.
-            let reason = ApiError::Compacted.text();
-            return self.core.refuse(stream, reason, now);
-        }
         match allowed {
-            Ok(who) => {
+            Ok(()) => {
                 let who = (who != Who::Anonymous).then(|| Arc::new(who));
-                self.core.create(stream, &request, who, now);
+                self.core.create(stream, &request, who, now, charge);
             }
             Err(error) => self.core.refuse(stream, &reason(error), now),
         }
@@ -510,97 +472,61 @@ impl HubTask {
     /// Sends one slice of history to unsynced watchers. Returns true if there were any. The other watchers are served
     /// while the slice is read.
     async fn read_back(&mut self) -> Result<bool, Fault> {
+        let selected = self.core.behind.select();
         let is_old = |change: &Change| self.node.clock().uptime() > change.at + KEPT_TIME;
         self.kept
-            .take_if(|change| !self.core.has_backlog() || is_old(change));
-        let Some(from) = self.core.wanted() else {
+            .take_if(|change| self.core.behind.is_empty() || is_old(change));
+        let Some((from, outbox)) = selected else {
             return Ok(false);
         };
-        self.send_slice(from).await?;
+        self.send_slice(from, &outbox).await?;
         Ok(true)
     }
 
-    async fn send_slice(&mut self, from: i64) -> Result<(), Fault> {
-        let lacks_memory = self.core.lacks_memory();
-        let available = if lacks_memory {
-            0
-        } else {
-            BUDGET.capacity() / 10
-        };
-        let bytes = (available / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
-        let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
-        let tip = self.core.tip();
-        let kept = self
-            .kept
-            .as_ref()
-            .filter(|change| (change.events[0].revision()..=change.revision).contains(&from));
-        let slice = match kept {
-            Some(kept) => {
-                let events = &kept.events[before(&kept.events, from).len()..];
-                Ok(Slice::Events(events.to_vec(), kept.revision + 1))
-            }
-            None => {
-                self.serve_during(self.tail.read_back(from, tip, revisions, bytes))
-                    .await?
-            }
-        };
-        let slice = match slice {
+    /// Sends the slice that starts at revision `from`. Its size depends on the memory that `outbox` can get.
+    async fn send_slice(&mut self, from: i64, outbox: &Outbox) -> Result<(), Fault> {
+        let (room, capacity) = (outbox.room(), BUDGET.capacity());
+        let bytes = (room / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
+        // A revision cannot be split, and its size is unknown before it is read. It may take all free memory, unless
+        // clients hold most of the budget. If it does not fit then, its stream waits for them.
+        let is_short = room < capacity / 3;
+        let memory = if is_short { room } else { BUDGET.largest() }.max(MIN_REVISION_BYTES);
+        let (events, next) = match self.read_slice(from, bytes, memory).await? {
             Err(fault) if fault.is_damage() => {
                 self.core.end_before(from + 1).await;
                 return Ok(());
             }
-            slice => slice?,
-        };
-        let (events, next) = match slice {
-            Slice::Events(events, next) => (events, next),
-            Slice::Compacted(compacted) => {
+            Err(fault) => return Err(fault),
+            Ok(Slice::Events(events, next)) => (events, next),
+            Ok(Slice::Compacted(compacted)) => {
                 self.core.end_before(compacted).await;
                 return Ok(());
             }
-            Slice::TooLarge(keys) => {
+            Ok(Slice::TooLarge(_)) if is_short => {
+                outbox.park(capacity / 2);
+                return Ok(());
+            }
+            Ok(Slice::TooLarge(keys)) => {
                 self.core.skip_revision(from, &keys).await;
                 return Ok(());
             }
-            Slice::Replaced => return Ok(()),
+            Ok(Slice::Replaced) => return Ok(()),
         };
-        self.send_events(events, from..next, bytes, lacks_memory)
-            .await
-    }
-
-    /// Sends the `events` of these `revisions`, as far as their previous values fit into `bytes`.
-    async fn send_events(
-        &mut self,
-        events: Vec<Arc<Event>>,
-        revisions: Range<i64>,
-        bytes: usize,
-        lacks_memory: bool,
-    ) -> Result<(), Fault> {
-        let (from, next) = (revisions.start, revisions.end);
-        let mut wanted = self.core.with_previous_behind(&events, next).await;
-        if self.core.defer_previous(&events, next, wanted.len()).await {
-            wanted.clear();
-        }
-        let per_revision = if lacks_memory {
-            // A response that reaches this limit is not small. So it is not sent, and no previous value is omitted.
-            |_| 0
-        } else {
-            previous::free_bytes
-        };
-        let loading = Previous::load(
-            self.node.clone(),
-            wanted,
-            bytes,
-            per_revision,
-            Duration::MAX,
-        );
+        let wanted = self.core.with_previous_behind(&events, next).await;
+        self.core.behind.cost += events.len() + wanted.len();
+        let (node, memory) = (self.node.clone(), memory.min(MAX_PREVIOUS_BYTES));
+        let loading = Previous::load(node, wanted, bytes, memory, Duration::MAX);
         let previous = self.serve_during(loading).await??;
         self.recheck_if_auth_changed().await;
         match &previous {
             Some(previous) => {
-                let has_gaps = !lacks_memory || previous.is_damaged;
-                let to = match previous.incomplete.first().filter(|_| has_gaps) {
+                let to = match previous.incomplete.first() {
                     None => next.min(previous.to),
                     Some(&revision) if revision > from => revision,
+                    Some(_) if is_short => {
+                        outbox.park(capacity / 2);
+                        from
+                    }
                     Some(_) => {
                         self.core
                             .hold_back(&events, from, |event| previous.bytes(event));
@@ -616,6 +542,26 @@ impl HubTask {
         let is_long = events.len() > encoded::EVENTS_PER_STEP;
         blocking_if(is_long, move || drop((events, previous))).await;
         Ok(())
+    }
+
+    /// The inner result is that of [`Tail::read_back`]. The outer one is that of serving the synced watchers meanwhile.
+    async fn read_slice(
+        &mut self,
+        from: i64,
+        bytes: usize,
+        memory: usize,
+    ) -> Result<Result<Slice, Fault>, Fault> {
+        if let Some(kept) = &self.kept
+            && (kept.events[0].revision()..=kept.revision).contains(&from)
+        {
+            let events = &kept.events[before(&kept.events, from).len()..];
+            return Ok(Ok(Slice::Events(events.to_vec(), kept.revision + 1)));
+        }
+        let revisions = SLICE_REVISIONS * (1 + self.core.unsynced() / WATCHERS_PER_LENGTH);
+        let read = self
+            .tail
+            .read_back(from, self.core.tip(), revisions, bytes, memory);
+        self.serve_during(read).await
     }
 }
 

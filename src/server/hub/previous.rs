@@ -12,14 +12,9 @@ use kv_base::Fault;
 use kv_base::tables::View;
 use kv_raft::Node;
 use kv_runtime::blocking::blocking;
-use kv_runtime::process_memory;
 use kv_state::mvcc::{Event, Lookup, Pin};
 
 use super::SLICE_BYTES;
-use super::outbox::SMALL_RESPONSE_BYTES;
-
-/// The bytes that the hub needs to send an event, in addition to its previous value.
-const EVENT_BYTES: usize = 256;
 
 /// The previous values of more events, or of more bytes, are loaded on a blocking thread even if they are cached.
 const INLINE_EVENTS: usize = 1024;
@@ -30,12 +25,6 @@ const INLINE_BYTES: usize = 1 << 20;
 const SYNCED_LOAD_TIME: Duration = Duration::from_millis(50);
 const SYNCED_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Returns the maximum bytes of previous values in one revision, if `events` remain to be sent. They may be copied once, and
-/// must fit into the largest response.
-pub(crate) fn free_bytes(events: usize) -> usize {
-    (process_memory::spare().saturating_sub(events * EVENT_BYTES) / 2).min(2 << 30)
-}
-
 /// Events that are encoded together with the previous values of their keys.
 pub(crate) struct Previous {
     /// The key is the memory address of the event.
@@ -44,7 +33,6 @@ pub(crate) struct Previous {
     pub(crate) to: i64,
     /// The revisions that lack some previous values, because these exceed their limit, took too long or are damaged.
     pub(crate) incomplete: Vec<i64>,
-    pub(crate) is_damaged: bool,
 }
 
 pub(crate) type Loading = BoxFuture<'static, Result<Option<Previous>, Fault>>;
@@ -59,7 +47,6 @@ impl Previous {
             encoded: HashMap::with_capacity_and_hasher(events, FixedState::default()),
             to: i64::MAX,
             incomplete,
-            is_damaged: false,
         }
     }
 
@@ -75,9 +62,8 @@ impl Previous {
         let mut revisions = Vec::from_iter(events.iter().map(|event| event.revision()));
         revisions.dedup();
         if late.is_none() && !events.is_empty() {
-            let per_revision = |events| free_bytes(events).min(SLICE_BYTES);
             let mut loading =
-                Previous::load(node, events, max_bytes, per_revision, SYNCED_LOAD_TIME).boxed();
+                Previous::load(node, events, max_bytes, SLICE_BYTES, SYNCED_LOAD_TIME).boxed();
             match tokio::time::timeout(SYNCED_LOAD_TIMEOUT, &mut loading).await {
                 Ok(loaded) => return loaded,
                 Err(_) => *late = Some(loading),
@@ -89,14 +75,13 @@ impl Previous {
     /// Loads the previous values of whole revisions, until they take `max_bytes`. Never reads the disk on this thread.
     /// Returns `None` if a snapshot has replaced the store meanwhile.
     ///
-    /// A revision cannot be split. Once its previous values are no longer small, `revision_bytes` is called with the
-    /// number of remaining events. Beyond its result, the revision is [incomplete](Previous::incomplete).
+    /// A revision cannot be split. If its values exceed `revision_bytes`, it is [incomplete](Previous::incomplete).
     /// So are all further revisions once it has read from the disk for `max_time`.
     pub(crate) async fn load(
         node: Node,
         events: Vec<Arc<Event>>,
         max_bytes: usize,
-        revision_bytes: fn(usize) -> usize,
+        revision_bytes: usize,
         max_time: Duration,
     ) -> Result<Option<Previous>, Fault> {
         let previous = Previous::new(events.len(), Vec::new());
@@ -116,7 +101,6 @@ impl Previous {
             revision_bytes,
             time_left: max_time,
             revision: 0,
-            limit: None,
             earlier_bytes: 0,
             bytes: 0,
             previous,
@@ -146,11 +130,10 @@ struct Loader {
     pin: Pin,
     compacted: i64,
     max_bytes: usize,
-    revision_bytes: fn(usize) -> usize,
+    revision_bytes: usize,
     time_left: Duration,
-    /// The current revision, and the result of `revision_bytes` for it.
+    /// The current revision.
     revision: i64,
-    limit: Option<usize>,
     /// The bytes that were loaded before the current revision, and in total.
     earlier_bytes: usize,
     bytes: usize,
@@ -166,7 +149,7 @@ impl Loader {
                     self.previous.to = event.revision();
                     break;
                 }
-                (self.revision, self.limit) = (event.revision(), None);
+                self.revision = event.revision();
                 self.earlier_bytes = self.bytes;
             }
             if let Some(found) = self.find(&event) {
@@ -189,7 +172,6 @@ impl Loader {
                     }
                     Err(fault) if fault.is_damage() => {
                         self.node.tables().note_damage(&fault);
-                        self.previous.is_damaged = true;
                         self.omit();
                     }
                     Err(fault) => return Err(fault),
@@ -205,11 +187,7 @@ impl Loader {
         if event.is_creation() || self.revision - 1 < self.compacted {
             return None;
         }
-        let bytes = self.bytes - self.earlier_bytes;
-        let limit = || (self.revision_bytes)(self.events.len());
-        if self.time_left.is_zero()
-            || bytes >= SMALL_RESPONSE_BYTES && bytes >= *self.limit.get_or_insert_with(limit)
-        {
+        if self.time_left.is_zero() || self.bytes - self.earlier_bytes >= self.revision_bytes {
             self.omit();
             return None;
         }

@@ -9,6 +9,7 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::LeaseExpireRequest;
 use kv_base::tables::{Batch, Table};
+use kv_net::flow::Kind;
 use kv_net::rpc::shared_bytes::Joined;
 use kv_net::testing::accounts;
 use kv_raft::testing::Held;
@@ -21,7 +22,6 @@ use kv_state::mvcc::record;
 use kv_storage::buffer::SLOW_READ_RECORDS;
 use prost::Message;
 
-use super::outbox::SMALL_RESPONSE_BYTES;
 use super::*;
 use crate::testing::single_member;
 use crate::testing::single_member::{with_member, with_member_on};
@@ -290,49 +290,6 @@ async fn synced_watchers_are_served_while_history_is_read() {
 }
 
 #[tokio::test]
-async fn short_histories_are_sent_while_many_previous_values_are_read() {
-    const KEYS: usize = MAX_SYNCED_PREVIOUS + 1;
-    let held = Held::default();
-    with_member_on(held.clone(), 0, "held-replay", async |node, _| {
-        put_names(node, KEYS).await;
-        delete_names(node).await;
-        let deletion = node.query_local(|machine| machine.store.revision());
-        let (hub, task) = Hub::new(node, 1 << 20, false);
-        let stop = CancellationToken::new();
-        let watch_from = async |revision| {
-            let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-            let created = watch.create(in_full(revision), Ok(Who::Anonymous), revision);
-            created.await.expect("a hub");
-            stream
-        };
-        let clients = async {
-            held.reads.store(true, Ordering::SeqCst);
-            let slow = watch_from(deletion).await;
-            until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
-            let put = Command::Put(PutRequest {
-                key: "k".into(),
-                ..PutRequest::default()
-            });
-            node.propose(put, Caller::default()).await.expect("applied");
-            let recent = watch_from(deletion + 1).await;
-            // The first frame confirms the watch.
-            let mut count = 0;
-            while count < 2 {
-                let frames = std::future::poll_fn(|cx| recent.poll(cx, usize::MAX)).await;
-                count += frames.expect("open").expect("no error").len();
-            }
-            assert_eq!(deletions_received(&slow), 0);
-            held.reads.store(false, Ordering::SeqCst);
-            std::future::poll_fn(|cx| slow.poll(cx, usize::MAX)).await;
-            stop.cancel();
-        };
-        let (ended, ()) = tokio::join!(task.run(stop.clone()), clients);
-        ended.expect("the store is readable");
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn a_blocked_engine_does_not_block_the_hub() {
     let held = Held::default();
     with_member_on(held.clone(), 0, "held-values", async |node, _| {
@@ -455,16 +412,22 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
 }
 
 #[tokio::test]
-async fn a_create_request_is_charged_until_the_hub_has_handled_it() {
+async fn a_watch_over_the_memory_budget_is_rejected() {
     with_member("watch-charged", async |node, _| {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
-        let account = Arc::<Account>::default();
-        let (watch, _stream) = hub.open(None, account.clone()).await.expect("a hub");
-        let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
-        created.expect("a hub");
-        assert_eq!(account.used(Kind::Requests), "kl".len());
+        let [account] = accounts(1 << 20);
+        let (watch, stream) = hub.open(None, account.clone()).await.expect("a hub");
+        let mut others = account.charge(Kind::Watches);
+        for bytes in [1 << 20, 0] {
+            others.set(bytes);
+            let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
+            created.expect("a hub");
+        }
         task.step().await.expect("the store is readable");
-        assert_eq!(account.used(Kind::Requests), 0);
+        let received =
+            responses(&stream).map(|response| (response.watch_id, response.cancel_reason));
+        let refusal = (-1, reason(ApiError::TooManyRequests));
+        assert_eq!(Vec::from_iter(received), [refusal, (0, String::new())]);
     })
     .await;
 }
@@ -496,13 +459,13 @@ async fn new_changes_have_priority_after_a_slow_slice() {
 async fn previous_values_of_one_revision_are_bounded() {
     with_member("previous-bounded", async |node, _| {
         for key in [b"k1", b"k2", b"k3"] {
-            single_member::put(node, key, SMALL_RESPONSE_BYTES).await;
+            single_member::put(node, key, 256 << 10).await;
         }
         let (mut tail, _) = node.tail();
         delete_names(node).await;
         let events = tail.read(1).expect("a short history")[0].events.clone();
         for (time, is_first_loaded) in [(Duration::MAX, true), (Duration::ZERO, false)] {
-            let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, |_| 0, time);
+            let loading = Previous::load(node.clone(), events.clone(), SLICE_BYTES, 1, time);
             let previous = loading.await.expect("readable").expect("no snapshot");
             let has_value: Vec<bool> = events
                 .iter()
@@ -520,14 +483,14 @@ async fn previous_values_of_one_revision_are_bounded() {
 async fn an_exhausted_budget_delays_only_large_responses_from_history() {
     with_member("watch-exhausted", async |node, _| {
         for key in [b"k1", b"k2"] {
-            single_member::put(node, key, SMALL_RESPONSE_BYTES).await;
+            single_member::put(node, key, 256 << 10).await;
         }
         delete_names(node).await;
         put_names(node, 1).await;
         let now = node.query_local(|machine| machine.store.revision());
         let [slow, client] = accounts(100 << 20);
         let mut unread = slow.charge(Kind::Events);
-        unread.set(100 << 20);
+        unread.set(200 << 20);
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let mut streams = Vec::new();
         for start_revision in [now - 1, now] {
@@ -547,7 +510,8 @@ async fn an_exhausted_budget_delays_only_large_responses_from_history() {
         assert_eq!(has_previous(&streams[1]), [false]);
 
         drop(unread);
-        task.core.resume(&[streams[0].stream]);
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(streams[0].poll(&mut context, 0).is_pending());
         assert!(task.read_back().await.expect("the store is readable"));
         assert_eq!(has_previous(&streams[0])[..2], [true, true]);
     })

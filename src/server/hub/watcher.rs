@@ -10,11 +10,10 @@ use kv_api::etcdserverpb::WatchCreateRequest;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_base::metrics;
 use kv_net::flow::Charge;
+use kv_net::rpc::outbox::Outbox;
+use kv_net::rpc::watch_frame::{Events, Frame};
 use kv_state::auth::Who;
 use kv_state::mvcc::{Event, EventType};
-
-use super::frame::{Events, Frame};
-use super::outbox::Outbox;
 
 /// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +30,7 @@ pub(crate) enum State {
 }
 
 pub(crate) struct Watcher {
+    pub(crate) stream: u64,
     /// The response queue of the watcher's stream.
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) watch_id: i64,
@@ -42,8 +42,6 @@ pub(crate) struct Watcher {
     pub(crate) start: i64,
     pub(crate) next: i64,
     pub(crate) state: State,
-    /// For an unsynced watcher, the index of the queue in `Core::behind` in which it waits for history.
-    pub(crate) queue: usize,
     pub(crate) puts: bool,
     pub(crate) deletes: bool,
     pub(crate) prev_kv: bool,
@@ -65,6 +63,7 @@ pub(crate) fn range(request: &WatchCreateRequest) -> KeyRange {
 
 impl Watcher {
     pub(crate) fn new(
+        stream: u64,
         outbox: Arc<Outbox>,
         watch_id: i64,
         request: &WatchCreateRequest,
@@ -74,6 +73,7 @@ impl Watcher {
     ) -> Watcher {
         let filters = |kind: FilterType| request.filters.contains(&(kind as i32));
         Watcher {
+            stream,
             outbox,
             watch_id,
             range: range(request),
@@ -84,7 +84,6 @@ impl Watcher {
                 start => start,
             },
             state: State::Unsynced,
-            queue: 0,
             puts: !filters(FilterType::Noput),
             deletes: !filters(FilterType::Nodelete),
             prev_kv: request.prev_kv,
@@ -116,13 +115,7 @@ impl Watcher {
         self.busy = true;
         metrics::EVENTS.inc_by(events.as_slice().len() as u64);
         let whole = Frame::events(header.clone(), self.watch_id, events);
-        if self.fragment {
-            whole
-                .split(limit)
-                .into_iter()
-                .for_each(|piece| self.outbox.push(piece));
-        } else {
-            self.outbox.push(whole);
-        }
+        self.outbox
+            .push_fragments(whole, self.fragment.then_some(limit));
     }
 }

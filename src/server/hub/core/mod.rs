@@ -14,27 +14,25 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kv_api::KeyRange;
 use kv_api::error::{ApiError, DUPLICATE_WATCH, EMPTY_RANGE, Unlisted, reason};
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use kv_base::metrics;
-use kv_net::rpc::{WatchIds, charge_watch};
+use kv_net::flow::Charge;
+use kv_net::rpc::outbox::Outbox;
+use kv_net::rpc::watch_frame::Frame;
+use kv_net::rpc::{WatchIds, watch_frame};
 use kv_state::auth::Who;
 use kv_state::mvcc::Event;
 use slab::Slab;
-use tokio::time::Instant;
 use tracing::warn;
 
 use super::backlog::Backlog;
 use super::by_key::ByKey;
 use super::encoded::{EVENTS_PER_STEP, Encoded, Previous};
-use super::frame;
-use super::frame::Frame;
 use super::matching::Synced;
-use super::outbox::Outbox;
 use super::watcher::{State, Watcher};
 
 /// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
@@ -55,21 +53,8 @@ const MAX_PAIRS: usize = 1_000_000;
 /// The previous values of a revision with more events are loaded as history, because that may take seconds.
 pub(crate) const MAX_SYNCED_PREVIOUS: usize = 8192;
 
-/// A slice of history that takes this long is slow.
-const SLOW_SLICE: Duration = Duration::from_millis(50);
-
 /// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
-
-/// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
-const SHORT_HISTORY_REVISIONS: i64 = 10_000;
-
-/// The index in `Core::behind` of the queue for unsynced watchers that have missed many revisions.
-const LONG_HISTORY: usize = 0;
-/// The index of the queue for unsynced watchers that have missed a few revisions with very many events.
-const LARGE_REVISIONS: usize = 1;
-/// The index of the queue for unsynced watchers that have missed only a few small revisions.
-const SHORT_HISTORY: usize = 2;
 
 /// Returns the cost of matching one watcher against this event, where a match with a short key costs 1. Long keys cost
 /// more, because they take longer to compare.
@@ -82,24 +67,11 @@ fn listing_weight(range: &KeyRange) -> usize {
     10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
 }
 
-/// Returns true if sending all `events` to [`WATCHERS_PER_SLICE`] watchers would exceed [`MAX_PAIRS`].
-fn is_large(events: &[Arc<Event>]) -> bool {
-    let pairs: usize = events.iter().map(|event| weight(event)).sum();
-    pairs > MAX_PAIRS / WATCHERS_PER_SLICE
-}
-
 /// An unsynced watcher that gets the current slice of history.
 struct Served {
     id: usize,
     /// The positions in the slice of the events in the watcher's key range.
     found: Vec<usize>,
-}
-
-/// A slice of history that is still being read while another one is sent.
-pub(crate) struct Interrupted {
-    queue: usize,
-    served: Option<Vec<Served>>,
-    lacks_memory: bool,
 }
 
 /// Returns the events before `revision`.
@@ -124,7 +96,7 @@ fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: S
     if (was == State::Synced) == (state == State::Synced) {
         return;
     }
-    if let Some(of) = streams.get_mut(&watcher.outbox.stream) {
+    if let Some(of) = streams.get_mut(&watcher.stream) {
         match state {
             State::Synced => of.synced_count += 1,
             _ => of.synced_count -= 1,
@@ -144,20 +116,9 @@ pub(crate) struct Core {
     incomplete: Vec<i64>,
     streams: HashMap<u64, Stream>,
     matching: Synced,
-    /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
-    behind: [Backlog; 3],
-    /// After a slow slice, its queue rests until this time, unless the other queues are empty.
-    rests: [Option<Instant>; 3],
-    /// The index of the queue of unsynced watchers that gets the current slice of history.
-    current_queue: usize,
+    pub(crate) behind: Backlog,
     /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
     served: Option<Vec<Served>>,
-    /// True if the client that gets the current slice of history is short of memory. Its events are then sent to only
-    /// one watcher, and only if the response is small.
-    lacks_memory: bool,
-    /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
-    /// Watchers that need this or an earlier revision stay out of the `SHORT_HISTORY` queue.
-    large: i64,
     /// The revision of the last compaction.
     compacted: i64,
     /// The work that the hub has done since it last yielded, counted in matches of one watcher against one event. A
@@ -178,12 +139,8 @@ impl Core {
             incomplete: Vec::new(),
             streams: HashMap::new(),
             matching: Synced::default(),
-            behind: Default::default(),
-            rests: [None; 3],
-            current_queue: LONG_HISTORY,
+            behind: Backlog::new(),
             served: None,
-            lacks_memory: false,
-            large: 0,
             compacted: 0,
             pairs: 0,
         }
@@ -209,7 +166,7 @@ impl Core {
     }
 
     fn header(&self, revision: i64) -> Bytes {
-        frame::header(&ResponseHeader {
+        watch_frame::header(&ResponseHeader {
             revision,
             ..self.identity
         })
@@ -232,6 +189,7 @@ impl Core {
                 self.forget(id);
                 self.yield_if_due().await;
             }
+            self.behind.close(stream);
         }
     }
 
@@ -239,12 +197,11 @@ impl Core {
         if let Some(mut watcher) = self.watchers.try_remove(id) {
             self.prev_kvs -= usize::from(watcher.prev_kv);
             set_state(&mut self.streams, &mut watcher, State::Dead);
-            if let Some(of) = self.streams.get_mut(&watcher.outbox.stream) {
+            if let Some(of) = self.streams.get_mut(&watcher.stream) {
                 of.starts.remove(&(watcher.start, id));
             }
             self.matching.remove(id, &watcher);
-            let behind = &mut self.behind[watcher.queue];
-            behind.remove(watcher.outbox.stream, watcher.next, id);
+            self.behind.remove(watcher.stream, watcher.next, id);
             self.pairs += listing_weight(&watcher.range);
         }
         if self.watchers.is_empty() {
@@ -263,13 +220,10 @@ impl Core {
         request: &WatchCreateRequest,
         who: Option<Arc<Who>>,
         now: i64,
+        charge: Charge,
     ) {
         let header = self.header(now);
         let Some(of) = self.streams.get_mut(&stream) else {
-            return;
-        };
-        let Some(charge) = charge_watch(&of.outbox.watches, request) else {
-            self.refuse(stream, &reason(ApiError::TooManyRequests), now);
             return;
         };
         let watch_id = match of.admit(request) {
@@ -284,7 +238,15 @@ impl Core {
             ..WatchResponse::default()
         };
         of.outbox.push(Frame::control(header, watch_id, &created));
-        let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
+        let watcher = Watcher::new(
+            stream,
+            of.outbox.clone(),
+            watch_id,
+            request,
+            who,
+            now,
+            charge,
+        );
         let start = watcher.start;
         self.prev_kvs += usize::from(watcher.prev_kv);
         let id = self.watchers.insert(watcher);
@@ -361,18 +323,7 @@ impl Core {
             self.matching.add(id, watcher, self.tip + 1)
         } else {
             set_state(&mut self.streams, watcher, State::Unsynced);
-            watcher.queue = match watcher.next {
-                next if next <= self.tip - SHORT_HISTORY_REVISIONS => LONG_HISTORY,
-                next if next <= self.large => LARGE_REVISIONS,
-                _ => SHORT_HISTORY,
-            };
-            let behind = &mut self.behind[watcher.queue];
-            behind.insert(
-                watcher.outbox.client(),
-                watcher.outbox.stream,
-                watcher.next,
-                id,
-            )
+            self.behind.insert(id, watcher)
         };
         debug_assert!(is_new, "watcher {id} is already listed");
     }
@@ -406,7 +357,7 @@ impl Core {
         debug_assert!(of.synced_count <= of.ids.len());
         let have_started = of.starts.last().is_none_or(|(start, _)| *start <= self.tip);
         let are_synced = have_started && of.synced_count == of.ids.len();
-        if are_synced && !of.ids.is_empty() && of.outbox.has_capacity() {
+        if are_synced && !of.ids.is_empty() && of.outbox.takes_new_events() {
             of.outbox
                 .push(Frame::control(header, -1, &WatchResponse::default()));
         }
@@ -424,7 +375,10 @@ impl Core {
                 continue;
             };
             let busy = std::mem::take(&mut watcher.busy);
-            if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_capacity()
+            if watcher.progress
+                && !busy
+                && watcher.is_synced(self.tip)
+                && of.outbox.takes_new_events()
             {
                 let progress =
                     Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
@@ -540,9 +494,6 @@ impl Core {
     }
 
     async fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
-        if events.len() > MAX_SYNCED_PREVIOUS {
-            self.large = self.tip;
-        }
         let mut hits: Vec<(usize, usize)> = Vec::new();
         let mut pairs = 0;
         for (at, event) in events.iter().enumerate() {
@@ -580,9 +531,9 @@ impl Core {
             if wanted.is_empty() {
                 continue;
             }
-            let encode = || encoded.take(&wanted, watcher.prev_kv);
             let is_loaded = !watcher.prev_kv || has_previous;
-            if is_loaded && let Some(events) = watcher.outbox.admit(encode) {
+            if is_loaded && watcher.outbox.takes_new_events() {
+                let events = encoded.take(&wanted, watcher.prev_kv);
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
                 self.pairs += wanted.len();
@@ -641,121 +592,17 @@ impl Core {
         }
     }
 
-    /// Resumes sending history to the streams whose response queues were full and have now drained.
-    pub(crate) fn resume(&mut self, streams: &[u64]) {
-        for stream in streams {
-            self.behind
-                .iter_mut()
-                .for_each(|queue| queue.resume(*stream));
-        }
-    }
-
-    /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
-    /// if no watcher can receive history now.
-    pub(crate) fn wanted(&mut self) -> Option<i64> {
-        for _ in 0..self.behind.len() {
-            self.current_queue = (self.current_queue + 1) % self.behind.len();
-            let is_alone = self.behind.iter().filter(|queue| !queue.is_empty()).count() <= 1;
-            let rest = &mut self.rests[self.current_queue];
-            rest.take_if(|end| is_alone || *end <= Instant::now());
-            if rest.is_none()
-                && let Some(next) = self.select()
-            {
-                return Some(next);
-            }
-        }
-        None
-    }
-
-    /// Selects a stream of the current queue, and returns the first revision that it needs.
-    pub(crate) fn select(&mut self) -> Option<i64> {
-        let behind = &mut self.behind[self.current_queue];
-        while let Some((next, stream)) = behind.select() {
-            let of = self.streams.get(&stream);
-            if let Some(of) = of.filter(|of| of.outbox.is_light()) {
-                self.lacks_memory = !of.outbox.has_memory();
-                return Some(next);
-            }
-            behind.park(stream);
-        }
-        None
-    }
-
-    /// Interrupts the current slice if watchers with a short history wait for it, and makes their queue the current one.
-    /// Their slice must be complete before [`Core::restore`].
-    pub(crate) fn interrupt(&mut self) -> Option<Interrupted> {
-        if self.current_queue == SHORT_HISTORY || self.behind[SHORT_HISTORY].is_empty() {
-            return None;
-        }
-        Some(Interrupted {
-            queue: std::mem::replace(&mut self.current_queue, SHORT_HISTORY),
-            served: self.served.take(),
-            lacks_memory: self.lacks_memory,
-        })
-    }
-
-    pub(crate) fn restore(&mut self, slice: Interrupted) {
-        (self.current_queue, self.served) = (slice.queue, slice.served);
-        self.lacks_memory = slice.lacks_memory;
-    }
-
-    /// Moves the watchers that need `previous` values out of the queue for short histories, if these take long to load.
-    /// Returns true if the others can get the `events` before revision `to` without any.
-    pub(crate) async fn defer_previous(
-        &mut self,
-        events: &[Arc<Event>],
-        to: i64,
-        previous: usize,
-    ) -> bool {
-        if self.current_queue != SHORT_HISTORY || previous <= MAX_SYNCED_PREVIOUS {
-            return false;
-        }
-        self.large = self.large.max(to - 1);
-        let mut others = Vec::new();
-        for served in self.served.take().unwrap_or_default() {
-            let watcher = &self.watchers[served.id];
-            let is_wanted = |at: &usize| !events[*at].is_creation();
-            if watcher.prev_kv && served.found.iter().any(is_wanted) {
-                self.place(served.id);
-            } else {
-                others.push(served);
-            }
-            self.yield_if_due().await;
-        }
-        self.served = Some(others);
-        true
-    }
-
-    /// Records the time that the last slice has taken. If it was slow, the other queues get as much time.
-    pub(crate) fn note_slice(&mut self, took: Duration) {
-        self.rests[self.current_queue] = (took >= SLOW_SLICE).then(|| Instant::now() + took);
-    }
-
-    /// The next time at which a queue ends its rest.
-    pub(crate) fn rest_end(&self) -> Option<Instant> {
-        self.rests.into_iter().flatten().min()
-    }
-
-    /// Returns true if the slice that [`Core::wanted`] has selected can only be sent as a small response.
-    pub(crate) fn lacks_memory(&self) -> bool {
-        self.lacks_memory
-    }
-
     /// Removes and returns the watchers that get the current slice, which ends before revision `to`. A watcher counts
     /// with its search and its own events, so that watchers of few keys share one read of a large deletion.
     async fn take_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Served> {
         let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
-        let most = if self.lacks_memory {
-            1
-        } else {
-            WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER)
-        };
+        let most = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
         let sorted = ByKey::new(events);
         let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);
         let comparisons = 1 + events.len().max(1).ilog2() as usize;
         let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
         while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
-            let Some((_, id)) = self.behind[self.current_queue].pop(to) else {
+            let Some(id) = self.behind.pop(to) else {
                 break;
             };
             self.watchers[id].state = State::Served;
@@ -801,10 +648,7 @@ impl Core {
                 let bytes: usize = sizes.clone().flatten().sum();
                 let is_held = sizes.any(|size| size.is_none());
                 held.extend(is_held.then_some((bytes, *id)));
-                has_progress |= bytes > 0
-                    && !is_held
-                    && watcher.outbox.has_memory()
-                    && watcher.outbox.has_capacity();
+                has_progress |= bytes > 0 && !is_held;
                 !is_held
             });
         let most = held
@@ -822,13 +666,13 @@ impl Core {
         if most.is_some() {
             warn!(
                 revision,
-                "the previous values of a revision are damaged or exceed --memory-limit: canceled watches as compacted"
+                "the previous values of a revision are damaged or do not fit into memory: canceled their watches as compacted; raise --memory-limit if no damage is logged"
             );
         }
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
-    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent.
+    /// [`Backlog::select`] up to but not including `to`. Events from `to` on are not sent.
     pub(crate) async fn catch_up(
         &mut self,
         events: &[Arc<Event>],
@@ -839,7 +683,6 @@ impl Core {
             Some(served) => served,
             None => self.take_behind(events, to).await,
         };
-        let is_large = is_large(events);
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
@@ -858,47 +701,28 @@ impl Core {
                 .into_iter()
                 .filter(|at| *at < events.len() && watcher.wants(&events[*at]))
                 .collect();
-            if !wanted.is_empty() {
-                let many = if wanted.len() > EVENTS_PER_STEP && watcher.outbox.has_capacity() {
-                    Some(encoded.take_in_steps(&wanted, watcher.prev_kv).await)
+            // The responses for earlier watchers may have filled the outbox.
+            if wanted.is_empty() {
+                watcher.next = to.max(watcher.next);
+            } else if watcher.outbox.has_capacity() {
+                let events = if wanted.len() > EVENTS_PER_STEP {
+                    encoded.take_in_steps(&wanted, watcher.prev_kv).await
                 } else {
-                    None
+                    encoded.take(&wanted, watcher.prev_kv)
                 };
-                // Check for space again: events for earlier watchers may have filled the response queue or the budget.
-                let encode = || many.unwrap_or_else(|| encoded.take(&wanted, watcher.prev_kv));
-                let admitted = if self.lacks_memory {
-                    watcher.outbox.admit_small(encode)
-                } else {
-                    watcher.outbox.admit(encode)
-                };
-                let Some(events) = admitted else {
-                    self.place(id);
-                    continue;
-                };
-                watcher.deliver(&header, events, self.fragment_bytes);
+                if watcher.outbox.reserve(events.bytes()) {
+                    watcher.deliver(&header, events, self.fragment_bytes);
+                    watcher.next = to;
+                }
             }
-            watcher.next = to.max(watcher.next);
             self.place(id);
-        }
-        if self.current_queue != LARGE_REVISIONS && is_large {
-            // This slice of history may have too many events to send to all its watchers at once. Move the remaining
-            // watchers to the `LARGE_REVISIONS` queue. They would delay all other watchers of their queue.
-            self.large = self.large.max(to - 1);
-            while let Some((next, id)) = self.behind[self.current_queue].pop(to) {
-                let watcher = &mut self.watchers[id];
-                watcher.queue = LARGE_REVISIONS;
-                let outbox = &watcher.outbox;
-                self.behind[LARGE_REVISIONS].insert(outbox.client(), outbox.stream, next, id);
-                self.pairs += listing_weight(&watcher.range);
-                self.yield_if_due().await;
-            }
         }
     }
 
-    /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
+    /// Cancels the watchers that need a revision from the last result of [`Backlog::select`] up to
     /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
     pub(crate) async fn end_before(&mut self, next: i64) {
-        while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
+        while let Some(id) = self.behind.pop(next) {
             self.end_compacted(id, next);
             self.yield_if_due().await;
         }
@@ -907,9 +731,8 @@ impl Core {
     /// Skips the first revision of the current slice, which does not fit into memory. Its keys are within `keys`. The
     /// watchers of these keys are cancelled, as after a compaction.
     pub(crate) async fn skip_revision(&mut self, revision: i64, keys: &KeyRange) {
-        self.large = self.large.max(revision);
         let mut cancelled = 0;
-        while let Some((_, id)) = self.behind[self.current_queue].pop(revision + 1) {
+        while let Some(id) = self.behind.pop(revision + 1) {
             let watcher = &mut self.watchers[id];
             if keys.contains(&watcher.range.start) || watcher.range.contains(&keys.start) {
                 self.end_compacted(id, revision + 1);
@@ -945,10 +768,6 @@ impl Core {
         };
         let ended = Frame::control(header, watcher.watch_id, &ended);
         watcher.outbox.push(ended);
-    }
-
-    pub(crate) fn has_backlog(&self) -> bool {
-        !self.behind.iter().all(Backlog::is_empty)
     }
 
     /// The number of watchers that are unsynced or dead.

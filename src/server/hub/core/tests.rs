@@ -7,10 +7,10 @@ use futures_util::FutureExt;
 use kv_api::etcdserverpb::watch_create_request::FilterType;
 use kv_api::mvccpb::KeyValue;
 use kv_net::flow::{Account, Kind};
+use kv_net::rpc::charge_watch;
 use kv_net::rpc::shared_bytes::Joined;
 use prost::Message;
 
-use super::super::outbox::Drained;
 use super::*;
 
 /// Runs `work` to its end, and returns how often it has yielded.
@@ -20,26 +20,41 @@ fn run(work: impl Future<Output = ()>) -> usize {
     polls.take_while(Poll::is_pending).count()
 }
 
+impl Core {
+    fn watch(
+        &mut self,
+        stream: u64,
+        request: &WatchCreateRequest,
+        who: Option<Arc<Who>>,
+        now: i64,
+    ) {
+        let charge = charge_watch(self.streams[&stream].outbox.account(), request);
+        self.create(stream, request, who, now, charge.expect("a large budget"));
+    }
+
+    /// Selects the next slice, and returns its first revision.
+    fn wanted(&mut self) -> Option<i64> {
+        self.behind.select().map(|(from, _)| from)
+    }
+}
+
 /// A hub with one stream, and the history that a store would have.
 struct Bench {
     core: Core,
     outbox: Arc<Outbox>,
-    drained: Arc<Drained>,
     history: Vec<Arc<Event>>,
     compacted: i64,
 }
 
 impl Bench {
     fn new() -> Bench {
-        let drained = Arc::new(Drained::default());
         let [client] = kv_net::testing::accounts(16 << 30);
-        let outbox = Arc::new(Outbox::new(1, drained.clone(), Some(client)));
+        let outbox = Outbox::new(client);
         let mut core = Core::new(ResponseHeader::default(), 1 << 20, 1);
         core.open(1, outbox.clone());
         Bench {
             core,
             outbox,
-            drained,
             history: Vec::new(),
             compacted: -1,
         }
@@ -81,7 +96,7 @@ impl Bench {
 
     fn create(&mut self, key: &str, start: i64) {
         let request = Bench::request(key, start);
-        self.core.create(1, &request, None, self.core.tip());
+        self.core.watch(1, &request, None, self.core.tip());
     }
 
     fn create_many(&mut self, key: &str, watchers: usize) {
@@ -136,8 +151,6 @@ impl Bench {
             frame.clone().encode(&mut message);
             let response = WatchResponse::decode(message.finish());
             said.push(tell(&response.expect("a response")));
-            let drained = self.drained.take();
-            self.core.resume(&drained);
             self.catch_up(2);
         }
         said
@@ -264,7 +277,7 @@ fn watchers_of_a_slow_stream_get_each_event_once() {
         heard[&LAST].is_empty(),
         "the watcher gets only its cancellation"
     );
-    assert!(bench.core.behind.iter().all(Backlog::is_empty));
+    assert!(bench.core.behind.is_empty());
 }
 
 /// Watchers that match no event never fill the outbox, so their stream never reports that it has drained.
@@ -276,7 +289,7 @@ fn watchers_without_events_do_not_block_others() {
         ..Bench::request("a", 0)
     };
     for _ in 0..2 * WATCHERS_PER_SLICE {
-        bench.core.create(1, &deaf, None, 1);
+        bench.core.watch(1, &deaf, None, 1);
     }
     bench.create("a", 0);
     bench.history.push(Bench::event("a", 2));
@@ -310,8 +323,8 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.create("", 0);
     bench.create("", 2);
     assert_eq!(wanted(&mut bench), "");
-    bench.core.create(1, &asking("b", 0), None, 3);
-    bench.core.create(1, &asking("a", 2), None, 3);
+    bench.core.watch(1, &asking("b", 0), None, 3);
+    bench.core.watch(1, &asking("a", 2), None, 3);
     assert_eq!(wanted(&mut bench), "baa");
     bench.catch_up(10);
     let heard = heard(&bench.read());
@@ -350,7 +363,7 @@ fn watchers_of_few_keys_share_one_slice_of_a_large_deletion() {
                 filters: vec![FilterType::Nodelete as i32],
                 ..Bench::request(&format!("k{key:05}"), 0)
             };
-            bench.core.create(1, &request, None, 1);
+            bench.core.watch(1, &request, None, 1);
         }
         bench.read();
         run(bench.core.fall_behind(2));
@@ -400,21 +413,78 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     );
 }
 
-/// One watch starts at an old revision. The other watch has missed only the newest revision.
+/// One client has many streams that start at an old revision. Another client has missed only the newest revision.
 #[test]
-fn a_short_history_does_not_wait_for_a_long_one() {
-    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
+fn an_expensive_replay_delays_another_client_by_one_slice() {
     let mut bench = Bench::new();
-    run(bench.core.fall_behind(LAST));
-    bench.create("a", 2);
-    bench.create("a", LAST);
-    assert_eq!(bench.core.wanted(), Some(LAST));
-    let encode = &mut |event: &Event| event.encoded();
-    let newest = [Bench::event("a", LAST)];
-    run(bench.core.catch_up(&newest, LAST + 1, encode));
-    assert_eq!(bench.core.matching.len(), 1, "one watcher is synced");
+    run(bench.core.fall_behind(9000));
+    let [greedy] = kv_net::testing::accounts(1 << 30);
+    for stream in 2..100 {
+        bench.core.open(stream, Outbox::new(greedy.clone()));
+        bench
+            .core
+            .watch(stream, &Bench::request("a", 2), None, 9000);
+    }
+    bench.create("a", 9000);
     assert_eq!(bench.core.wanted(), Some(2));
-    assert_eq!(bench.core.wanted(), Some(2));
+    bench.core.behind.cost = 1000;
+    assert_eq!([(); 2].map(|()| bench.core.wanted()), [Some(9000); 2]);
+}
+
+/// After a failover, the streams of many clients resume from about the same revision.
+#[test]
+fn streams_that_resume_together_share_their_slices() {
+    let mut bench = Bench::new();
+    run(bench.core.fall_behind(5000));
+    let mut random = fastrand::Rng::with_seed(1);
+    for stream in 2..2002 {
+        bench.core.open(stream, Outbox::new(Arc::default()));
+        let request = Bench::request("a", random.i64(2..100));
+        bench.core.watch(stream, &request, None, 5000);
+    }
+    let mut slices = 0;
+    while let Some(from) = bench.core.wanted() {
+        let to = (from + 1000).min(5001);
+        run(bench.core.catch_up(&[], to, &mut Event::encoded));
+        slices += 1;
+    }
+    assert!(
+        bench.core.unsynced() == 0 && slices < 200,
+        "{slices} slices"
+    );
+}
+
+/// The event is charged to each watcher, so together they need 25 times the budget.
+#[tokio::test]
+async fn many_streams_of_one_connection_get_a_large_event_once() {
+    let mut bench = Bench::new();
+    let [client] = kv_net::testing::accounts(10 << 20);
+    let outboxes = Vec::from_iter((0..250).map(|_| Outbox::new(client.clone())));
+    for (stream, outbox) in (2..).zip(&outboxes) {
+        bench.core.open(stream, outbox.clone());
+        bench.core.watch(stream, &Bench::request("a", 0), None, 1);
+    }
+    bench.history.push(Arc::new(Event::put(KeyValue {
+        key: "a".into(),
+        value: vec![7; 1 << 20].into(),
+        mod_revision: 2,
+        ..KeyValue::default()
+    })));
+    run(bench.core.dispatch(&bench.history, 2, &mut Event::encoded));
+    let (mut received, mut cx) = ([0; 250], Context::from_waker(Waker::noop()));
+    while received.contains(&0) {
+        bench.catch_up(10);
+        assert!(client.used(Kind::Events) < 20 << 20);
+        for (outbox, count) in outboxes.iter().zip(&mut received) {
+            while let Poll::Ready(Some(Ok(frames))) = outbox.poll(&mut cx, 0) {
+                *count += frames[0].events.as_slice().len();
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    bench.catch_up(10);
+    assert_eq!((received, client.used(Kind::Events)), ([1; 250], 0));
+    assert_eq!(bench.core.unsynced(), 0);
 }
 
 /// Watchers that receive nothing never fill their outboxes, so nothing else would limit the time that they take.
@@ -425,7 +495,7 @@ fn events_do_not_visit_watchers_that_receive_nothing() {
         filters: vec![FilterType::Noput as i32],
         ..Bench::request("k", 0)
     };
-    bench.core.create(1, &filtered, None, 1);
+    bench.core.watch(1, &filtered, None, 1);
     bench.create("k", 3);
     assert_eq!(bench.read().len(), 2);
     let pairs = bench.core.pairs;
@@ -442,34 +512,10 @@ fn previous_values_are_loaded_for_a_watcher_that_is_about_to_start() {
         prev_kv: true,
         ..Bench::request("k", 3)
     };
-    bench.core.create(1, &request, None, 1);
+    bench.core.watch(1, &request, None, 1);
     let event = Bench::event("-k", 3);
     let wanted = bench.core.with_previous(vec![&event]).now_or_never();
     assert_eq!(wanted.map(|events| events.len()), Some(1));
-}
-
-/// One watch starts at an old revision, many have missed a large deletion, and the last has missed only one put.
-#[test]
-fn a_short_history_does_not_wait_for_a_large_deletion() {
-    const KEYS: usize = 10_000;
-    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
-    let mut bench = Bench::new();
-    bench.history.push(Bench::event("a", LAST));
-    run(bench.core.fall_behind(LAST));
-    bench.create_many("", 3 * MAX_PAIRS / KEYS);
-    bench.read();
-    let keys: Vec<String> = descending_deletions(KEYS);
-    bench.write(&keys.join(" "));
-    bench.filter_first(3 * MAX_PAIRS / KEYS);
-    bench.write("a");
-    bench.create("a", 2);
-    bench.create("a", LAST + 2);
-    assert_eq!(bench.core.wanted(), Some(LAST + 1));
-    let encode = &mut |event: &Event| event.encoded();
-    let deleted = &bench.history[1..=KEYS];
-    run(bench.core.catch_up(deleted, LAST + 2, encode));
-    let wanted = [(); 3].map(|()| bench.core.wanted());
-    assert_eq!(wanted, [LAST + 2, 2, LAST + 1].map(Some));
 }
 
 #[test]
@@ -515,12 +561,12 @@ fn refused_creates_take_no_id() {
         ("a", "", 0, 0),
         ("a", "", 0, -1),
     ] {
-        bench.core.create(1, &request(key, end, start, id), None, 1);
+        bench.core.watch(1, &request(key, end, start, id), None, 1);
     }
     bench.core.cancel(1, 7);
     bench.core.cancel(1, 7);
     bench.core.cancel(1, 55);
-    bench.core.create(1, &request("a", "", 0, 7), None, 1);
+    bench.core.watch(1, &request("a", "", 0, 7), None, 1);
     assert_eq!(
         bench.read(),
         [
@@ -536,23 +582,6 @@ fn refused_creates_take_no_id() {
 }
 
 #[test]
-fn a_watch_over_the_memory_budget_is_rejected() {
-    let mut bench = Bench::new();
-    let own = bench.outbox.watches.clone();
-    let places = |length: usize| {
-        let request = Bench::request(&"k".repeat(length), 0);
-        std::iter::from_fn(|| charge_watch(&own, &request)).collect::<Vec<_>>()
-    };
-    let taken = [places(1 << 20), places(0)];
-    bench.create("a", 0);
-    drop(taken);
-    bench.create("a", 0);
-    let no = reason(ApiError::TooManyRequests);
-    let heard = [format!("-1 refused: {no} rev 1"), "0 created rev 1".into()];
-    assert_eq!(bench.read(), heard);
-}
-
-#[test]
 fn a_reused_id_gets_no_events_of_its_former_watch() {
     let mut bench = Bench::new();
     bench.write("a");
@@ -562,9 +591,9 @@ fn a_reused_id_gets_no_events_of_its_former_watch() {
         range_end: Vec::new(),
         ..Bench::request(key, 1)
     };
-    bench.core.create(1, &request("a"), None, 3);
+    bench.core.watch(1, &request("a"), None, 3);
     bench.core.cancel(1, 7);
-    bench.core.create(1, &request("b"), None, 3);
+    bench.core.watch(1, &request("b"), None, 3);
     // The new watch has not received its first events, so this progress request gets no response.
     bench.core.progress(1);
     bench.catch_up(10);
@@ -648,8 +677,8 @@ fn a_stream_counts_its_synced_watchers() {
 fn writes_before_a_create_are_not_reported() {
     let mut bench = Bench::new();
     bench.create("a", 0);
-    bench.core.create(1, &Bench::request("a", 0), None, 4);
-    bench.core.create(1, &Bench::request("a", 3), None, 4);
+    bench.core.watch(1, &Bench::request("a", 0), None, 4);
+    bench.core.watch(1, &Bench::request("a", 3), None, 4);
     for _ in 2..=4 {
         bench.core.progress(1);
         bench.write("a");
@@ -682,7 +711,7 @@ fn progress_notifications_go_to_idle_watchers_only() {
         progress_notify: true,
         ..Bench::request("a", 0)
     };
-    bench.core.create(1, &request, None, 1);
+    bench.core.watch(1, &request, None, 1);
     bench.create("a", 0);
     bench.core.tick(1);
     bench.write("a");
@@ -709,7 +738,7 @@ fn filters_drop_kinds_of_events() {
             filters: vec![filter as i32],
             ..Bench::request("a", 0)
         };
-        bench.core.create(1, &request, None, 1);
+        bench.core.watch(1, &request, None, 1);
     }
     bench.write("a");
     bench.write("-a");
@@ -722,22 +751,17 @@ fn ten_thousand_watches_leave_nothing_behind() {
     let mut bench = Bench::new();
     let client = Arc::<Account>::default();
     for stream in 2..102 {
-        let outbox = Arc::new(Outbox::new(
-            stream,
-            bench.drained.clone(),
-            Some(client.clone()),
-        ));
-        bench.core.open(stream, outbox);
+        bench.core.open(stream, Outbox::new(client.clone()));
         for key in 0..100 {
             let request = Bench::request(&format!("k{key}"), key % 3);
-            bench.core.create(stream, &request, None, 1);
+            bench.core.watch(stream, &request, None, 1);
         }
     }
     assert_eq!(bench.core.watchers.len(), 10_000);
     for stream in 2..102 {
         run(bench.core.close(stream));
     }
-    assert!(bench.core.watchers.is_empty() && bench.core.behind.iter().all(Backlog::is_empty));
+    assert!(bench.core.watchers.is_empty() && bench.core.behind.is_empty());
     assert_eq!(bench.core.matching.len(), 0);
     assert_eq!(bench.core.streams.len(), 1);
     assert_eq!(
@@ -772,7 +796,6 @@ fn every_pass_over_many_watchers_yields() {
     let mut bench = many();
     assert!(run(bench.core.recheck_permissions(|_, _| Ok(()))) >= 2);
     assert!(run(bench.core.fall_behind(2)) >= 2);
-    bench.core.current_queue = SHORT_HISTORY;
     assert!(run(bench.core.end_before(3)) >= 2);
     let denied = bench
         .core
@@ -792,7 +815,7 @@ fn a_revision_that_is_too_large_cancels_only_the_watchers_of_its_keys() {
             range_end: Vec::new(),
             ..Bench::request(key, 2)
         };
-        bench.core.create(1, &request, None, 3);
+        bench.core.watch(1, &request, None, 3);
     }
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.skip_revision(2, &KeyRange::new(b"w", b"y")));
@@ -815,7 +838,7 @@ fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
         prev_kv: true,
         ..Bench::request("a", 2)
     };
-    bench.core.create(1, &request, None, 2);
+    bench.core.watch(1, &request, None, 2);
     assert_eq!(bench.core.wanted(), Some(2));
     let wanted = bench
         .core
@@ -823,7 +846,7 @@ fn a_watcher_that_replaces_a_served_one_does_not_get_its_slice() {
         .now_or_never();
     assert_eq!(wanted.map(|events| events.len()), Some(1));
     bench.core.cancel(1, 0);
-    bench.core.create(1, &request, None, 2);
+    bench.core.watch(1, &request, None, 2);
     run(bench.core.catch_up(&bench.history, 3, &mut Event::encoded));
     assert_eq!(bench.core.watchers[0].state, State::Unsynced);
 }
@@ -843,27 +866,13 @@ fn thousands_of_watchers_without_events_pass_one_slice() {
 }
 
 #[test]
-fn a_queue_rests_after_a_slow_slice_while_others_wait() {
-    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
-    let mut bench = Bench::new();
-    run(bench.core.fall_behind(LAST));
-    bench.create("a", 2);
-    bench.create("a", LAST);
-    assert_eq!([(); 2].map(|()| bench.core.wanted()), [Some(LAST), Some(2)]);
-    bench.core.note_slice(Duration::from_secs(3600));
-    assert_eq!([(); 2].map(|()| bench.core.wanted()), [Some(LAST); 2]);
-    bench.core.cancel(1, 1);
-    assert_eq!(bench.core.wanted(), Some(2));
-}
-
-#[test]
 fn previous_values_of_a_large_deletion_are_loaded_as_history() {
     let mut bench = Bench::new();
     let request = WatchCreateRequest {
         prev_kv: true,
         ..Bench::request("", 0)
     };
-    bench.core.create(1, &request, None, 1);
+    bench.core.watch(1, &request, None, 1);
     bench.create("", 0);
     bench.write(&descending_deletions(MAX_SYNCED_PREVIOUS + 1).join(" "));
     let states: Vec<State> = bench
@@ -884,7 +893,7 @@ fn only_the_largest_watch_is_cancelled_if_previous_values_do_not_fit() {
             prev_kv,
             ..Bench::request(key, 2)
         };
-        bench.core.create(1, &request, None, 2);
+        bench.core.watch(1, &request, None, 2);
     }
     assert_eq!(bench.core.wanted(), Some(2));
     run(bench.core.with_previous_behind(&bench.history, 3).map(drop));

@@ -2,9 +2,10 @@
 
 use bytes::{BufMut, Bytes};
 use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
-use kv_net::rpc::shared_bytes::Joined;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
+
+use super::shared_bytes::Joined;
 
 const HEADER_TAG: u8 = 1 << 3 | 2;
 const WATCH_ID_TAG: u8 = 2 << 3;
@@ -13,27 +14,27 @@ const FRAGMENT: &[u8] = &[7 << 3, 1];
 
 /// A `WatchResponse` in pieces that are shared with other responses.
 #[derive(Clone, Debug)]
-pub(crate) struct Frame {
+pub struct Frame {
     /// The encoded `header` field.
-    pub(crate) header: Bytes,
-    pub(crate) watch_id: i64,
+    pub header: Bytes,
+    pub watch_id: i64,
     /// The encoded fields of a response without events, such as `created` and `canceled`.
-    pub(crate) control: Bytes,
-    pub(crate) fragment: bool,
+    pub control: Bytes,
+    pub fragment: bool,
     /// The encoded `events` fields.
-    pub(crate) events: Events,
+    pub events: Events,
 }
 
 /// The encoded events of a response. Most responses have one event, which is stored without a `Vec`.
 #[derive(Clone, Debug)]
-pub(crate) enum Events {
+pub enum Events {
     None,
     One(Bytes),
     Many(Vec<Bytes>),
 }
 
 impl Events {
-    pub(crate) fn new(mut events: Vec<Bytes>) -> Events {
+    pub fn new(mut events: Vec<Bytes>) -> Events {
         match events.len() {
             0 => Events::None,
             1 => events.pop().map_or(Events::None, Events::One),
@@ -41,7 +42,7 @@ impl Events {
         }
     }
 
-    pub(crate) fn as_slice(&self) -> &[Bytes] {
+    pub fn as_slice(&self) -> &[Bytes] {
         match self {
             Events::None => &[],
             Events::One(event) => std::slice::from_ref(event),
@@ -49,13 +50,13 @@ impl Events {
         }
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.as_slice().iter().map(Bytes::len).sum()
     }
 }
 
 /// Encodes a header as the field of a response.
-pub(crate) fn header(header: &ResponseHeader) -> Bytes {
+pub fn header(header: &ResponseHeader) -> Bytes {
     let length = header.encoded_len();
     let mut out = Vec::with_capacity(2 + length);
     out.push(HEADER_TAG);
@@ -66,7 +67,7 @@ pub(crate) fn header(header: &ResponseHeader) -> Bytes {
 
 impl Frame {
     /// A response without events. `response` has all fields except the header and the watch ID.
-    pub(crate) fn control(header: Bytes, watch_id: i64, response: &WatchResponse) -> Frame {
+    pub fn control(header: Bytes, watch_id: i64, response: &WatchResponse) -> Frame {
         Frame {
             header,
             watch_id,
@@ -76,7 +77,7 @@ impl Frame {
         }
     }
 
-    pub(crate) fn events(header: Bytes, watch_id: i64, events: Events) -> Frame {
+    pub fn events(header: Bytes, watch_id: i64, events: Events) -> Frame {
         Frame {
             header,
             watch_id,
@@ -87,7 +88,7 @@ impl Frame {
     }
 
     /// Returns the size of the encoded response in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let id = match self.watch_id {
             0 => 0,
             id => 1 + encoded_len_varint(id as u64),
@@ -99,7 +100,7 @@ impl Frame {
     /// Splits a response into fragments smaller than `limit`. The last one is not marked as a fragment.
     ///
     /// A larger event gets a fragment of its own.
-    pub(crate) fn split(self, limit: usize) -> Vec<Frame> {
+    pub(super) fn split(self, limit: usize) -> Vec<Frame> {
         let Events::Many(events) = &self.events else {
             return vec![self];
         };
@@ -132,7 +133,7 @@ impl Frame {
         pieces
     }
 
-    pub(crate) fn encode(self, out: &mut Joined) {
+    pub fn encode(self, out: &mut Joined) {
         let small = out.small();
         small.put_slice(&self.header);
         if self.watch_id != 0 {
@@ -154,8 +155,7 @@ impl Frame {
 #[cfg(test)]
 mod tests {
     use bytes::Buf;
-    use kv_api::mvccpb::KeyValue;
-    use kv_state::mvcc::Event;
+    use kv_api::mvccpb::{Event, KeyValue};
 
     use super::*;
 
@@ -166,7 +166,15 @@ mod tests {
             mod_revision: 5,
             ..KeyValue::default()
         };
-        Event::put(kv).encoded()
+        let event = Event {
+            kv: Some(kv),
+            ..Event::default()
+        };
+        let response = WatchResponse {
+            events: vec![event],
+            ..WatchResponse::default()
+        };
+        response.encode_to_vec().into()
     }
 
     fn decode(frame: &Frame) -> WatchResponse {
