@@ -44,22 +44,17 @@ impl Output {
         (output, Inbox(receiver))
     }
 
-    /// Charges large responses to `account` until they are received. A response without memory is replaced by an error.
-    /// The owner must stop reading at that error, or it would miss events.
+    /// Charges large responses to `account` until they are received. They are in memory already, so none is refused.
     pub fn charge_to(&mut self, account: &Arc<Account>) {
         self.memory = Some(account.clone());
     }
 
     /// Waits for capacity and queues the response. Discards it if the receiver was dropped.
-    pub(super) async fn send(&self, mut response: Result<WatchResponse>) {
-        let (mut bytes, mut charge) = (response.as_ref().map_or(0, size), None);
-        if let (LARGE_BYTES.., Some(account)) = (bytes, &self.memory) {
-            let mut reserved = account.charge(Kind::Responses);
-            match reserved.resize(bytes) {
-                Ok(()) => charge = Some(reserved.unsent(bytes)),
-                Err(error) => (response, bytes) = (Err(error.into()), 0),
-            }
-        }
+    pub(super) async fn send(&self, response: Result<WatchResponse>) {
+        let bytes = response.as_ref().map_or(0, size);
+        let account = self.memory.as_ref().filter(|_| bytes >= LARGE_BYTES);
+        let mut charge = account.map(|account| account.charge(Kind::Responses));
+        charge.iter_mut().for_each(|charge| charge.set(bytes));
         let budget = match bytes {
             ..LARGE_BYTES => None,
             size => {
@@ -144,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_without_memory_becomes_an_error() {
+    async fn a_response_is_charged_and_never_refused() {
         let [account] = kv_net::testing::accounts(1 << 20);
         let (mut output, mut inbox) = Output::new(2, 16 << 20);
         output.charge_to(&account);
@@ -157,7 +152,7 @@ mod tests {
         }
         assert!(account.used(Kind::Responses) > 0);
         assert!(matches!(inbox.try_recv(), Some(Ok(_))));
-        assert!(matches!(inbox.try_recv(), Some(Err(_))));
+        assert!(matches!(inbox.try_recv(), Some(Ok(_))));
         assert_eq!(account.used(Kind::Responses), 0);
     }
 }

@@ -15,8 +15,9 @@ use kv_runtime::task;
 use kv_runtime::task::Task;
 use parking_lot::Mutex;
 
+use super::batch::Batch;
 use super::notifier::Notifier;
-use super::recent_events::{Batch, RecentEvents};
+use super::recent_events::RecentEvents;
 
 /// Maximum number of watch responses from the cluster that wait to be passed to their shared watches (feeds). Passing
 /// them on never blocks, so a short queue is enough.

@@ -13,18 +13,16 @@
 //! | [`lanes`] | connections for long-lived calls |
 //! | [`feed`] | one watch on the cluster for many watchers |
 //! | [`recent_events`] | the recent events of a feed |
-//! | [`unread`] | the queue of responses for a client |
-//! | [`encode`] | encodes and fragments responses |
+//! | [`batch`] | encodes and filters the events of one response |
 //! | [`notifier`] | wakes a stream whose watchers have something to read |
 
-mod encode;
+mod batch;
 mod feed;
 mod hub;
 mod lanes;
 mod notifier;
 mod recent_events;
 mod stream;
-mod unread;
 mod watchers;
 
 pub(crate) use hub::Hub;

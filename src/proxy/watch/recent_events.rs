@@ -6,55 +6,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use kv_api::etcdserverpb::{ResponseHeader, WatchResponse};
-use kv_api::mvccpb::Event;
+use kv_api::etcdserverpb::WatchResponse;
 use kv_net::flow::{Account, Charge, Kind};
-use prost::Message;
+
+use super::batch::{Batch, revision};
 
 /// Bytes of events to keep for slow readers. The newest batch may be larger, if the budget has memory for it.
 const KEPT_BYTES: usize = 1 << 20;
-
-/// The events of one response from the cluster. A revision is never split across batches.
-pub(crate) struct Batch {
-    pub(crate) header: ResponseHeader,
-    pub(crate) events: Vec<Event>,
-    /// The revision of the last event.
-    pub(crate) last: i64,
-    /// The events, encoded as the `events` field of a watch response.
-    pub(crate) encoded: Bytes,
-}
-
-impl Batch {
-    fn new(header: ResponseHeader, events: Vec<Event>) -> Batch {
-        let only_events = WatchResponse {
-            events,
-            ..WatchResponse::default()
-        };
-        Batch {
-            header,
-            last: only_events.events.last().map_or(0, revision),
-            encoded: only_events.encode_to_vec().into(),
-            events: only_events.events,
-        }
-    }
-
-    /// Estimates the memory of the batch, which has its events both encoded and decoded.
-    fn memory(&self) -> usize {
-        size_of::<Batch>() + 2 * self.encoded.len() + self.events.capacity() * size_of::<Event>()
-    }
-
-    /// Returns true if no event of the batch is older than revision `next`.
-    pub(crate) fn is_all_from(&self, next: i64) -> bool {
-        self.events
-            .first()
-            .is_none_or(|event| revision(event) >= next)
-    }
-}
-
-pub(crate) fn revision(event: &Event) -> i64 {
-    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
-}
 
 pub(crate) struct RecentEvents {
     /// The first revision from which the buffer has all events of its range.
@@ -62,7 +20,6 @@ pub(crate) struct RecentEvents {
     /// The next revision that is expected from the cluster. All earlier events have been received.
     next: i64,
     batches: VecDeque<Arc<Batch>>,
-    bytes: usize,
     charge: Charge,
 }
 
@@ -72,7 +29,6 @@ impl RecentEvents {
             from,
             next: from,
             batches: VecDeque::new(),
-            bytes: 0,
             charge: account.charge(Kind::Events),
         }
     }
@@ -93,8 +49,7 @@ impl RecentEvents {
         let batch = Batch::new(header, events);
         debug_assert!(batch.last >= self.next, "batches are not in order");
         self.next = batch.last + 1;
-        self.bytes += batch.encoded.len();
-        self.charge.set(self.charge.bytes() + batch.memory());
+        self.charge.set(self.charge.bytes() + batch.bytes);
         self.batches.push_back(Arc::new(batch));
         self.evict();
     }
@@ -103,7 +58,6 @@ impl RecentEvents {
     pub(crate) fn clear(&mut self) {
         self.from = self.next;
         self.batches = VecDeque::new();
-        self.bytes = 0;
         self.charge.set(0);
     }
 
@@ -114,25 +68,15 @@ impl RecentEvents {
         }
     }
 
-    fn is_too_large(&self) -> bool {
-        let account = self.charge.account();
-        match self.batches.len() {
-            0 => false,
-            1 => account.room(Kind::Events) == 0,
-            _ => self.bytes > KEPT_BYTES || account.room(Kind::Events) == 0,
-        }
-    }
-
     /// Discards the oldest events. Their readers continue with their own watches on the cluster.
     fn evict(&mut self) {
-        while self.is_too_large() {
-            if let Some(oldest) = self.batches.pop_front() {
-                self.bytes -= oldest.encoded.len();
-                self.charge.set(self.charge.bytes() - oldest.memory());
-                self.from = oldest.last + 1;
-            }
+        while (self.charge.bytes() > KEPT_BYTES && self.batches.len() > 1
+            || self.charge.account().room(Kind::Events) == 0)
+            && let Some(oldest) = self.batches.pop_front()
+        {
+            self.charge.set(self.charge.bytes() - oldest.bytes);
+            self.from = oldest.last + 1;
         }
-        debug_assert!(self.from <= self.next);
     }
 
     /// Returns the first batch with events at or after revision `next`.
@@ -144,7 +88,8 @@ impl RecentEvents {
 
 #[cfg(test)]
 mod tests {
-    use kv_api::mvccpb::KeyValue;
+    use kv_api::etcdserverpb::ResponseHeader;
+    use kv_api::mvccpb::{Event, KeyValue};
 
     use super::*;
 
@@ -171,7 +116,7 @@ mod tests {
     fn read_from(recent: &RecentEvents, mut next: i64) -> Vec<i64> {
         let mut seen = Vec::new();
         while let Some(batch) = recent.read(next) {
-            let revisions = batch.events.iter().map(revision);
+            let revisions = batch.events.iter().map(|event| event.0);
             seen.extend(revisions.filter(|revision| *revision >= next));
             next = batch.last + 1;
         }
@@ -219,13 +164,13 @@ mod tests {
 
     #[test]
     fn buffers_stay_within_the_budget_for_events() {
-        let [account] = kv_net::testing::accounts(100 << 20);
+        let [account] = kv_net::testing::accounts(10 << 20);
         let mut buffers: Vec<_> = (0..100).map(|_| RecentEvents::new(1, &account)).collect();
         for recent in &mut buffers {
             recent.push(response(1, &[1], KEPT_BYTES));
         }
         assert!(buffers[0].covers(1) && !buffers[99].covers(1));
-        assert!(account.used(Kind::Events) <= 11 << 20);
+        assert!(account.used(Kind::Events) <= 10 << 20);
         buffers
             .iter_mut()
             .for_each(RecentEvents::clear_if_memory_is_short);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::Response;
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::WatchRequest;
+use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_net::flow::Charge;
-use kv_net::rpc::shared_bytes::Data;
+use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_runtime::task;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -21,18 +21,10 @@ use crate::body;
 use crate::body::Body;
 use crate::caller::{Caller, Requests};
 
-/// Maximum number of responses queued for the connection: enough to batch writes, and little memory for a client that
-/// does not read. A response of `LARGE_BYTES` or more waits for an empty queue.
-const MAX_QUEUED_RESPONSES: usize = 16;
-const LARGE_BYTES: usize = 64 << 10;
-
 /// The first and the longest pause between attempts to move idle watchers to a shared feed. The pause doubles each
 /// time, because a range with one watcher for a long time rarely gets a second watcher.
 const MIN_SHARE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
-
-/// How often a stream that waits for memory checks the budget again.
-const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Answers a Watch call.
 pub(crate) fn call(
@@ -42,7 +34,10 @@ pub(crate) fn call(
     open: Charge,
     stop: CancellationToken,
 ) -> Response<Body> {
-    let (responses, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
+    let (outbox, closed) = (
+        Outbox::new(open.account().clone()),
+        CancellationToken::new(),
+    );
     let notifier = Arc::<Notifier>::default();
     let asked = hub.clone();
     let needs_leader = caller.needs_leader();
@@ -55,11 +50,11 @@ pub(crate) fn call(
     };
     let remote = requests.remote.clone();
     let stream = Stream {
-        watchers: Watchers::new(hub, caller, requests.remote.clone(), notifier.clone()),
+        watchers: Watchers::new(hub, caller, outbox.clone(), notifier.clone()),
         notifier,
         requests: Some(requests),
-        paused_until: None,
-        responses,
+        outbox: outbox.clone(),
+        closed: closed.clone(),
         share_pause: MIN_SHARE_PAUSE,
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
@@ -68,7 +63,13 @@ pub(crate) fn call(
         "proxied watch",
         remote.in_turns(task::boxed(stream.run(stop, leaderless))),
     );
-    body::stream(tokio_stream::wrappers::ReceiverStream::new(pieces), open)
+    let closes = closed.drop_guard();
+    let responses = futures_util::stream::poll_fn(move |cx| {
+        let _closes_on_drop = &closes;
+        let frames = outbox.poll(cx, BATCH_BYTES);
+        frames.map_ok(|frames| outbox.encode(frames))
+    });
+    body::stream(responses, open)
 }
 
 struct Stream {
@@ -76,9 +77,9 @@ struct Stream {
     notifier: Arc<Notifier>,
     /// The client's requests. `None` once the client has closed its sending side; its watchers then keep running.
     requests: Option<Requests>,
-    /// No request is read before this time. See [`Watchers::pause_after`].
-    paused_until: Option<Instant>,
-    responses: mpsc::Sender<Result<Data, Status>>,
+    outbox: Arc<Outbox>,
+    /// Cancelled when the client has disconnected.
+    closed: CancellationToken,
     share_pause: Duration,
     share_at: Instant,
 }
@@ -91,8 +92,7 @@ impl Stream {
             () = stop.cancelled() => Err(ApiError::Stopped.into()),
         };
         if let Err(status) = ended {
-            // Ignore a send error: the client may have disconnected.
-            let _ = self.responses.send(Err(status)).await;
+            self.outbox.end(status);
         }
     }
 
@@ -100,33 +100,14 @@ impl Stream {
     async fn serve(&mut self) -> Result<(), Status> {
         loop {
             let has_more = self.watchers.read()?;
-            let is_behind = self.watchers.is_behind();
+            let is_behind = !self.outbox.takes_new_events();
             if has_more && !is_behind {
                 tokio::task::yield_now().await;
             }
-            let next_size = self.watchers.next_size();
-            let needed = match next_size {
-                Some(LARGE_BYTES..) => MAX_QUEUED_RESPONSES,
-                _ => 1,
-            };
             let is_time = tokio::select! {
-                permits = self.responses.reserve_many(needed), if next_size.is_some() => match permits {
-                    Ok(mut permits) => {
-                        if let (Some(permit), Some(piece)) = (permits.next(), self.watchers.next_piece()) {
-                            permit.send(Ok(piece));
-                        }
-                        false
-                    }
-                    Err(_) => return Ok(()),
-                },
-                request = next(&mut self.requests, self.paused_until), if !is_behind && self.watchers.takes_requests() => {
-                    match request {
-                        Some(request) => {
-                            let request = request?;
-                            let pause = self.watchers.pause_after(&request);
-                            self.paused_until = pause.map(|pause| Instant::now() + pause);
-                            self.watchers.handle_request(request)?;
-                        }
+                request = next(&mut self.requests), if !is_behind && self.watchers.takes_requests() => {
+                    match request.transpose()? {
+                        Some(request) => self.handle_request(request).await?,
                         None => self.requests = None,
                     }
                     (self.share_pause, self.share_at) = (MIN_SHARE_PAUSE, Instant::now() + MIN_SHARE_PAUSE);
@@ -138,14 +119,22 @@ impl Stream {
                 }
                 () = self.notifier.notified(), if !is_behind => false,
                 () = std::future::ready(()), if has_more && !is_behind => false,
-                () = tokio::time::sleep(MEMORY_RETRY_INTERVAL), if is_behind && next_size.is_none() => false,
-                () = self.responses.closed() => return Ok(()),
+                () = self.outbox.wait_for_new_events(), if is_behind => false,
+                () = self.closed.cancelled() => return Ok(()),
                 () = tokio::time::sleep_until(self.share_at) => true,
             };
             if is_time {
                 self.try_share_idle_watchers();
             }
         }
+    }
+
+    async fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
+        // A progress request visits all watchers of the stream.
+        if let Some(RequestUnion::ProgressRequest(_)) = request.request_union {
+            tokio::task::yield_now().await;
+        }
+        self.watchers.handle_request(request)
     }
 
     /// Requests a progress response from the cluster if some watchers could move to a shared watch. Only synced
@@ -159,13 +148,7 @@ impl Stream {
     }
 }
 
-async fn next(
-    requests: &mut Option<Requests>,
-    paused_until: Option<Instant>,
-) -> Option<Result<WatchRequest, Status>> {
-    if let Some(until) = paused_until {
-        tokio::time::sleep_until(until).await;
-    }
+async fn next(requests: &mut Option<Requests>) -> Option<Result<WatchRequest, Status>> {
     match requests {
         Some(requests) => requests.message().await.transpose(),
         None => std::future::pending().await,

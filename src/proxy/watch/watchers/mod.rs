@@ -6,21 +6,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_api::error::{ApiError, DUPLICATE_WATCH, Detailed, reason};
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
-use kv_net::Remote;
 use kv_net::flow::Charge;
-use kv_net::rpc::shared_bytes::Data;
+use kv_net::rpc::outbox::Outbox;
+use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{WatchIds, charge_watch, reduce_filters};
 use tonic::Status;
 
-use super::encode;
+use super::batch::{Batch, revision};
 use super::feed::{ReadResult, Reader};
 use super::hub::{Group, Hub};
 use super::notifier::{Notifier, Reason};
-use super::recent_events::revision;
-use super::unread::{MAX_UNREAD, MAX_UNREAD_BYTES, Unread};
 use crate::caller::Caller;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
@@ -38,13 +37,15 @@ const PROGRESS_REQUEST_PAUSE: Duration = Duration::from_millis(1);
 /// filtered out never fill the client's queue.
 const EVENTS_PER_YIELD: usize = 100_000;
 
-/// A progress request and its response visit all watchers of the stream. This many take less than a millisecond.
-const WATCHERS_PER_MILLISECOND: usize = 1000;
+/// The number and the bytes of the responses for unshared watches that wait for the stream's task. This is enough to
+/// keep the connection busy.
+const MAX_UNREAD: usize = 16;
+const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 pub(crate) struct Watchers {
     hub: Arc<Hub>,
     caller: Caller,
-    remote: Arc<Remote>,
+    outbox: Arc<Outbox>,
     notifier: Arc<Notifier>,
     own: Option<Dedicated>,
     /// The watchers by ID. Unlike a hash map, a B-tree frees the memory of cancelled watchers.
@@ -64,7 +65,6 @@ pub(crate) struct Watchers {
     header: ResponseHeader,
     /// The revision of the newest event that was queued for the client.
     sent: i64,
-    unread: Unread,
     /// The number of events that the current call of [`Watchers::read`] has read from feeds.
     events_read: usize,
 }
@@ -116,14 +116,13 @@ impl Watchers {
     pub(crate) fn new(
         hub: Arc<Hub>,
         caller: Caller,
-        remote: Arc<Remote>,
+        outbox: Arc<Outbox>,
         notifier: Arc<Notifier>,
     ) -> Watchers {
         Watchers {
-            unread: Unread::new(&remote.account()),
             hub,
             caller,
-            remote,
+            outbox,
             notifier,
             own: None,
             all: BTreeMap::new(),
@@ -145,30 +144,6 @@ impl Watchers {
         self.held.is_none() && self.creating.len() < MAX_CREATING
     }
 
-    /// Returns how long the stream reads no further request after `request`. Otherwise the progress requests of a
-    /// stream with very many watchers would occupy the thread.
-    pub(crate) fn pause_after(&self, request: &WatchRequest) -> Option<Duration> {
-        let is_progress = matches!(
-            request.request_union,
-            Some(RequestUnion::ProgressRequest(_))
-        );
-        let millis = (self.all.len() / WATCHERS_PER_MILLISECOND) as u64;
-        (is_progress && millis > 0).then(|| Duration::from_millis(millis))
-    }
-
-    pub(crate) fn is_behind(&self) -> bool {
-        self.unread.is_full()
-    }
-
-    pub(crate) fn next_piece(&mut self) -> Option<Data> {
-        self.unread.pop()
-    }
-
-    /// The size of the next response for the client, in bytes.
-    pub(crate) fn next_size(&self) -> Option<usize> {
-        self.unread.next_size()
-    }
-
     /// Waits for the next response on this client's own stream to the cluster.
     pub(crate) async fn recv(&mut self) -> kv_client::Result<WatchResponse> {
         match &mut self.own {
@@ -186,20 +161,21 @@ impl Watchers {
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
             reduce_filters(create);
         }
-        let own = &self.remote.account();
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => match charge_watch(own, &request) {
-                Some(charge) => {
-                    let number = self.start_dedicated(WatchCreateRequest {
-                        watch_id: 0,
-                        ..request.clone()
-                    })?;
-                    self.creating.insert(number, (request, charge));
+            Some(RequestUnion::CreateRequest(request)) => {
+                match charge_watch(self.outbox.account(), &request) {
+                    Some(charge) => {
+                        let number = self.start_dedicated(WatchCreateRequest {
+                            watch_id: 0,
+                            ..request.clone()
+                        })?;
+                        self.creating.insert(number, (request, charge));
+                    }
+                    None if self.creating.is_empty() => self.reject_create(),
+                    // Delay the rejection, because a client matches it to its oldest pending create request.
+                    None => self.held = Some(Held::Rejection),
                 }
-                None if self.creating.is_empty() => self.reject_create(),
-                // Delay the rejection, because a client matches it to its oldest pending create request.
-                None => self.held = Some(Held::Rejection),
-            },
+            }
             // Delay cancel and progress requests: they may refer to a watcher that is still being created.
             Some(request) if !self.creating.is_empty() => self.held = Some(Held::Request(request)),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
@@ -218,7 +194,7 @@ impl Watchers {
     fn start_dedicated(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
         let own = self.own.get_or_insert_with(|| {
             let (mut output, responses) = kv_client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
-            output.charge_to(&self.remote.account());
+            output.charge_to(self.outbox.account());
             let (watch, ticket) = self.hub.dedicated_stream(&self.caller);
             Dedicated {
                 watch,
@@ -236,7 +212,7 @@ impl Watchers {
     }
 
     fn enqueue(&mut self, response: &WatchResponse) {
-        self.unread.push(encode::whole(response));
+        self.outbox.push(Frame::control(Bytes::new(), 0, response));
     }
 
     /// Handles a response on this client's own stream to the cluster. An error ends the client's stream.
@@ -352,11 +328,12 @@ impl Watchers {
         let now = response.header.map_or(0, |header| header.revision);
         let last = response.events.last().map_or(now, revision);
         watcher.request.start_revision = watcher.request.start_revision.max(last + 1);
-        if !response.events.is_empty() {
+        if response.events.is_empty() {
+            self.enqueue(&response);
+        } else {
+            let batch = Batch::new(response.header.unwrap_or_default(), response.events);
+            batch.send(&watcher.request, id, 0, &self.outbox);
             self.sent = self.sent.max(last);
-        }
-        for piece in encode::of_response(&watcher.request, response) {
-            self.unread.push(piece);
         }
         self.try_share(id, last == now);
         Ok(())
@@ -440,7 +417,7 @@ impl Watchers {
     /// there may be more.
     pub(crate) fn read(&mut self) -> Result<bool, Status> {
         self.events_read = 0;
-        while !self.is_behind() && self.events_read < EVENTS_PER_YIELD {
+        while self.outbox.takes_new_events() && self.events_read < EVENTS_PER_YIELD {
             match self.notifier.next() {
                 Some(Reason::Watcher(id)) => {
                     if !self.read_for(id)? {
@@ -461,7 +438,7 @@ impl Watchers {
             let Source::Shared(reader) = &mut watcher.source else {
                 break;
             };
-            if self.unread.is_full() || self.events_read >= EVENTS_PER_YIELD {
+            if !self.outbox.takes_new_events() || self.events_read >= EVENTS_PER_YIELD {
                 return Ok(false);
             }
             let next = watcher.request.start_revision;
@@ -469,9 +446,7 @@ impl Watchers {
                 ReadResult::Nothing => break,
                 ReadResult::Gone => self.move_to_dedicated(id)?,
                 ReadResult::Batch(batch) => {
-                    for piece in encode::of_batch(&watcher.request, id, next, &batch) {
-                        self.unread.push(piece);
-                    }
+                    batch.send(&watcher.request, id, next, &self.outbox);
                     watcher.request.start_revision = next.max(batch.last + 1);
                     self.events_read += batch.events.len();
                     self.header = batch.header;

@@ -1,12 +1,11 @@
 //! Tests of one client's watch stream. There is no cluster: the tests inject its responses.
 
-use bytes::Buf;
 use kv_api::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 use kv_api::mvccpb::{Event, KeyValue};
 use kv_client::{Client, Config};
-use kv_net::rpc::message::PREFIX;
-use prost::Message;
+use kv_net::rpc::outbox::MAX_FRAMES;
 
+use super::super::batch::tests::take;
 use super::*;
 
 /// The cluster's revision when the watchers are created.
@@ -15,8 +14,8 @@ const NOW: i64 = 5;
 async fn empty_watchers() -> Watchers {
     let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
     let hub = Hub::new(client.expect("connecting without a login cannot fail"));
-    let remote = Remote::new("127.0.0.1:1".into());
-    Watchers::new(hub, Caller::default(), remote, Arc::default())
+    let [account] = kv_net::testing::accounts(100 << 20);
+    Watchers::new(hub, Caller::default(), Outbox::new(account), Arc::default())
 }
 
 fn header(revision: i64) -> ResponseHeader {
@@ -83,12 +82,7 @@ impl Watchers {
     /// Reads the feeds once, and returns the responses queued for the client.
     fn received(&mut self) -> Vec<WatchResponse> {
         self.read().expect("an open stream");
-        let mut received = Vec::new();
-        while let Some(mut piece) = self.next_piece() {
-            piece.advance(PREFIX);
-            received.push(WatchResponse::decode(piece).expect("a message"));
-        }
-        received
+        take(&self.outbox)
     }
 }
 
@@ -98,7 +92,7 @@ async fn slow_client_gets_no_progress_before_its_events() {
     watchers.create_two();
     watchers.cancel_first();
     watchers.received();
-    let last = NOW + 3 * MAX_UNREAD as i64;
+    let last = NOW + 2 * MAX_FRAMES as i64 + 1;
     let Source::Shared(reader) = &watchers.all[&1].source else {
         panic!("the watcher reads a feed");
     };
@@ -110,7 +104,7 @@ async fn slow_client_gets_no_progress_before_its_events() {
     let mut seen = Vec::new();
     loop {
         let received = watchers.received();
-        assert!(received.len() <= MAX_UNREAD, "{} responses", received.len());
+        assert!(received.len() <= MAX_FRAMES, "{} responses", received.len());
         if received.is_empty() {
             break;
         }
@@ -149,7 +143,7 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
         watchers.request(RequestUnion::CreateRequest(request));
     };
     create(&mut watchers);
-    let own = watchers.remote.account();
+    let own = watchers.outbox.account().clone();
     let request = WatchCreateRequest::default();
     let taken: Vec<_> = std::iter::from_fn(|| charge_watch(&own, &request)).collect();
     create(&mut watchers);
@@ -175,8 +169,8 @@ async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
     use kv_net::flow::Kind;
     let mut watchers = empty_watchers().await;
     let [memory] = kv_net::testing::accounts(1 << 20);
-    watchers.remote = kv_net::testing::remote(&memory);
-    for (key_bytes, filters) in [(1, 100_000), (100_000, 0)] {
+    watchers.outbox = Outbox::new(memory.clone());
+    for (key_bytes, filters) in [(1, 100_000), (1 << 20, 0)] {
         watchers.request(RequestUnion::CreateRequest(WatchCreateRequest {
             key: vec![7; key_bytes],
             filters: vec![1; filters],
@@ -196,7 +190,7 @@ async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
     watchers
         .handle_response(Ok(created))
         .expect("an open stream");
-    assert_eq!(std::iter::from_fn(|| watchers.next_piece()).count(), 2);
+    assert_eq!(take(&watchers.outbox).len(), 2);
     assert!(watchers.takes_requests());
 }
 
@@ -208,21 +202,15 @@ async fn a_stream_with_many_watchers_does_not_occupy_the_thread() {
         filters: vec![FilterType::Noput as i32],
         ..WatchCreateRequest::default()
     };
-    let progress = WatchRequest {
-        request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
-    };
-    for number in 0..WATCHERS_PER_MILLISECOND as i64 {
-        assert_eq!(watchers.pause_after(&progress), None);
+    for number in 0..1000 {
         watchers.create(number, filtered.clone());
         watchers.received();
     }
-    assert!(watchers.pause_after(&progress).is_some());
     let Source::Shared(reader) = &watchers.all[&1].source else {
         panic!("the watcher reads a feed");
     };
     let mut large = change(NOW + 1);
-    large.events =
-        vec![large.events[0].clone(); 3 * EVENTS_PER_YIELD / 2 / WATCHERS_PER_MILLISECOND];
+    large.events = vec![large.events[0].clone(); 3 * EVENTS_PER_YIELD / 2 / 1000];
     reader.feed().take(large);
     let has_more = [(); 2].map(|()| watchers.read().expect("an open stream"));
     assert_eq!(has_more, [true, false]);
