@@ -5,100 +5,46 @@
 use std::collections::{BTreeSet, HashMap};
 
 use kv_api::KeyRange;
-use kv_state::mvcc::{Event, EventType};
 
-use super::watcher::Watcher;
-
-/// The synced watchers. An event visits only the watchers whose filters accept it, and that have started.
-///
-/// A watcher that receives nothing never fills its outbox. So no back-pressure would limit the time spent on it.
+/// The synced watchers, by key range.
 #[derive(Default)]
-pub(crate) struct Synced {
-    /// The started watchers, indexed by [`filter_index`].
-    started: [Matching; 4],
-    /// The watchers that start at a future revision, ordered by that revision.
-    future: BTreeSet<(i64, usize)>,
+pub(crate) struct Matching {
     len: usize,
-}
-
-fn filter_index(puts: bool, deletes: bool) -> usize {
-    usize::from(puts) + 2 * usize::from(deletes)
-}
-
-impl Synced {
-    pub(crate) fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Adds a watcher. It starts at once if it needs `revision` or an earlier one. Returns false if it was listed.
-    pub(crate) fn add(&mut self, id: usize, watcher: &Watcher, revision: i64) -> bool {
-        self.len += 1;
-        if watcher.next > revision {
-            self.future.insert((watcher.next, id))
-        } else {
-            self.started_like(watcher).add(id, &watcher.range)
-        }
-    }
-
-    /// Removes a watcher, if it is listed.
-    pub(crate) fn remove(&mut self, id: usize, watcher: &Watcher) {
-        let was_listed = self.future.remove(&(watcher.next, id))
-            || self.started_like(watcher).remove(id, &watcher.range);
-        self.len -= usize::from(was_listed);
-    }
-
-    /// Returns the started watchers with the same filters as `watcher`.
-    fn started_like(&mut self, watcher: &Watcher) -> &mut Matching {
-        let puts = watcher.accepts(EventType::Put);
-        &mut self.started[filter_index(puts, watcher.accepts(EventType::Delete))]
-    }
-
-    /// Removes and returns a watcher that has not started, but needs `revision` or an earlier one.
-    pub(crate) fn pop_due(&mut self, revision: i64) -> Option<usize> {
-        self.future.first().filter(|(next, _)| *next <= revision)?;
-        self.len -= 1;
-        self.future.pop_first().map(|(_, id)| id)
-    }
-
-    /// Visits every started watcher that accepts `event` once.
-    pub(crate) fn matching(&self, event: &Event, mut visit: impl FnMut(usize)) {
-        let is_put = matches!(event.kind, EventType::Put);
-        for index in [filter_index(true, true), filter_index(is_put, !is_put)] {
-            self.started[index].matching(&event.kv.key, &mut visit);
-        }
-    }
-}
-
-/// Watchers by key range.
-#[derive(Default)]
-struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
     ranges: Intervals,
 }
 
 impl Matching {
-    /// Adds a watcher. Returns false if it was listed.
-    fn add(&mut self, id: usize, range: &KeyRange) -> bool {
-        match single(range) {
-            Some(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            None => self.ranges.insert(range, id),
-        }
+    pub(crate) fn len(&self) -> usize {
+        self.len
     }
 
-    /// Removes a watcher. Returns false if it was not listed.
-    fn remove(&mut self, id: usize, range: &KeyRange) -> bool {
-        let Some(key) = single(range) else {
-            return self.ranges.remove(range, id);
+    /// Adds a watcher. Returns false if it was listed.
+    pub(crate) fn add(&mut self, id: usize, range: &KeyRange) -> bool {
+        let is_new = match single(range) {
+            Some(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
+            None => self.ranges.insert(range, id),
         };
-        let was_listed = self.keys.get_mut(key).is_some_and(|ids| ids.remove(&id));
-        if self.keys.get(key).is_some_and(BTreeSet::is_empty) {
-            self.keys.remove(key);
+        self.len += usize::from(is_new);
+        is_new
+    }
+
+    /// Removes a watcher, if it is listed.
+    pub(crate) fn remove(&mut self, id: usize, range: &KeyRange) {
+        let Some(key) = single(range) else {
+            self.len -= usize::from(self.ranges.remove(range, id));
+            return;
+        };
+        if let Some(ids) = self.keys.get_mut(key) {
+            self.len -= usize::from(ids.remove(&id));
+            if ids.is_empty() {
+                self.keys.remove(key);
+            }
         }
-        was_listed
     }
 
     /// Visits every watcher of `key` once.
-    fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
+    pub(crate) fn matching(&self, key: &[u8], mut visit: impl FnMut(usize)) {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().copied().for_each(&mut visit);
         }
@@ -121,9 +67,6 @@ fn single(range: &KeyRange) -> Option<&[u8]> {
 #[derive(Default)]
 struct Intervals {
     root: Option<Box<Node>>,
-    /// A counter whose hash is the treap priority of the next node. It starts at a random value. Otherwise a client
-    /// could choose key ranges that degrade the tree to a list.
-    inserted: u64,
 }
 
 struct Node {
@@ -137,14 +80,6 @@ struct Node {
 }
 
 type Tree = Option<Box<Node>>;
-
-/// SplitMix64: spreads a counter over all bits.
-fn scramble(counter: u64) -> u64 {
-    let mut z = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
 
 fn beyond(end: &Option<Vec<u8>>, key: &[u8]) -> bool {
     end.as_ref().is_none_or(|end| key < &end[..])
@@ -186,13 +121,8 @@ impl Intervals {
         if let Some(node) = find(&mut self.root, range) {
             return node.ids.insert(id);
         }
-        self.inserted = match self.root {
-            None => fastrand::u64(..),
-            Some(_) => self.inserted.wrapping_add(1),
-        };
-        let node = Node::new(range, id, scramble(self.inserted));
-        let root = self.root.take();
-        self.root = Some(insert(root, node));
+        let node = Node::new(range, id, fastrand::u64(..));
+        self.root = Some(insert(self.root.take(), node));
         true
     }
 
@@ -334,8 +264,10 @@ mod tests {
         assert_eq!(hits(&watchers, b"a\0"), [1, 3, 5]);
         assert_eq!(hits(&watchers, b"b"), [1, 2, 3, 5]);
         assert_eq!(hits(&watchers, b"zz"), [2, 3, 5]);
-        assert!(watchers.remove(1, &KeyRange::new(b"a", b"c")));
-        assert!(!watchers.remove(1, &KeyRange::new(b"a", b"c")));
+        for _ in 0..2 {
+            watchers.remove(1, &KeyRange::new(b"a", b"c"));
+            assert_eq!(watchers.len(), 6);
+        }
         assert_eq!(hits(&watchers, b"a\0"), [3, 5]);
     }
 
@@ -359,7 +291,8 @@ mod tests {
                 list.push((id, range));
                 if random.u8(0..3) == 0 {
                     let (id, range) = list.swap_remove(random.usize(..list.len()));
-                    assert!(watchers.remove(id, &range));
+                    watchers.remove(id, &range);
+                    assert_eq!(watchers.len(), list.len());
                 }
                 let probe = vec![random.u8(b'a'..=b'e'); random.usize(1..=4)];
                 if id % 10 == 0 {

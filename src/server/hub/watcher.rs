@@ -95,15 +95,11 @@ impl Watcher {
     }
 
     pub(crate) fn wants(&self, event: &Event) -> bool {
-        self.accepts(event.kind) && event.revision() >= self.next
-    }
-
-    /// Returns true if the watcher's filters let this kind of event pass.
-    pub(crate) fn accepts(&self, kind: EventType) -> bool {
-        match kind {
+        let is_accepted = match event.kind {
             EventType::Put => self.puts,
             EventType::Delete => self.deletes,
-        }
+        };
+        is_accepted && event.revision() >= self.next
     }
 
     /// Returns true if the watcher has received all events up to `tip`, and does not start in the future.

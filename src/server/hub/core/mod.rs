@@ -32,7 +32,7 @@ use tracing::warn;
 use super::backlog::Backlog;
 use super::by_key::ByKey;
 use super::encoded::{EVENTS_PER_STEP, Encoded, Previous};
-use super::matching::Synced;
+use super::matching::Matching;
 use super::watcher::{State, Watcher};
 
 /// Maximum number of watchers that get events from one slice of history, as in etcd. More would block the hub for too long.
@@ -56,16 +56,8 @@ pub(crate) const MAX_SYNCED_PREVIOUS: usize = 8192;
 /// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
 
-/// Returns the cost of matching one watcher against this event, where a match with a short key costs 1. Long keys cost
-/// more, because they take longer to compare.
-fn weight(event: &Event) -> usize {
-    1 + event.kv.key.len() / 256
-}
-
-/// Returns the cost of adding or removing a watcher of this range. The unit is one match of a watcher against an event.
-fn listing_weight(range: &KeyRange) -> usize {
-    10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
-}
+/// Adding or removing a watcher takes as long as this many matches of a watcher against an event.
+const LISTING_PAIRS: usize = 10;
 
 /// An unsynced watcher that gets the current slice of history.
 struct Served {
@@ -115,14 +107,14 @@ pub(crate) struct Core {
     /// The revisions whose previous values are too large to be loaded for synced watchers. They are sent as history.
     incomplete: Vec<i64>,
     streams: HashMap<u64, Stream>,
-    matching: Synced,
+    matching: Matching,
     pub(crate) behind: Backlog,
     /// The watchers that wait for the previous values of the current slice. They are in no queue meanwhile.
     served: Option<Vec<Served>>,
     /// The revision of the last compaction.
     compacted: i64,
     /// The work that the hub has done since it last yielded, counted in matches of one watcher against one event. A
-    /// progress check of a watcher counts as one match. Adding or removing a watcher counts as [`listing_weight`].
+    /// progress check of a watcher counts as one match. Adding or removing a watcher counts as [`LISTING_PAIRS`].
     pairs: usize,
 }
 
@@ -138,7 +130,7 @@ impl Core {
             prev_kvs: 0,
             incomplete: Vec::new(),
             streams: HashMap::new(),
-            matching: Synced::default(),
+            matching: Matching::default(),
             behind: Backlog::new(),
             served: None,
             compacted: 0,
@@ -200,13 +192,13 @@ impl Core {
             if let Some(of) = self.streams.get_mut(&watcher.stream) {
                 of.starts.remove(&(watcher.start, id));
             }
-            self.matching.remove(id, &watcher);
+            self.matching.remove(id, &watcher.range);
             self.behind.remove(watcher.stream, watcher.next, id);
-            self.pairs += listing_weight(&watcher.range);
+            self.pairs += LISTING_PAIRS;
         }
         if self.watchers.is_empty() {
             // No watcher is left. Replace the collections to free their memory, because they do not shrink.
-            (self.watchers, self.matching) = (Slab::new(), Synced::default());
+            (self.watchers, self.matching) = (Slab::new(), Matching::default());
         }
     }
 
@@ -289,7 +281,7 @@ impl Core {
             for id in ids {
                 let watcher = &self.watchers[id];
                 let watch_id = watcher.watch_id;
-                self.pairs += listing_weight(&watcher.range);
+                self.pairs += LISTING_PAIRS;
                 let allowed = may(
                     watcher.who.as_deref().unwrap_or(&Who::Anonymous),
                     &watcher.range,
@@ -317,10 +309,10 @@ impl Core {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
         };
-        self.pairs += listing_weight(&watcher.range);
+        self.pairs += LISTING_PAIRS;
         let is_new = if watcher.next > self.tip {
             set_state(&mut self.streams, watcher, State::Synced);
-            self.matching.add(id, watcher, self.tip + 1)
+            self.matching.add(id, &watcher.range)
         } else {
             set_state(&mut self.streams, watcher, State::Unsynced);
             self.behind.insert(id, watcher)
@@ -397,8 +389,6 @@ impl Core {
             return Vec::new();
         }
         let events = Vec::from_iter(events);
-        let last = events.last().map_or(0, |event| event.revision());
-        self.start_watchers(last).await;
         let (mut wanted, mut pairs) = (Vec::new(), 0);
         let revisions = events.chunk_by(|a, b| a.revision() == b.revision());
         let small: Vec<_> = revisions
@@ -408,16 +398,16 @@ impl Core {
         for &event in small {
             let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
             if !is_wanted {
-                self.matching.matching(event, |id| {
-                    matched += weight(event);
-                    is_wanted |= self.watchers[id].prev_kv;
+                self.matching.matching(&event.kv.key, |id| {
+                    matched += 1;
+                    is_wanted |= self.watchers[id].prev_kv && self.watchers[id].wants(event);
                 });
             }
             if is_wanted {
                 wanted.push(event.clone());
             }
             pairs += matched;
-            self.pairs += weight(event) + matched;
+            self.pairs += 1 + matched;
             self.yield_if_due().await;
         }
         wanted
@@ -461,15 +451,6 @@ impl Core {
         }
     }
 
-    /// Starts to match the synced watchers whose start revision is at most `revision`.
-    async fn start_watchers(&mut self, revision: i64) {
-        while let Some(id) = self.matching.pop_due(revision) {
-            self.matching.add(id, &self.watchers[id], revision);
-            self.pairs += listing_weight(&self.watchers[id].range);
-            self.yield_if_due().await;
-        }
-    }
-
     /// Sets the revisions that lack previous values in the next calls of [`Core::dispatch`].
     pub(crate) fn set_incomplete(&mut self, revisions: &[i64]) {
         revisions.clone_into(&mut self.incomplete);
@@ -487,7 +468,6 @@ impl Core {
             self.tip = first.revision();
             let group = before(rest, self.tip + 1);
             rest = &rest[group.len()..];
-            self.start_watchers(self.tip).await;
             self.dispatch_revision(group, previous).await;
         }
         self.tip = self.tip.max(revision);
@@ -495,16 +475,14 @@ impl Core {
 
     async fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
         let mut hits: Vec<(usize, usize)> = Vec::new();
-        let mut pairs = 0;
         for (at, event) in events.iter().enumerate() {
-            if pairs > MAX_PAIRS {
+            let known = hits.len();
+            if known > MAX_PAIRS {
                 return self.unsync_watchers_of(events).await;
             }
-            let known = hits.len();
-            self.matching.matching(event, |id| hits.push((id, at)));
-            let matched = (hits.len() - known) * weight(event);
-            pairs += matched;
-            self.pairs += weight(event) + matched;
+            self.matching
+                .matching(&event.kv.key, |id| hits.push((id, at)));
+            self.pairs += 1 + hits.len() - known;
             self.yield_if_due().await;
         }
         if hits.is_empty() {
@@ -562,16 +540,16 @@ impl Core {
         let mut removed = Vec::new();
         for event in events {
             let mut ids = Vec::new();
-            self.matching.matching(event, |id| ids.push(id));
+            self.matching.matching(&event.kv.key, |id| ids.push(id));
             // Remove the watchers first and place them later, so that each matches only one event. A watcher that
             // starts at a later revision stays synced.
             for id in ids {
-                self.matching.remove(id, &self.watchers[id]);
+                self.matching.remove(id, &self.watchers[id].range);
                 removed.push(id);
-                self.pairs += listing_weight(&self.watchers[id].range);
+                self.pairs += LISTING_PAIRS;
                 self.yield_if_due().await;
             }
-            self.pairs += weight(event);
+            self.pairs += 1;
             self.yield_if_due().await;
         }
         for id in removed {
@@ -584,7 +562,7 @@ impl Core {
     /// earlier events.
     fn continue_at(&mut self, id: usize, revision: i64) {
         if let Some(watcher) = self.watchers.get_mut(id) {
-            self.matching.remove(id, watcher);
+            self.matching.remove(id, &watcher.range);
             // The watcher's next revision may still be below `revision`, because it advances only with changes in the
             // watcher's key range.
             watcher.next = watcher.next.max(revision);
@@ -598,7 +576,6 @@ impl Core {
         let passing = PASSING_WATCHERS.max(events.len() / EVENTS_PER_WATCHER);
         let most = WATCHERS_PER_SLICE.max(events.len() / EVENTS_PER_WATCHER);
         let sorted = ByKey::new(events);
-        let heaviest = events.iter().map(|event| weight(event)).max().unwrap_or(0);
         let comparisons = 1 + events.len().max(1).ilog2() as usize;
         let (mut served, mut receivers, mut pairs) = (Vec::new(), 0, 0);
         while served.len() < passing && receivers < most && pairs < MAX_PAIRS {
@@ -606,13 +583,10 @@ impl Core {
                 break;
             };
             self.watchers[id].state = State::Served;
-            let range = &self.watchers[id].range;
-            // A comparison ends with the shorter key.
-            let search_weight = comparisons * heaviest.min(listing_weight(range));
-            let found = sorted.find(range);
+            let found = sorted.find(&self.watchers[id].range);
             receivers += usize::from(!found.is_empty());
-            pairs += search_weight + found.len();
-            self.pairs += search_weight + found.len();
+            pairs += comparisons + found.len();
+            self.pairs += comparisons + found.len();
             served.push(Served { id, found });
             self.yield_if_due().await;
         }
@@ -760,7 +734,7 @@ impl Core {
             return;
         };
         watcher.state = State::Dead;
-        self.pairs += listing_weight(&watcher.range);
+        self.pairs += LISTING_PAIRS;
         let ended = WatchResponse {
             canceled: true,
             compact_revision: compacted,

@@ -487,22 +487,13 @@ async fn many_streams_of_one_connection_get_a_large_event_once() {
     assert_eq!(bench.core.unsynced(), 0);
 }
 
-/// Watchers that receive nothing never fill their outboxes, so nothing else would limit the time that they take.
 #[test]
-fn events_do_not_visit_watchers_that_receive_nothing() {
+fn a_watcher_gets_no_event_before_its_start_revision() {
     let mut bench = Bench::new();
-    let filtered = WatchCreateRequest {
-        filters: vec![FilterType::Noput as i32],
-        ..Bench::request("k", 0)
-    };
-    bench.core.watch(1, &filtered, None, 1);
     bench.create("k", 3);
-    assert_eq!(bench.read().len(), 2);
-    let pairs = bench.core.pairs;
     bench.write("k");
-    assert_eq!(bench.core.pairs, pairs + 1, "only the lookup");
     bench.write("-k");
-    assert_eq!(bench.read(), ["0 -k@3 rev 3", "1 -k@3 rev 3"]);
+    assert_eq!(bench.read(), ["0 created rev 1", "0 -k@3 rev 3"]);
 }
 
 #[test]
@@ -771,16 +762,12 @@ fn ten_thousand_watches_leave_nothing_behind() {
 }
 
 #[test]
-fn many_or_long_watches_are_removed_in_steps_and_free_their_slots() {
-    for (watches, key_bytes) in [(2 * PAIRS_PER_YIELD / 10, 1), (20, 256 * 999)] {
-        let mut bench = Bench::new();
-        for _ in 0..watches {
-            bench.create(&"k".repeat(key_bytes), 0);
-        }
-        assert_eq!(run(bench.core.yield_if_due()), 1);
-        assert_eq!(run(bench.core.close(1)), 2);
-        assert_eq!(bench.core.watchers.capacity(), 0);
-    }
+fn many_watches_are_removed_in_steps_and_free_their_slots() {
+    let mut bench = Bench::new();
+    bench.create_many("k", 2 * PAIRS_PER_YIELD / LISTING_PAIRS);
+    assert_eq!(run(bench.core.yield_if_due()), 1);
+    assert_eq!(run(bench.core.close(1)), 2);
+    assert_eq!(bench.core.watchers.capacity(), 0);
 }
 
 #[test]
