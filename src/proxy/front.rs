@@ -148,11 +148,11 @@ impl Front {
             return own_reply(response, encoding, remote).await;
         }
         // Calls that can wait for hours use separate connections too, because members limit the streams of each.
-        let lane = match method {
-            Method::HealthWatch => Some(self.hub.anonymous_lane()),
-            Method::Observe | Method::Lock | Method::Campaign => Some(self.hub.lane()),
-            _ => None,
-        };
+        let is_long = matches!(
+            method,
+            Method::HealthWatch | Method::Observe | Method::Lock | Method::Campaign
+        );
+        let lane = is_long.then(|| self.hub.lane());
         let client = match (&lane, method) {
             (Some((client, _)), _) => client,
             (None, Method::RangeStream | Method::Snapshot) => &self.bulk_client,

@@ -31,8 +31,6 @@ struct GroupKey {
 pub(crate) struct Hub {
     client: Client,
     lanes: Lanes,
-    /// For streams that need no login. A member gives more memory to a connection on which it has seen a user.
-    anonymous_lanes: Lanes,
     /// The groups of watchers that can share a watch on the cluster. A group is removed with its last watcher.
     groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
     /// For each caller identity, the stream to the cluster that carries all its shared watches (feeds). This lock is
@@ -52,8 +50,7 @@ pub(crate) struct Group {
 impl Hub {
     pub(crate) fn new(client: Client) -> Arc<Hub> {
         Arc::new(Hub {
-            lanes: Lanes::new(client.clone(), true),
-            anonymous_lanes: Lanes::new(client.clone(), false),
+            lanes: Lanes::new(client.clone()),
             client,
             groups: Mutex::default(),
             upstreams: Mutex::default(),
@@ -95,14 +92,9 @@ impl Hub {
         self.lanes.take()
     }
 
-    /// Like [`Hub::lane`], for a call that needs no login.
-    pub(crate) fn anonymous_lane(&self) -> (Client, Arc<()>) {
-        self.anonymous_lanes.take()
-    }
-
     /// Returns the clients that are used only for long-lived calls.
     pub(crate) fn clients(&self) -> Vec<Client> {
-        [self.lanes.others(), self.anonymous_lanes.others()].concat()
+        self.lanes.others()
     }
 
     /// Returns the group of watchers with which a watcher could share a watch on the cluster. Creates the group if

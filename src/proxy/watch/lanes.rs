@@ -8,16 +8,13 @@ use std::sync::Arc;
 use kv_client::Client;
 use parking_lot::Mutex;
 
-/// Maximum number of streams on one lane (set of connections). A member stops sending history on a connection with 512
-/// MiB unread. Even if all streams of a lane stall, they leave only half of that unread, so they cannot block other
-/// watchers.
+/// Maximum number of streams on one lane (set of connections). It leaves streams for the short calls, and bounds the
+/// events that stalled streams leave unread on one connection.
 const STREAMS_PER_LANE: usize = 128;
 
 /// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
 pub(crate) struct Lanes {
     lanes: Mutex<Vec<Lane>>,
-    /// False if streams must not use the first lane, which the short calls use.
-    shares_first: bool,
 }
 
 /// A client with its own connections to the cluster. Each open stream holds a clone of `ticket`, so the reference count
@@ -29,13 +26,10 @@ struct Lane {
 
 impl Lanes {
     /// Creates the pool with the connections of `client`, which short calls also use.
-    pub(crate) fn new(client: Client, shares_first: bool) -> Lanes {
+    pub(crate) fn new(client: Client) -> Lanes {
         let ticket = Arc::new(());
         let lanes = Mutex::new(vec![Lane { client, ticket }]);
-        Lanes {
-            lanes,
-            shares_first,
-        }
+        Lanes { lanes }
     }
 
     /// Returns the clients that the pool has added for long-lived calls.
@@ -48,7 +42,7 @@ impl Lanes {
     pub(crate) fn take(&self) -> (Client, Arc<()>) {
         let mut lanes = self.lanes.lock();
         let is_free = |lane: &Lane| Arc::strong_count(&lane.ticket) <= STREAMS_PER_LANE;
-        let free = (usize::from(!self.shares_first)..lanes.len()).find(|at| is_free(&lanes[*at]));
+        let free = lanes.iter().position(is_free);
         let at = free.unwrap_or_else(|| {
             if let Ok(client) = lanes[0].client.with_new_connections() {
                 let ticket = Arc::new(());
@@ -76,10 +70,7 @@ mod tests {
     #[tokio::test]
     async fn lanes_open_when_full_and_close_when_unused() {
         let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
-        let lanes = Lanes::new(
-            client.expect("connecting without a login cannot fail"),
-            true,
-        );
+        let lanes = Lanes::new(client.expect("connecting without a login cannot fail"));
         let mut tickets: Vec<_> = (0..2 * STREAMS_PER_LANE).map(|_| lanes.take().1).collect();
         assert_eq!(lanes.lanes.lock().len(), 2);
         tickets.pop();
