@@ -15,6 +15,7 @@ import time
 
 import wire
 from clusters import Cluster
+from process import Failed
 from process import Spec
 from wire import field
 
@@ -34,9 +35,9 @@ def fill(member, keys, lease=0):
 
 
 def enable_auth(member):
-    """Adds root, a reader and a writer of all keys. Each password is the user's name."""
+    """Adds root, a reader and two writers of all keys. Each password is the user's name."""
     channel = member.channel()
-    for name, kind in ((b"root", 2), (b"reader", 0), (b"writer", 2)):
+    for name, kind in ((b"root", 2), (b"reader", 0), (b"writer", 2), (b"quiet", 2)):
         channel.call(wire.AUTH + "UserAdd", field(1, name) + field(2, name))
         channel.call(wire.AUTH + "RoleAdd", field(1, name))
         permission = field(1, kind) + field(2, b"/") + field(3, b"0")
@@ -76,6 +77,20 @@ def once(member, path, message):
         member.channel().call(path, message)
 
 
+def wait_for_key(member, name, within=600):
+    channel, deadline = member.channel(timeout=within), time.perf_counter() + within
+    while time.perf_counter() < deadline:
+        with contextlib.suppress(wire.Refused):
+            if 2 in wire.parse(channel.call(wire.KV + "Range", wire.get(name))):
+                return
+        time.sleep(0.1)
+    raise Failed(f"{name} is not written after {within} s")
+
+
+def values_differ(keys):
+    return field(1, 3) + field(2, 3) + field(3, key(0)) + field(7, b"x") + field(64, key(keys))
+
+
 # Each case prepares the cluster, and returns the load for the leader, and whether authentication is enabled.
 
 
@@ -83,9 +98,8 @@ def comparison(cluster, keys):
     fill(cluster.leader(), 300_000)
     enable_auth(cluster.leader())
     restart(cluster)
-    values_differ = field(1, 3) + field(2, 3) + field(3, key(0)) + field(7, b"x") + field(64, key(keys))
     # The empty nested transaction sends it through the log.
-    txn = field(1, values_differ) + field(2, b"\x22\x00")
+    txn = field(1, values_differ(keys)) + field(2, b"\x22\x00")
     return lambda leader: repeat(leader, b"reader", wire.KV + "Txn", txn), True
 
 
@@ -94,9 +108,23 @@ def compare(cluster):
     return comparison(cluster, 300_000)
 
 
-def compare_accepted(cluster):
-    """the same with 1000 keys, the most that kv accepts"""
+def compare_few(cluster):
+    """the same with 1000 keys"""
     return comparison(cluster, 1000)
+
+
+def expensive_txn(cluster):
+    """one transaction that compares the values of 300,000 keys 128 times, and then puts a key"""
+    fill(cluster.leader(), 300_000)
+    txn = field(1, values_differ(300_000)) * 128 + field(2, field(2, wire.put(b"/done", b"v")))
+
+    def load(leader):
+        once(leader, wire.KV + "Txn", txn)
+        # The call can time out while the members still apply it.
+        for member in cluster.members:
+            wait_for_key(member, b"/done")
+
+    return load, False
 
 
 def range_in_write(cluster):
@@ -107,7 +135,7 @@ def range_in_write(cluster):
 
 
 def nested_ranges(cluster):
-    """three readers send transactions with 7936 nested ranges, nearly the most that kv accepts"""
+    """three readers send transactions with 7936 nested ranges"""
     _, has_auth = comparison(cluster, 0)
     txn = field(2, field(1, wire.get(b"/m", b"/n") + field(9, 1))) * 64
     for count in (31, 4):
@@ -143,7 +171,7 @@ def large_lease(cluster):
 
 
 def member_add(cluster):
-    """25 unauthenticated `MemberAdd` requests per second, each with 5,000 addresses, the most that kv accepts"""
+    """25 unauthenticated `MemberAdd` requests per second, each with 5,000 addresses"""
     enable_auth(cluster.leader())
     urls = field(1, b"http://a:1") * 5000
     return lambda leader: repeat(leader, None, "/etcdserverpb.Cluster/MemberAdd", urls, clients=1, pause=0.04), True
@@ -157,7 +185,9 @@ def dead_member(cluster):
     return lambda _: time.sleep(DURATION), False
 
 
-CASES = [compare, compare_accepted, range_in_write, nested_ranges, delete, delete_prev_kv, large_lease, member_add, dead_member]
+CASES = [
+    compare, compare_few, expensive_txn, range_in_write, nested_ranges, delete, delete_prev_kv, large_lease, member_add, dead_member,
+]
 
 
 def term(channel):
@@ -167,7 +197,7 @@ def term(channel):
 
 def measure(cluster, load, has_auth):
     """Returns the elections, the seconds of the load, and the seconds that each put beside it waited until it succeeded."""
-    channel = cluster.leader().channel()
+    channel = cluster.leader().channel(timeout=600)
     if has_auth:
         channel.log_in(b"root", b"root")
     before, waits = term(channel), []

@@ -3,6 +3,8 @@
 Response headers are not decoded. A response without a message counts as an error.
 """
 
+import functools
+import select
 import socket
 import struct
 import time
@@ -124,6 +126,7 @@ def _literal(text):
     return bytes([len(data)]) + data
 
 
+@functools.cache
 def _header_block(path, authority):
     block = b"\x83\x86" + b"\x04" + _literal(path) + b"\x01" + _literal(authority)
     block += b"\x0f\x10" + _literal("application/grpc")
@@ -144,6 +147,8 @@ class Channel:
         self.answers = {}
         # Streams that ended while a request waited for the flow-control window.
         self.ended = []
+        # Streams between `start` and `finish`.
+        self.running = set()
         self.token = ""
         settings = struct.pack(">HI", 4, MAX_WINDOW)
         self.socket.sendall(
@@ -158,10 +163,19 @@ class Channel:
     def _frame(kind, flags, stream, payload):
         return struct.pack(">I", len(payload))[1:] + bytes([kind, flags]) + struct.pack(">I", stream) + payload
 
+    def _wait_for_window(self, size):
+        while self.send_window < size:
+            self.ended.append(self._receive())
+
     def _send(self, path, message, last=True):
         body = framed(message)
-        while self.send_window < len(body):
-            self.ended.append(self._receive())
+        self._wait_for_window(len(body))
+        stream, frames = self._open(path, body, last)
+        self.socket.sendall(frames)
+        return stream
+
+    def _open(self, path, body, last=True):
+        """Returns a new stream, and the frames of its request."""
         stream, self.next_stream = self.next_stream, self.next_stream + 2
         self.send_window -= len(body)
         token = b"\x00" + _literal("token") + _literal(self.token) if self.token else b""
@@ -169,8 +183,7 @@ class Channel:
         chunks = [body[at : at + 16384] for at in range(0, len(body), 16384)]
         for at, chunk in enumerate(chunks):
             frames.append(self._frame(DATA, END_STREAM if last and at + 1 == len(chunks) else 0, stream, chunk))
-        self.socket.sendall(b"".join(frames))
-        return stream
+        return stream, b"".join(frames)
 
     def _receive(self):
         """Handles one frame; returns the stream that it ended, or None."""
@@ -213,6 +226,28 @@ class Channel:
         while self._receive() != stream:
             pass
         return self._answer(stream)
+
+    def start(self, path, *messages):
+        """Sends small requests with one system call, and returns their streams. `finish` returns the responses."""
+        bodies = [framed(message) for message in messages]
+        self._wait_for_window(sum(map(len, bodies)))
+        streams, frames = zip(*(self._open(path, body) for body in bodies))
+        self.socket.sendall(b"".join(frames))
+        self.running.update(streams)
+        return streams
+
+    def has_input(self):
+        return bool(self.ended or self.buffer or select.select([self.socket], [], [], 0)[0])
+
+    def finish(self):
+        """Handles one frame. If it ends a request, returns its stream and its response, which is None after an error."""
+        stream = self.ended.pop(0) if self.ended else self._receive()
+        # A reset can follow the end of a stream.
+        if stream not in self.running:
+            return None
+        self.running.remove(stream)
+        body = self.answers.pop(stream, b"")
+        return stream, bytes(body[5:]) if len(body) >= 5 else None
 
     def pipeline(self, path, messages, in_flight=100):
         """Asks for each of the messages with so many under way; returns the latencies in seconds."""
