@@ -3,6 +3,7 @@
 pub mod auth;
 pub mod client;
 pub mod cluster;
+pub mod container;
 pub mod etcd_files;
 pub mod files;
 pub mod fuse_disk;

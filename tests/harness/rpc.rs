@@ -163,6 +163,16 @@ pub fn put(key: &str, lease: i64, prev_kv: bool) -> PutRequest {
     }
 }
 
+/// Returns a put with a value that cannot be compressed.
+pub fn put_random(key: &str, bytes: usize) -> PutRequest {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::new().fill(&mut value);
+    PutRequest {
+        value,
+        ..put(key, 0, false)
+    }
+}
+
 pub fn watch(key: &str, end: &str) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.into(),

@@ -4,13 +4,15 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::time::{Duration, Instant};
 
+use kv_api::error::ApiError;
 use kv_api::etcdserverpb::cluster_client::ClusterClient;
+use kv_api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
-    DeleteRangeRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
-    TxnRequest,
+    Compare, DeleteRangeRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp,
+    StatusRequest, TxnRequest,
 };
 
 use crate::harness::cluster::{added, count, leader, member_id, put};
@@ -91,6 +93,48 @@ async fn large_deletion_causes_no_election() {
     for server in &servers {
         put(server, "after").await.expect("a majority runs");
         assert_eq!(count(server).await.expect("a count"), 1);
+        assert_eq!(term(server).await, before);
+    }
+}
+
+/// Each member compares two million values in one step. `KV_COMPARED_KEYS=300000` makes that 30 million.
+#[tokio::test]
+async fn very_expensive_transaction_causes_no_election() {
+    let keys = number("KV_COMPARED_KEYS").unwrap_or(20_000);
+    let dir = TempDir::new("expensive");
+    let servers = Server::start_cluster(dir.path(), 3, &[&format!("--max-txn-ops={BATCH}")]);
+    fill(&servers[0], keys).await;
+    let before = term(&servers[0]).await;
+
+    let all_are_empty = Compare {
+        key: "/many/".into(),
+        range_end: "/many0".into(),
+        target: CompareTarget::Value as i32,
+        target_union: Some(TargetUnion::Value(Vec::new())),
+        ..Default::default()
+    };
+    let done = Request::RequestPut(PutRequest {
+        key: "done".into(),
+        ..Default::default()
+    });
+    let txn = TxnRequest {
+        compare: vec![all_are_empty; 100],
+        success: vec![RequestOp {
+            request: Some(done),
+        }],
+        ..Default::default()
+    };
+    // On a busy machine, the call times out while the members apply it.
+    if let Err(status) = KvClient::new(servers[0].channel()).txn(txn).await {
+        assert_eq!(ApiError::from_status(&status), Some(ApiError::Timeout));
+    }
+
+    for server in &servers {
+        let is_applied = async || count(server).await.ok() == Some(keys as i64 + 1);
+        eventually("the transaction is applied", is_applied).await;
+    }
+    for server in &servers {
+        put(server, "after").await.expect("a majority runs");
         assert_eq!(term(server).await, before);
     }
 }

@@ -1,4 +1,4 @@
-//! A buggy, greedy or hostile client causes no election, crashes no member and starves no other client.
+//! A lone client is served. A buggy or greedy one causes no election, crashes no member and starves no other client.
 
 mod fuzz_credentials;
 mod fuzz_grpc;
@@ -6,5 +6,6 @@ mod fuzz_http;
 mod isolation;
 mod large_state;
 mod limits;
+mod lone_client;
 mod memory;
 mod soak;
