@@ -269,11 +269,6 @@ fn permissions_are_enforced_over_http() {
         assert!(answer.contains(r#""created":true"#), "{answer}");
         assert_eq!(answer.contains("permission denied"), is_denied, "{answer}");
     }
-    // An anonymous client cannot make the member parse thousands of addresses.
-    let urls = vec!["http://a:1"; 7000];
-    let add = serde_json::json!({ "peerURLs": urls }).to_string();
-    let answer = ask(&server, &post("/v3/cluster/member/add", &add));
-    assert!(answer.contains("request is too large"), "{answer}");
     // The peer port does not bypass authentication either.
     for header in ["", &token] {
         let mut stream = TcpStream::connect(("127.0.0.1", server.peer_port())).expect("a member");

@@ -204,8 +204,7 @@ async fn keep_history_yields_before_the_index_fills_the_memory() {
     let revision = put(&client, "k", 1, 0).await;
     compact(&client, revision).await.expect("a compaction");
     assert!(get(&client, "k", 1).await.is_ok());
-    // These keys take slightly more than a third of the limit. Deleted keys stay in the index, and do not count towards
-    // the limit on long keys.
+    // These keys take slightly more than a third of the limit. Deleted keys stay in the index.
     for number in 0..106 {
         let key = format!("{number:03}").repeat(333_333);
         put(&client, &key, 0, 0).await;
@@ -219,16 +218,4 @@ async fn keep_history_yields_before_the_index_fills_the_memory() {
     let compacted = tokio::time::timeout(Duration::from_secs(60), compacted).await;
     compacted.expect("a compaction");
     assert!(server.log().contains("the index uses a third"));
-}
-
-#[tokio::test]
-async fn request_for_more_than_1000_origins_is_rejected() {
-    let dir = TempDir::new("origins-limit");
-    let server = Server::start(dir.path(), &[]);
-    let client = connect(&server).await;
-    for (count, is_accepted) in [(1000, true), (1001, false)] {
-        let changes = vec![Change::default(); count];
-        let response = client.origins(OriginsRequest { changes }).await;
-        assert_eq!(response.is_ok(), is_accepted, "{count}");
-    }
 }

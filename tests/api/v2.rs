@@ -167,7 +167,7 @@ fn extreme_ttls_and_indexes_are_handled() {
 fn large_forms_use_bounded_memory() {
     const GIGABYTE: usize = 1 << 30;
     let dir = TempDir::new("v2-forms");
-    let server = Server::start(dir.path(), &["--memory-limit=1GiB"]);
+    let server = Server::start(dir.path(), &["--memory-limit=768MiB"]);
     let begin = |length: usize| {
         let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
         let head = format!(
@@ -176,7 +176,6 @@ fn large_forms_use_bounded_memory() {
         stream.write_all(head.as_bytes()).expect("sent");
         stream
     };
-    let before = peak(&server);
     let piece = vec![b'a'; 1 << 20];
     let mut long = begin(GIGABYTE);
     let sent = (0..GIGABYTE / piece.len()).take_while(|_| long.write_all(&piece).is_ok());
@@ -191,8 +190,8 @@ fn large_forms_use_bounded_memory() {
         .collect();
     let answer = ask(&server, "PUT /v2/keys/a", "value=1");
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
-    let grown = peak(&server) - before;
-    assert!(grown < 800 << 20, "grew by {grown} bytes");
+    let peak = peak(&server);
+    assert!(peak < GIGABYTE, "{peak} bytes");
     drop(many);
 }
 

@@ -13,6 +13,7 @@ use base64::prelude::BASE64_STANDARD;
 use fastrand::Rng;
 use kv_server::config::{Config, config_file};
 
+use crate::harness::container::Container;
 use crate::harness::{Server, TempDir, inject_delay, number, test_seed};
 
 /// Fragments that are inserted at random positions of a request or a file.
@@ -253,13 +254,9 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
 #[test]
 fn slow_clients_block_no_writes_and_use_bounded_memory() {
     const CLIENTS: usize = 40;
-    let dir = TempDir::new("scrambled-slow");
-    let server = Server::start(dir.path(), &["--value-cache-bytes=1000000"]);
+    let member = Container::start("scrambled-slow", 512, &["--value-cache-bytes=1000000"]);
+    let server = &member.server;
     let megabyte = "v".repeat(1 << 20);
-    let write = |times| (0..times).for_each(|_| put(&server, "large", &megabyte));
-    // Warm up with as much data as is written below, so that caches and buffers are part of the baseline.
-    write(60);
-    let before = peak_memory_mib(&server);
 
     // Two kinds of watchers that never read, and two kinds of requests that are never completed.
     let requests = [
@@ -272,7 +269,7 @@ fn slow_clients_block_no_writes_and_use_bounded_memory() {
         "GET /health HTT".to_string(),
     ];
     let open = |number: usize| {
-        let mut stream = connect(&server);
+        let mut stream = connect(server);
         let request = &requests[number % requests.len()];
         stream.write_all(request.as_bytes()).expect("a request");
         stream
@@ -289,11 +286,9 @@ fn slow_clients_block_no_writes_and_use_bounded_memory() {
                 inject_delay(Duration::from_millis(100));
             }
         });
-        write(60);
+        // Each of the 20 watchers gets 60 MiB to read.
+        (0..60).for_each(|_| put(server, "large", &megabyte));
         done.store(true, Ordering::Relaxed);
     });
-    let grown = peak_memory_mib(&server) - before;
-    // Each of the 20 watchers has 60 MiB to read. A slightly lagging watcher gets up to 16 MiB at once, until 256 MiB
-    // are queued for all watchers together.
-    assert!(grown < 600, "grew by {grown} MiB");
+    member.assert_fits();
 }

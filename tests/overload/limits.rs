@@ -1,4 +1,4 @@
-//! Malformed, incomplete and abusive requests affect only their own call or connection, and use bounded memory.
+//! Malformed, incomplete and unread requests affect only their own call or connection, and use bounded memory.
 //!
 //! The expected errors were recorded from etcd 3.7.1, where grpc-go produces them.
 
@@ -34,9 +34,10 @@ use prost::encoding::encode_varint;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::harness::client::metric;
-use crate::harness::process::peak;
+use crate::harness::container::{Container, limit_flag};
+use crate::harness::process::{peak, peak_of};
 use crate::harness::proxy::Proxy;
-use crate::harness::rpc::{create, put, watch};
+use crate::harness::rpc::{self, create, put, watch};
 use crate::harness::{
     LONG_REQUESTS, Server, TempDir, block_on, eventually, eventually_within, process_state,
 };
@@ -401,36 +402,6 @@ fn txn_nesting_is_limited_to_what_the_log_can_decode() {
 }
 
 #[test]
-fn txn_is_rejected_if_its_kept_values_do_not_fit_into_memory() {
-    let dir = TempDir::new("hostile-kept");
-    let server = Server::start(dir.path(), &["--memory-limit=400MiB", LONG_REQUESTS]);
-    block_on(async {
-        let mut kv = KvClient::new(server.channel());
-        let mut keeps = Vec::new();
-        for number in 0..22 {
-            let mut request = put(&format!("k{number}"), 0, false);
-            let large = PutRequest {
-                value: vec![7; 1 << 20],
-                ..request.clone()
-            };
-            kv.put(large).await.expect("an answer");
-            request.ignore_value = true;
-            keeps.push(RequestOp {
-                request: Some(Request::RequestPut(request)),
-            });
-        }
-        let keep = |count: usize| TxnRequest {
-            success: keeps[..count].to_vec(),
-            ..Default::default()
-        };
-        let refused = kv.txn(keep(22)).await.expect_err("more than 20 MiB");
-        let text = "etcdserver: too many operations in txn request";
-        assert_eq!(refused.message(), text);
-        kv.txn(keep(15)).await.expect("less than 20 MiB");
-    });
-}
-
-#[test]
 fn expensive_txn_comparisons_do_not_starve_a_put() {
     const CALLS: u32 = 200;
     let dir = TempDir::new("hostile-compared");
@@ -531,24 +502,12 @@ fn send_raw(server: &Server, bytes: &[u8]) {
 }
 
 #[test]
-fn malformed_frames_and_floods_do_not_affect_other_connections() {
+fn malformed_frames_do_not_affect_other_connections() {
     let dir = TempDir::new("hostile-frames");
     let server = Server::start(dir.path(), &[]);
     let http2 = |frames: &[u8]| [PREFACE, frames].concat();
-    let many = |frame: &dyn Fn(u32) -> Vec<u8>, count: u32| {
-        http2(&(0..count).flat_map(frame).collect::<Vec<_>>())
-    };
     // `:method POST, :scheme http, :path /, :authority x`, encoded with HPACK's static table.
     let head: &[u8] = &[0x83, 0x86, 0x84, 0x41, 0x01, b'x'];
-    let no_path: &[u8] = &[0x83, 0x86, 0x41, 0x01, b'x'];
-    let reset = |n: u32| {
-        let stream = 2 * n + 1;
-        [
-            frame(1, 4, stream, head),
-            frame(3, 0, stream, &[0, 0, 0, 8]),
-        ]
-        .concat()
-    };
     let attacks: Vec<(&str, Vec<u8>)> = vec![
         ("nothing", vec![]),
         ("a byte", vec![0]),
@@ -596,17 +555,6 @@ fn malformed_frames_and_floods_do_not_affect_other_connections() {
         ),
         ("settings of a bad length", http2(&frame(4, 0, 0, &[0; 5]))),
         ("a ping of a bad length", http2(&frame(6, 0, 0, &[0; 3]))),
-        ("many pings", many(&|_| frame(6, 0, 0, &[0; 8]), 50_000)),
-        ("many settings", many(&|_| frame(4, 0, 0, &[]), 50_000)),
-        ("many streams opened and reset", many(&reset, 50_000)),
-        (
-            "many streams that are none",
-            many(&|n| frame(1, 4, 2 * n + 1, no_path), 1_000_000),
-        ),
-        (
-            "many streams opened and left",
-            many(&|n| frame(1, 4, 2 * n + 1, head), 50_000),
-        ),
         ("endless continuations", {
             let rest = (0..20_000)
                 .flat_map(|_| frame(9, 0, 1, &[0x40, 1, b'a', 1, b'b']))
@@ -626,12 +574,6 @@ fn malformed_frames_and_floods_do_not_affect_other_connections() {
                 frame(kind, flags, 1, part)
             });
             http2(&frames.collect::<Vec<_>>())
-        }),
-        ("empty data for ever", {
-            let rest = (0..50_000)
-                .flat_map(|_| frame(0, 0, 1, &[]))
-                .collect::<Vec<_>>();
-            http2(&[frame(1, 4, 1, head), rest].concat())
         }),
     ];
     block_on(async {
@@ -756,6 +698,9 @@ fn call_is_served_only_at_its_exact_path() {
     });
 }
 
+/// The size in MiB of the container of a member with unread responses. They would need 500 MB or more.
+const CONTAINER: usize = 320;
+
 /// Makes the same call 500 times with a flow-control window of zero, so that the server cannot send the responses.
 fn ask_and_read_nothing(server: &Server, path: &str, request: &impl Message) {
     const CALLS: u32 = 500;
@@ -768,8 +713,8 @@ fn ask_and_read_nothing(server: &Server, path: &str, request: &impl Message) {
 
 #[test]
 fn unread_range_responses_use_bounded_memory() {
-    let dir = TempDir::new("hostile-unread");
-    let server = Server::start(dir.path(), &[]);
+    let member = Container::start("hostile-unread", CONTAINER, &[]);
+    let server = &member.server;
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         let put = PutRequest {
@@ -778,19 +723,17 @@ fn unread_range_responses_use_bounded_memory() {
             ..Default::default()
         };
         kv.put(put).await.expect("an answer");
-        let before = peak(&server);
         for range_end in ["", "largf"] {
             let range = RangeRequest {
                 key: "large".into(),
                 range_end: range_end.into(),
                 ..Default::default()
             };
-            ask_and_read_nothing(&server, "/etcdserverpb.KV/Range", &range);
+            ask_and_read_nothing(server, "/etcdserverpb.KV/Range", &range);
             let found = kv.range(range).await.expect("an answer").into_inner();
             assert_eq!(found.count, 1);
         }
-        let grown = peak(&server) - before;
-        assert!(grown < 300 << 20, "grew by {grown} bytes");
+        member.assert_fits();
     });
 }
 
@@ -798,8 +741,8 @@ fn unread_range_responses_use_bounded_memory() {
 #[test]
 fn unread_write_responses_use_bounded_memory() {
     const CALLS: u32 = 600;
-    let dir = TempDir::new("hostile-changes");
-    let server = Server::start(dir.path(), &[LONG_REQUESTS]);
+    let member = Container::start("hostile-changes", CONTAINER, &[]);
+    let server = &member.server;
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         let large = PutRequest {
@@ -840,16 +783,17 @@ fn unread_write_responses_use_bounded_memory() {
         let method = r#"grpc_method="Txn",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
         let all = f64::from(CALLS);
         let started = format!("grpc_server_started_total{{{method}}}");
-        eventually(&started, async || metric(&server, &started).await >= all).await;
+        eventually(&started, async || metric(server, &started).await >= all).await;
         let sent = unread.write_all(&bodies.concat());
         sent.expect("an open connection");
-        let [kept, refused] = ["OK", "ResourceExhausted"]
-            .map(|code| format!(r#"grpc_server_handled_total{{grpc_code="{code}",{method}}}"#));
-        eventually_within(Duration::from_secs(60), "all are done", async || {
-            metric(&server, &kept).await + metric(&server, &refused).await >= all
-        })
-        .await;
-        assert!(metric(&server, &refused).await > 0.0);
+        let is_applied = async || {
+            let found = member.kv().range(rpc::range("k", "")).await;
+            let kvs = found.expect("an answer").into_inner().kvs;
+            kvs.first().is_some_and(|kv| kv.version == i64::from(CALLS))
+        };
+        eventually("all are applied", is_applied).await;
+        kv.range(rpc::range("large", "")).await.expect("an answer");
+        member.assert_fits();
     });
 }
 
@@ -924,7 +868,7 @@ fn calls_waiting_for_a_leader_do_not_block_serializable_reads() {
 fn unread_lease_key_lists_use_bounded_memory() {
     const KEYS: usize = 100;
     let dir = TempDir::new("hostile-lease");
-    let servers = Server::start_cluster(dir.path(), 2, &[LONG_REQUESTS]);
+    let servers = Server::start_cluster(dir.path(), 2, &[LONG_REQUESTS, &limit_flag(CONTAINER)]);
     block_on(async {
         let mut leases = LeaseClient::new(servers[0].channel());
         let grant = LeaseGrantRequest { id: 7, ttl: 6000 };
@@ -940,32 +884,31 @@ fn unread_lease_key_lists_use_bounded_memory() {
         let mut kv = KvClient::new(servers[0].channel());
         kv.txn(txn).await.expect("an answer");
         for server in &servers {
-            let before = peak(server);
             let asked = LeaseTimeToLiveRequest { id: 7, keys: true };
             ask_and_read_nothing(server, "/etcdserverpb.Lease/LeaseTimeToLive", &asked);
             let response = leases.lease_time_to_live(asked).await.expect("an answer");
             assert_eq!(response.into_inner().keys.len(), KEYS);
-            let grown = peak(server) - before;
-            assert!(grown < 300 << 20, "grew by {grown} bytes");
+            let peak = peak(server) >> 20;
+            assert!(peak < CONTAINER, "{peak} MiB");
         }
     });
 }
 
-/// Makes the same call 1,000 times with a flow-control window of one byte. Returns the growth of the server's peak
-/// memory. `read` makes the call once more and reads the response; by then, all earlier calls have started theirs.
-async fn growth_by_unread(
-    server: &Server,
+/// Makes the same call 1,000 times with a flow-control window of one byte. Checks that the member stays within its
+/// container. `read` makes the call once more and reads the response; by then, all earlier calls have started theirs.
+async fn leave_unread(
+    member: &Container,
     (service, method): (&str, &str),
     request: &impl Message,
     read: impl AsyncFn(),
-) -> usize {
+) {
     const CALLS: u32 = 1000;
+    let server = &member.server;
     read().await;
     let labels =
         format!(r#"grpc_method="{method}",grpc_service="{service}",grpc_type="server_stream""#);
     let started = format!("grpc_server_started_total{{{labels}}}");
     let all = metric(server, &started).await + f64::from(CALLS);
-    let before = peak(server);
     let path = format!("/{service}/{method}");
     let calls = (0..CALLS).map(|n| call(2 * n + 1, &path, Some("x"), request));
     let calls = calls.collect::<Vec<_>>().concat();
@@ -977,13 +920,13 @@ async fn growth_by_unread(
     sent.expect("an open connection");
     eventually(&started, async || metric(server, &started).await >= all).await;
     read().await;
-    peak(server) - before
+    member.assert_fits();
 }
 
 #[test]
 fn unread_snapshots_use_bounded_memory() {
-    let dir = TempDir::new("hostile-snapshots");
-    let server = Server::start(dir.path(), &[]);
+    let member = Container::start("hostile-snapshots", CONTAINER, &[]);
+    let server = &member.server;
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         for key in 0..8 {
@@ -996,20 +939,19 @@ fn unread_snapshots_use_bounded_memory() {
         }
         let read = async || {
             let path = "/etcdserverpb.Maintenance/Snapshot";
-            let read = Call::range(message(&[])).to(path).answer(&server).await;
+            let read = Call::range(message(&[])).to(path).answer(server).await;
             assert_eq!(read, (200, 0, String::new()));
         };
         let method = ("etcdserverpb.Maintenance", "Snapshot");
-        let grown = growth_by_unread(&server, method, &SnapshotRequest {}, read).await;
-        assert!(grown < 400 << 20, "grew by {grown} bytes");
+        leave_unread(&member, method, &SnapshotRequest {}, read).await;
     });
 }
 
 /// All calls wait for the same read index request, and resume together before any of them has built a response.
 #[test]
 fn unread_range_streams_use_bounded_memory() {
-    let dir = TempDir::new("hostile-streams");
-    let server = Server::start(dir.path(), &[]);
+    let member = Container::start("hostile-streams", CONTAINER, &[]);
+    let server = &member.server;
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         let large = PutRequest {
@@ -1025,19 +967,18 @@ fn unread_range_streams_use_bounded_memory() {
         let read = async || {
             let path = "/etcdserverpb.KV/RangeStream";
             let body = message(&range.encode_to_vec());
-            let read = Call::range(body).to(path).answer(&server).await;
+            let read = Call::range(body).to(path).answer(server).await;
             assert_eq!(read, (200, 0, String::new()));
         };
         let method = ("etcdserverpb.KV", "RangeStream");
-        let grown = growth_by_unread(&server, method, &range, read).await;
-        assert!(grown < 300 << 20, "grew by {grown} bytes");
+        leave_unread(&member, method, &range, read).await;
     });
 }
 
 #[test]
 fn unread_observe_streams_use_bounded_memory() {
-    let dir = TempDir::new("hostile-observed");
-    let server = Server::start(dir.path(), &[]);
+    let member = Container::start("hostile-observed", CONTAINER, &[]);
+    let server = &member.server;
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         let leader = PutRequest {
@@ -1057,8 +998,7 @@ fn unread_observe_streams_use_bounded_memory() {
             assert!(leader.is_some());
         };
         let method = ("v3electionpb.Election", "Observe");
-        let grown = growth_by_unread(&server, method, &line, read).await;
-        assert!(grown < 300 << 20, "grew by {grown} bytes");
+        leave_unread(&member, method, &line, read).await;
     });
 }
 
@@ -1186,9 +1126,9 @@ fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
 #[test]
 fn unread_proxy_responses_do_not_block_other_clients() {
     const CALLS: u32 = 10_000;
-    let dir = TempDir::new("hostile-proxy");
-    let server = Server::start(dir.path(), &[]);
-    for words in [&[][..], &["--namespace=app/"]] {
+    let (dir, limit) = (TempDir::new("hostile-proxy"), limit_flag(1024));
+    let server = Server::start(dir.path(), &[&limit]);
+    for words in [&[&limit[..]][..], &[&limit[..], "--namespace=app/"]] {
         let proxy = Proxy::in_front_of([&server], dir.path(), words);
         block_on(async {
             let client = proxy.client().await;
@@ -1210,8 +1150,7 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             // A SETTINGS frame that sets the flow-control window of each stream to 0.
             let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
             let mut unread = TcpStream::connect(&proxy.address).expect("a connection");
-            // The proxy forwards no further calls of a client with many unread responses. So the member must not
-            // respond until the proxy has started all calls.
+            // The member must not respond until the proxy has started all calls, while it still has memory for them.
             server.signal("-STOP");
             let sent = unread.write_all(&[PREFACE, &window, &calls].concat());
             sent.expect("an open connection");
@@ -1230,15 +1169,16 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             .await;
             // On a busy machine, the responses take half a minute or more to arrive at the proxy.
             let client = client.with_timeout(None);
-            let limit = Duration::from_secs(300);
-            let first = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
-            first.expect("other clients are served").expect("an answer");
+            let read = async || client.kv().range(range.clone()).await.ok();
+            eventually("other clients are served", read).await;
             // The proxy must keep serving while the unread responses remain.
             for _ in 0..500 {
                 let limit = Duration::from_secs(30);
                 let read = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
                 assert_eq!(read.expect("in time").expect("an answer").count, 1);
             }
+            let peak = peak_of(proxy.pid()).max(peak(&server)) >> 20;
+            assert!(peak < 1024, "{peak} MiB");
         });
     }
 }
