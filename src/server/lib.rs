@@ -9,6 +9,7 @@
 //! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
 //! | services for clients and peers | `router`, `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
+//! | the flow of each call | `call`, `priority` |
 //! | leases, compaction and checks in the background | `tasks` |
 //! | shared by all of these | `member`, `traces` |
 //! | `--proxy on`, which starts no member | `v2_proxy` |
@@ -24,6 +25,7 @@ mod http;
 mod hub;
 mod logins;
 mod member;
+mod priority;
 mod router;
 mod startup;
 mod tasks;

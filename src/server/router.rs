@@ -30,14 +30,13 @@ impl kv_net::Service for Router {
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
-        remote.account().flow().note_call();
         // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2
             && (!remote.is_secure || head::is_grpc(request.headers()));
         match (&self.grpc, &self.http) {
             (Some(service), _) if grpc => service.call(request, remote).await,
             // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            (_, Some(service)) => Box::pin(service.answer(request, remote)).await,
+            (_, Some(service)) => Box::pin(service.call(request, remote)).await,
             _ => http::empty(::http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
         }
     }

@@ -125,6 +125,29 @@ impl Watch {
     }
 }
 
+#[test]
+fn calls_belong_to_the_flow_of_their_user_and_priority() {
+    let dir = TempDir::new("priorities");
+    let rules = "--priority=prefix:/leases/=high,user:root=low";
+    let server = Server::start(dir.path(), &[rules, "--bcrypt-cost=4"]);
+    let script = "kv user add root:secret && kv user grant-role root root && kv auth enable &&
+        export ETCDCTL_USER=root:secret && kv put /leases/a b && kv put /pods/a b &&
+        lease=$(kv lease grant 600 | cut -d' ' -f2) && kv lease keep-alive --once $lease";
+    let at = server.client_url();
+    let line = format!("export ETCDCTL_ENDPOINTS={at} ETCDCTL_COMMAND_TIMEOUT=60s; {script}");
+    let output = crate::harness::shell::run(&line, false);
+    assert!(output.status.success(), "{output:?}");
+    let calls = |client: &str, priority: &str| {
+        let name = format!(r#"kv_client_calls_total{{client="{client}",priority="{priority}"}}"#);
+        metric(&server, &name)
+    };
+    assert_eq!(calls("user:root", "high"), 1.0);
+    // The other put, the grant and the stream of renewals.
+    assert_eq!(calls("user:root", "low"), 3.0);
+    get(&server, "/livez");
+    assert!(calls("127.0.0.1", "high") >= 1.0);
+}
+
 /// `kv top` uses these counters to show the busiest clients.
 #[test]
 fn grpc_and_http_calls_are_counted_per_client() {

@@ -152,6 +152,7 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
             count => Some(count.min(threads::MAX_CONNECTION_THREADS)),
         },
         checkpoint_records: typed.uint("index-checkpoint-records").max(1),
+        priorities: typed.text("priority").parse()?,
         logged: Logged::read(typed),
     })
 }

@@ -14,6 +14,7 @@ pub(crate) struct Logged {
     pub(crate) feature_gates: String,
     pub(crate) compaction_mode: String,
     pub(crate) cipher_suites: String,
+    pub(crate) priority: String,
     /// The log fields for the `--discovery-*` flags, in the order of the startup log line. They are logged even if
     /// discovery is off.
     pub(crate) discovery: Vec<(&'static str, Value)>,
@@ -56,6 +57,7 @@ impl Logged {
             feature_gates: typed.list("feature-gates").join(","),
             compaction_mode: typed.text("auto-compaction-mode").to_string(),
             cipher_suites: typed.list("cipher-suites").join(","),
+            priority: typed.text("priority").to_string(),
             discovery,
         }
     }

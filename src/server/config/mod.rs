@@ -56,6 +56,7 @@ pub(crate) use self::logging::{LogRefusal, logging};
 pub(crate) use self::retention::Retention;
 use self::source::Source;
 use super::flags::FlagValues;
+use super::priority::Priorities;
 use super::traces;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
@@ -158,6 +159,7 @@ pub struct Config {
     pub(crate) checkpoint_records: u64,
     /// The number of threads that serve client connections. `None` means that it depends on the CPUs.
     pub(crate) threads: Option<usize>,
+    pub(crate) priorities: Priorities,
     pub(crate) logged: Logged,
 }
 

@@ -192,6 +192,7 @@ pub const FLAGS: &[Flag] = &[
     row("bootstrap-defrag-threshold-megabytes", Uint, "0", Full, FEATURES, "Defragment at startup if this frees at least so many megabytes. 0 disables it."),
     row("leader-in-headers", Bool, "false", Full, FEATURES, "Add the leader's ID to response headers, as etcd 3.8 does."),
     row("threads", Uint, "0", Full, FEATURES, "Number of threads that serve client connections, at most 32. 0 means one less than the CPUs available to the process, and at least one."),
+    row("priority", Text, "", Full, FEATURES, "Priorities of calls under contention, as rule,… A rule is prefix:KEY, user:NAME or cert:NAME, then =high, =normal or =low. The first matching rule applies."),
     row("max-learners", Int, "1", Full, FEATURES, "Maximum number of learners in the cluster."),
     row("downgrade-check-time", Duration, "5s", Full, FEATURES, "Time between two checks whether a downgrade is complete. 0 disables the check."),
 

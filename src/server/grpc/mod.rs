@@ -233,7 +233,7 @@ async fn run(
     message: Bytes,
     charge: &mut Charge,
 ) -> Result<Encoded> {
-    authorize(call, method, &message).await?;
+    authorize(call, method, &message, charge).await?;
     // The futures of services are boxed, so that the future of a put stays small. Methods marked `large` are
     // exceptions. Their response may have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
@@ -313,10 +313,17 @@ async fn run(
     }
 }
 
-/// Checks the permission that a method requires. As in etcd, an invalid request is reported before a missing
-/// permission.
-async fn authorize(call: &mut Call, method: Method, message: &[u8]) -> Result<()> {
-    let Err(refusal) = call.authorize(method).await else {
+/// Checks the permission that a method requires, and assigns the call to its flow. As in etcd, an invalid request is
+/// reported before a missing permission.
+async fn authorize(
+    call: &mut Call,
+    method: Method,
+    message: &[u8],
+    charge: &mut Charge,
+) -> Result<()> {
+    let authorized = call.authorize(method).await;
+    call.enter(method, message, charge);
+    let Err(refusal) = authorized else {
         return Ok(());
     };
     kv::check(call, method, message)?;

@@ -51,7 +51,17 @@ impl Service for Http {
     type Body = Body;
 
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        remote.account().flow().note_call();
+        let path = request.uri().path();
+        if self.surface == Surface::Peer {
+            remote.account().flow().note_call();
+        } else if self.gateway.is_none() || !path.starts_with("/v3") {
+            // A call of the gateway gets its flow later, like a gRPC call.
+            let is_check = is_probe(path) && path != "/metrics";
+            let method = is_check.then_some(kv_net::rpc::Method::HealthCheck);
+            let rules = &self.member.config.priorities;
+            let priority = rules.of("", remote.common_name.as_deref(), method, &[]);
+            remote.enter("", priority).flow().note_call();
+        }
         self.answer(request, remote).await
     }
 }

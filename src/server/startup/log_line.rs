@@ -130,6 +130,7 @@ fn limit_fields(config: &Config) -> Fields {
         ("v2-deprecation", "write-only".into()),
         ("storage-engine", config.storage_engine.name().into()),
         ("value-cache-bytes", config.cache_bytes.into()),
+        ("priority", config.logged.priority.clone().into()),
     ]);
     fields
 }

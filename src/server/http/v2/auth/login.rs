@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use http::{HeaderValue, header};
 use kv_net::Remote;
-use kv_net::flow::{Account, Priority};
+use kv_net::flow::Account;
 use kv_state::auth::Secret;
 
 use super::super::{BufferedRequest, passes_v3};
@@ -142,7 +142,8 @@ impl Login {
             }
         };
         if let Some(remote) = &self.remote {
-            remote.enter(&user.user, Priority::Normal);
+            let (rules, certificate) = (&member.config.priorities, remote.common_name.as_deref());
+            remote.enter(&user.user, rules.of(&user.user, certificate, None, &[]));
         }
         Some(user.roles.unwrap_or_default())
     }
