@@ -33,6 +33,20 @@ impl Metrics {
         labelled.collect()
     }
 
+    /// Like [`Metrics::by_label`], for several labels.
+    pub fn by_labels<const N: usize>(
+        &self,
+        name: &str,
+        labels: [&str; N],
+    ) -> Vec<([String; N], f64)> {
+        let values = self.0.iter().filter(|sample| sample.name == name);
+        let labels =
+            |sample: &Sample| labels.map(|label| sample.label(label).unwrap_or_default().into());
+        values
+            .map(|sample| (labels(sample), sample.value))
+            .collect()
+    }
+
     /// Returns kv's own version, such as `kv 0.1.0`. The status of a member has only the version of etcd's API.
     pub fn kv_version(&self) -> Option<String> {
         let (version, _) = self.by_label("kv_version", "version").pop()?;

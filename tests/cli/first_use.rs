@@ -295,6 +295,7 @@ fn top_refreshes_until_ctrl_c_and_leaves_the_terminal_usable() {
     let writer =
         std::thread::spawn(move || run(&format!("export ETCDCTL_ENDPOINTS={at}; {put}"), false));
     top.shows("/logs/today/");
+    top.shows("WAITING");
     top.shows("127.0.0.1");
     top.types("\x03");
     top.shows("over 0");

@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between two samples of the metrics. Comparing them separates current problems from past problems.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The operating system's error if nothing listens at an endpoint.
 const REFUSED: &str = "connection refused";

@@ -5,9 +5,11 @@
 
 mod cluster;
 mod explain;
+mod load;
 mod rules;
 
 pub use cluster::{Cluster, peer_objection};
 pub(crate) use cluster::{Node, logged_in, probe};
 pub(crate) use explain::explain;
+pub(crate) use load::Load;
 pub(crate) use rules::{Finding, Level, examine};

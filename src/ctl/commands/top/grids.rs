@@ -6,7 +6,7 @@ use kv_api::etcdserverpb::StatusResponse;
 use kv_base::text::human_size;
 use kv_base::text::table::Grid;
 
-use crate::doctor::{Cluster, Node};
+use crate::doctor::{Cluster, Load, Node};
 
 pub(crate) fn members(cluster: &Cluster) -> Grid {
     let row = |node: &Node| match &node.status {
@@ -93,19 +93,41 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     ]
 }
 
-/// Returns each client's calls per second, summed over all members. etcd has no metric per client, so there it returns
-/// the requests of each method that was ever called, including those on streams.
+/// Returns who is served and who waits, summed over all members. etcd has no metric per client, so there it returns
+/// the methods.
 pub(crate) fn clients(cluster: &Cluster) -> Grid {
-    let is_etcd = |(node, _): (&Node, _)| node.metrics.has_prefix("etcd_") && !node.is_kv();
-    let (metric, label, heading): (_, _, &[_]) = if cluster.alive().any(is_etcd) {
-        (
-            "grpc_server_msg_received_total",
-            "grpc_method",
-            &["CALLS/S", "METHOD (etcd does not name its clients)"],
-        )
-    } else {
-        ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"])
+    let nodes = || cluster.alive().map(|(node, _)| node);
+    if nodes().any(|node| node.metrics.has_prefix("etcd_") && !node.is_kv()) {
+        return methods(cluster);
+    }
+    let row = |load: Load| {
+        vec![
+            load.client,
+            load.priority,
+            format!("{:.0}", load.calls),
+            format!("{:.0}%", load.work * 100.0),
+            format!("{:.1}", load.waiting),
+            human_size(load.memory as u64),
+            format!("{:.0}", load.rejected),
+        ]
     };
+    Grid {
+        heading: &[
+            "CLIENT",
+            "PRIORITY",
+            "CALLS/S",
+            "WORK",
+            "WAITING",
+            "MEMORY",
+            "REJECTED/S",
+        ],
+        rows: Load::on(nodes()).into_iter().map(row).collect(),
+    }
+}
+
+/// Returns the requests per second of each method that was ever called, including those on streams.
+fn methods(cluster: &Cluster) -> Grid {
+    let (metric, label) = ("grpc_server_msg_received_total", "grpc_method");
     let mut rates: HashMap<String, f64> = HashMap::new();
     for (node, _) in cluster.alive() {
         let now = node.metrics.by_label(metric, label);
@@ -120,9 +142,9 @@ pub(crate) fn clients(cluster: &Cluster) -> Grid {
     }
     let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
     rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-    let row = |(client, rate): (String, f64)| vec![format!("{rate:.0}"), client];
+    let row = |(method, rate): (String, f64)| vec![format!("{rate:.0}"), method];
     Grid {
-        heading,
+        heading: &["CALLS/S", "METHOD (etcd does not name its clients)"],
         rows: rates.into_iter().map(row).collect(),
     }
 }

@@ -32,6 +32,7 @@ type Login = (Config, Instant);
 /// Show live statistics of all members
 ///
 /// It updates every second from the status API and /metrics, so it also works with etcd. Press Ctrl-C to stop it.
+/// For each client of kv, WORK is its use of one thread, and WAITING the average number of its calls that wait.
 /// Without a terminal, it prints the statistics once, with all columns: `kv top | cat`.
 #[derive(Debug, Args)]
 #[command(override_usage = "top [options]")]

@@ -96,6 +96,8 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("never-started", members::never_started),
     ("same-name", members::same_name),
     ("learner", members::learner),
+    ("client-rejected", performance::client_rejected),
+    ("noisy-client", performance::noisy_client),
     ("lagging", performance::lagging),
     ("slow-apply", performance::slow_apply),
     ("versions-differ", members::versions_differ),

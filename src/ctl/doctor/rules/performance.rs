@@ -1,6 +1,9 @@
 //! Rules about performance: slow disks and networks, lagging members, and overload.
 
+use kv_base::text::human_size;
+
 use super::{Finding, Level, each, finding, rounded_duration};
+use crate::doctor::Load;
 use crate::doctor::cluster::{Cluster, age};
 
 /// Minimum number of samples for the 99th percentile. With fewer, one outlier such as the first operation after startup
@@ -120,6 +123,59 @@ pub(crate) fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
                 "Disks or network are too slow for the writes:  kv top",
             )
         })
+    })
+}
+
+pub(crate) fn client_rejected(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let loads = Load::on([node]).into_iter();
+        let load = loads.max_by(|a, b| a.rejected.total_cmp(&b.rejected))?;
+        let held = human_size(load.memory as u64);
+        (load.rejected > 0.0).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} rejects calls of {} for lack of memory", load.client),
+                format!("{:.0} in the last second; the client holds {held}", load.rejected),
+                "Let the client send less at a time and read in pages, or raise --memory-limit. To see all clients:  kv top",
+            )
+        })
+    })
+}
+
+/// Finds a client that takes most of the work or of the memory, while others wait.
+pub(crate) fn noisy_client(cluster: &Cluster) -> Vec<Finding> {
+    // Below these averages, the member is nearly idle: a quarter of a thread, and a tenth of a waiting call.
+    const MIN_WORK: f64 = 0.25;
+    const MIN_WAITING: f64 = 0.1;
+    each(cluster, |node, _, name| {
+        let loads = Load::on([node]);
+        let all = |part: fn(&Load) -> f64| loads.iter().map(part).sum::<f64>();
+        let (work, memory) = (all(|load| load.work), all(|load| load.memory));
+        let others_waiting = |load: &Load| all(|load| load.waiting) - load.waiting;
+        let min_memory = node.metrics.get("kv_memory_limit_bytes")? / 8.0;
+        let noisy = loads.iter().find(|load| {
+            let takes_most =
+                load.work > MIN_WORK.max(work / 2.0) || load.memory > min_memory.max(memory / 2.0);
+            let can_be_lowered = load.priority != "low" && load.client != "local";
+            takes_most && can_be_lowered && others_waiting(load) > MIN_WAITING
+        })?;
+        let client = &noisy.client;
+        let fix = if client.starts_with("user:") || client.starts_with("cert:") {
+            format!("To serve other clients first, start all members with --priority={client}=low")
+        } else {
+            "To serve other keys first, start all members with --priority=prefix:PREFIX=low\n\
+             To find the prefix:  kv top --keys"
+                .into()
+        };
+        let evidence = format!(
+            "{:.0} calls per second, {:.0}% of a thread and {} of memory; {:.1} other calls wait on average",
+            noisy.calls,
+            noisy.work * 100.0,
+            human_size(noisy.memory as u64),
+            others_waiting(noisy),
+        );
+        let problem = format!("{client} takes most of {name}, and other clients wait");
+        Some(finding(Level::Note, problem, evidence, fix))
     })
 }
 

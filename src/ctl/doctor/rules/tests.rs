@@ -82,6 +82,23 @@ fn slow(cluster: &mut Cluster, metric: &str) {
     show(cluster, "", &lines);
 }
 
+/// Shows the metrics `kv_client_NAME` of the user `backup`, beside a user whose calls wait.
+fn backup_uses(cluster: &mut Cluster, name: &str, priority: &str, value: f64) {
+    let limit = "kv_memory_limit_bytes 1e9\n";
+    let backup =
+        format!(r#"kv_client_{name}{{client="user:backup",priority="{priority}"}} {value}"#);
+    let alice = r#"kv_client_wait_seconds_total{client="user:alice",priority="normal"} 2"#;
+    show(cluster, limit, &format!("{limit}{backup}\n{alice}\n"));
+}
+
+#[test]
+fn noisy_client_is_named_in_the_flag_that_lowers_its_priority() {
+    let mut cluster = healthy();
+    backup_uses(&mut cluster, "work_seconds_total", "normal", 0.9);
+    let fix = &performance::noisy_client(&cluster)[0].fix;
+    assert!(fix.ends_with("--priority=user:backup=low"), "{fix}");
+}
+
 fn issued_by(issuer: &str) -> Summary {
     Summary {
         issuer: issuer.into(),
@@ -332,6 +349,17 @@ fn each_rule_detects_its_condition() {
             alarm(c, AlarmType::Nospace);
             c.nodes[1].metrics = Metrics::parse("kv_disk_free_bytes 9000\n");
             status(c, 1).errors.push(disk_space::WARNING.into());
+        }),
+        (&["noisy-client"], |c| {
+            backup_uses(c, "work_seconds_total", "normal", 0.9)
+        }),
+        (&["noisy-client"], |c| {
+            backup_uses(c, "memory_bytes", "normal", 5e8)
+        }),
+        (&[], |c| backup_uses(c, "work_seconds_total", "normal", 0.1)),
+        (&[], |c| backup_uses(c, "work_seconds_total", "low", 0.9)),
+        (&["client-rejected"], |c| {
+            backup_uses(c, "rejected_total", "low", 3.0)
         }),
         (&["heavy-prefix"], |c| {
             c.heaviest = Some(("/logs/".into(), 900, 1000));
