@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} makes no progress"
-          description: "Its log says what waits. Check its disks: docs/limits.md"
+          description: "Its log says what waits. Check its disks: docs/guides/monitoring.md"
 
       - alert: DiskFull
         expr: kv_disk_free_bytes < 1e9

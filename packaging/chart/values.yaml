@@ -21,6 +21,7 @@ tls:
   clients: ""
   members: ""
 
-# Additional flags of `kv server`.
+# Additional flags of `kv server`. For the data of a Kubernetes API server, add
+# --priority=prefix:/registry/leases/=high,prefix:/registry/masterleases/=high,prefix:/registry/events/=low
 flags:
   - --auto-compaction-retention=1
