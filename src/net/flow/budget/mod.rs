@@ -256,24 +256,6 @@ impl Account {
         self.try_charge(Kind::Requests, call_bytes(bytes))
     }
 
-    /// Charges bytes that are already built for a response, until they are dropped.
-    pub fn unsent(self: &Arc<Account>, bytes: Bytes) -> Bytes {
-        match bytes.len() {
-            ..SMALL_BYTES => bytes,
-            size => self.charge(Kind::Responses).unsent(size).attach(bytes),
-        }
-    }
-
-    /// Charges bytes of a request that are already in memory, until they are dropped.
-    pub fn received(self: &Arc<Account>, bytes: Bytes) -> Bytes {
-        if bytes.len() < CALL_BYTES / 2 {
-            return bytes;
-        }
-        let mut charge = self.charge(Kind::Requests);
-        charge.set(bytes.len());
-        charge.attach(bytes)
-    }
-
     pub fn used(&self, kind: Kind) -> usize {
         self.held.get(kind)
     }
