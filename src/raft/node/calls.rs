@@ -36,8 +36,6 @@ const COMPARED_KEY_BYTES: usize = 64;
 /// The largest request that is accepted while the disks are nearly full. Transactions of many deletions still fit.
 const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
 
-
-
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
     match command::class(command) {

@@ -349,7 +349,6 @@ fn fill_header(call: &Call, response: &mut impl Answer) {
     }
 }
 
-
 fn unimplemented(method: Method) -> Status {
     let method = method.name();
     Detailed::NotImplemented { method }.into()

@@ -22,7 +22,6 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 
-
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
 

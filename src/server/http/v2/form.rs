@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Method, header};
 use kv_base::text::go;
-use kv_net::flow::Account;
-use kv_net::flow::convert;
+use kv_net::flow::{Account, convert};
 use kv_state::v2::{Code, Refusal};
 
 use super::BufferedRequest;
