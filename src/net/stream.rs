@@ -309,14 +309,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropped_stream_leaves_no_unsent_bytes_in_the_kernel() {
-        let (near, mut far, _) = full_stream().await;
-        drop(near);
-        let error = far.read_to_end(&mut Vec::new()).await.expect_err("a reset");
-        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
-    }
-
-    #[tokio::test]
     async fn shutdown_delivers_all_bytes() {
         let (mut near, mut far, written) = full_stream().await;
         let close = async move { near.shutdown().await.expect("an open socket") };

@@ -29,7 +29,7 @@ const TURN_NANOS: u64 = TURN.as_nanos() as u64;
 pub(super) const FIRST_POLL_NANOS: u64 = 20_000;
 
 thread_local! {
-    /// The turns of this thread. Its tasks own them.
+    /// The turns of this thread. Its tasks own them, above all those of its sockets.
     static TURNS: RefCell<Weak<Turns>> = const { RefCell::new(Weak::new()) };
 }
 
@@ -151,7 +151,7 @@ mod tests {
     #[tokio::test]
     async fn flood_that_another_thread_wakes_does_not_delay_the_tasks_behind_it() {
         const CALLS: u64 = 400;
-        let thread = Handle::current();
+        let (thread, _sockets) = (Handle::current(), Turns::of_thread());
         let waking = std::thread::spawn(move || {
             let finished = Arc::default();
             flood(&thread, &slow("10.0.0.1:1"), CALLS, &finished);
@@ -165,7 +165,7 @@ mod tests {
     #[tokio::test]
     async fn flood_of_calls_delays_other_tasks_by_one_turn_at_a_time() {
         const CALLS: u64 = 100;
-        let finished = Arc::default();
+        let (finished, _sockets) = (Arc::default(), Turns::of_thread());
         flood(&Handle::current(), &slow("10.0.0.1:1"), CALLS, &finished);
         let other = tokio::spawn(async move {
             let mut seen = 0;
@@ -180,7 +180,7 @@ mod tests {
 
     #[tokio::test]
     async fn many_connections_delay_another_flow_by_one_turn() {
-        let finished = Arc::default();
+        let (finished, _sockets) = (Arc::default(), Turns::of_thread());
         for _ in 0..100 {
             flood(&Handle::current(), &slow("10.0.0.1:1"), 2, &finished);
         }

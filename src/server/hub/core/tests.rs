@@ -311,7 +311,8 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.write("a b c");
     let wanted = |bench: &mut Bench| -> String {
         bench.core.wanted();
-        let synced = bench.core.with_previous(&bench.history[3..]);
+        let next = ["a", "b", "c"].map(|key| Bench::event(key, 4));
+        let synced = bench.core.with_previous(&next);
         let synced = synced.now_or_never().expect("too little work to yield");
         let behind = bench.core.with_previous_behind(&bench.history, 4);
         let behind = behind.now_or_never().expect("too little work to yield");
