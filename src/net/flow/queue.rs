@@ -49,6 +49,12 @@ impl<T> FairQueue<T> {
         self.len += 1;
     }
 
+    /// Returns the next item of each flow, in fair order.
+    pub fn heads(&self) -> impl Iterator<Item = &(Arc<Account>, T)> {
+        let flows = self.flows.waiting();
+        flows.filter_map(|accounts| accounts.waiting().next()?.front())
+    }
+
     /// Takes the next item. The caller then spends its cost.
     pub fn pop(&mut self) -> Option<(Arc<Account>, T)> {
         self.pop_if(|_, _| true)
@@ -59,11 +65,8 @@ impl<T> FairQueue<T> {
         &mut self,
         mut accept: impl FnMut(&Arc<Account>, &T) -> bool,
     ) -> Option<(Arc<Account>, T)> {
-        let (flow, account) = self.flows.waiting().find_map(|(flow, accounts)| {
-            let (id, items) = accounts.waiting().next()?;
-            let (account, item) = items.front()?;
-            accept(account, item).then_some((flow, id))
-        })?;
+        let (account, _) = self.heads().find(|(account, item)| accept(account, item))?;
+        let (flow, account) = (account.flow.id, account.id);
         let accounts = self.flows.queue_of(flow);
         let items = accounts.queue_of(account);
         let (next, has_more) = (items.pop_front(), !items.is_empty());
@@ -134,8 +137,8 @@ impl<Q> Level<Q> {
         }
     }
 
-    fn waiting(&self) -> impl Iterator<Item = (u64, &Q)> {
-        self.order.values().map(|id| (*id, &self.members[id].queue))
+    fn waiting(&self) -> impl Iterator<Item = &Q> {
+        self.order.values().map(|id| &self.members[id].queue)
     }
 
     fn queue_of(&mut self, id: u64) -> &mut Q {

@@ -14,7 +14,8 @@
 //! 2. Input and output each get at least a quarter of the capacity. So neither can block the other.
 //! 3. The first [`FREE_BYTES`] of each kind are always granted to an account.
 //! 4. The largest output of a flow may exceed its share, if the process stays within its limit.
-//! 5. While others lack memory, a client that holds much and does not read is closed ([`Account::stalled`]).
+//! 5. While a flow waits, flows that hold much and more than it get no output. So memory accumulates for a large list.
+//! 6. While others lack memory, a client that holds much and does not read is closed ([`Account::stalled`]).
 //!
 //! Consensus, apply and the watch hub never wait for memory. A read that lacks memory frees what it has built before it
 //! waits ([`Charge::retry`]). Threads check and charge without a common lock, so each can exceed a share by one charge.
@@ -138,6 +139,8 @@ pub struct Budget {
     queue: Mutex<FairQueue<Waiter>>,
     /// The length of `queue`, so that a release needs no lock while nobody waits.
     waiters: AtomicUsize,
+    /// The least output that a waiting flow holds. `usize::MAX` if none waits.
+    least_waiting: AtomicUsize,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -159,6 +162,7 @@ impl Budget {
             flows: Flows(parking_lot::Mutex::new(BTreeMap::new())),
             queue: Mutex::new(FairQueue::new()),
             waiters: AtomicUsize::new(0),
+            least_waiting: AtomicUsize::new(usize::MAX),
             last_warning: Mutex::new(None),
         }
     }
@@ -199,9 +203,18 @@ impl Budget {
             return;
         }
         let (mut queue, mut grants) = (self.queue.lock(), Vec::new());
-        while let Some((account, waiter)) = queue.pop_if(|account, waiter| {
-            waiter.grant.is_closed() || account.fits(waiter.kind, waiter.has, waiter.wants)
-        }) {
+        loop {
+            let possible = queue
+                .heads()
+                .filter(|(_, next)| next.wants <= self.largest());
+            let held = possible.map(|(account, _)| account.flow.held.side(true));
+            self.least_waiting
+                .store(held.min().unwrap_or(usize::MAX), SeqCst);
+            let Some((account, waiter)) = queue.pop_if(|account, waiter| {
+                waiter.grant.is_closed() || account.fits(waiter.kind, waiter.has, waiter.wants)
+            }) else {
+                break;
+            };
             if !waiter.grant.is_closed() {
                 let mut charge = account.charge(waiter.kind);
                 charge.set(waiter.wants - waiter.has);
@@ -275,9 +288,17 @@ impl Account {
         let (budget, more) = (self.flow.budget, wants - has);
         let is_largest = || self.flow.held.get(kind).saturating_sub(has) <= wants;
         let is_free = || more <= budget.largest().saturating_sub(budget.held.total());
-        more <= FREE_BYTES.saturating_sub(self.used(kind))
-            || more <= self.room(kind)
-            || kind.is_output() && is_largest() && is_free()
+        if more <= FREE_BYTES.saturating_sub(self.used(kind)) {
+            return true;
+        }
+        if !kind.is_output() {
+            return more <= self.room(kind);
+        }
+        let most = budget
+            .least_waiting
+            .load(SeqCst)
+            .max(budget.capacity() / 16);
+        self.flow.held.side(true) <= most && (more <= self.room(kind) || is_largest() && is_free())
     }
 
     fn note_shortage(&self) {
@@ -493,7 +514,10 @@ impl Charge {
 
     /// Keeps the charge until `bytes` and all slices of them are dropped.
     pub fn attach(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Charged(bytes, self))
+        Bytes::from_owner(Charged {
+            bytes,
+            _charge: self,
+        })
     }
 }
 
@@ -503,21 +527,14 @@ impl Drop for Charge {
     }
 }
 
-struct Charged(Bytes, Charge);
-
-impl Drop for Charged {
-    /// Counts the bytes of a response as read by the client. This happens only on drop, because `Bytes` does not report
-    /// when a part is consumed.
-    fn drop(&mut self) {
-        if self.1.is_unsent {
-            self.1.account.note_sent(self.1.bytes);
-        }
-    }
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
 }
 
 impl AsRef<[u8]> for Charged {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 

@@ -108,6 +108,23 @@ async fn released_memory_goes_to_each_flow_in_turn() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stream_of_small_lists_does_not_starve_a_large_one() {
+    let [noisy, quiet] = accounts(800 * MIB);
+    let mut small = fill(&noisy, Responses, 10 * MIB);
+    let mut large = quiet.charge(Responses);
+    let mut waiting = pin!(large.wait(600 * MIB));
+    // Each list that ends is followed by a new one.
+    for _ in 0..small.len() {
+        if let Some(granted) = waiting.as_mut().now_or_never() {
+            return granted.expect("memory");
+        }
+        small.pop();
+        small.extend(noisy.try_charge(Responses, 10 * MIB));
+    }
+    panic!("the large list still waits");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_is_closed_only_while_others_lack_the_memory_that_it_does_not_read() {
     let [stuck, reading, paused, other] = accounts(80 * MIB);
     let unread = |account: &Arc<Account>, bytes| account.charge(Responses).unsent(bytes);
