@@ -186,7 +186,6 @@ impl Node {
         self.check_size(command)?;
         let deletion = self.deletion_bytes(command);
         let min_keys = self.admit_deletion(deletion)?;
-        memory.set(memory.bytes() + deletion);
         let request = proposal.request.as_mut();
         if let Some(header) = request.and_then(|request| request.header.as_mut()) {
             header.min_keys = min_keys;
