@@ -22,13 +22,10 @@ use tokio::sync::oneshot;
 use super::Node;
 use crate::log::entry;
 use crate::log::entry::Batch;
-use crate::propose::queue::Pending;
+use crate::propose::queue::{KEPT_COPIES, Pending};
 
 /// A smaller proposal is not charged: the charge of its call covers it.
 const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
-
-/// A put with `ignore_value` holds this many copies of the stored value, until the storage engine has written it.
-const KEPT_COPIES: usize = 3;
 
 /// Comparing a key of a range takes about as long as copying this many bytes.
 const COMPARED_KEY_BYTES: usize = 64;

@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use kv_api::kvpb;
-use kv_net::flow::{Charge, FairQueue};
+use kv_net::flow::{BUDGET, Charge, FairQueue};
 use kv_state::machine::command;
+use kv_state::mvcc::Stored;
 use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -28,6 +29,12 @@ const ENTRY_BYTES: usize = 256 * 1024;
 /// A proposal fills an entry if it handles this many bytes of stored data. That takes a few milliseconds.
 const ENTRY_STORED_BYTES: usize = 4 << 20;
 
+/// A put with `ignore_value` holds this many copies of the stored value, until the storage engine has written it.
+pub(crate) const KEPT_COPIES: usize = 3;
+
+/// The size that is assumed for such a value, because it can grow before the put is applied: that of a request.
+const KEPT_BYTES: usize = 1536 << 10;
+
 /// The [`cost`] that a flow may propose in each [`TICK`] while the write buffer is nearly full.
 const ALLOWANCE: usize = ENTRY_BYTES;
 
@@ -38,13 +45,24 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
 pub(crate) const MAX_FORWARDED: usize = 64;
 
-/// Returns the part of an entry that `proposals` take, by their number, `bytes` or weight. A whole entry costs
+/// Returns the part of an entry that `proposals` take, by their number, `bytes`, weight or kept values. A whole entry costs
 /// [`ENTRY_BYTES`].
 fn cost(proposals: &[kvpb::Proposal], bytes: usize) -> usize {
     let weight: usize = proposals.iter().map(command::weight).sum();
     bytes
         .max(proposals.len() * (ENTRY_BYTES / ENTRY_PROPOSALS))
         .max(weight * (ENTRY_BYTES / ENTRY_WEIGHT))
+        .max(if weight > 0 { kept_cost(proposals) } else { 0 })
+}
+
+/// The kept values of a whole entry can take half of the memory limit.
+fn kept_cost(proposals: &[kvpb::Proposal]) -> usize {
+    let parts = proposals
+        .iter()
+        .flat_map(command::of)
+        .flat_map(command::stored);
+    let kept = parts.filter(|part| matches!(part, Stored::Reused(put) if put.ignore_value));
+    kept.count() * KEPT_COPIES * KEPT_BYTES / (BUDGET.limit() / 2 / ENTRY_BYTES).max(1)
 }
 
 /// Returns true if `cost` may be added to an entry of which `used` is taken. An empty entry takes any cost.
