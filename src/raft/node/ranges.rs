@@ -189,6 +189,7 @@ impl Node {
             self.read_index().await?;
         }
         loop {
+            self.reserve_compared(request, memory).await?;
             let values = self.machine().begin_read_txn(who, request)?;
             let (succeeded, values) = match self.compare(request, values, memory.account()).await {
                 // A snapshot has replaced the data.
@@ -207,6 +208,24 @@ impl Node {
                 Err(error) => restart(error, memory).await?,
             }
         }
+    }
+
+    /// Waits for the memory that comparing the values or leases of ranges takes.
+    async fn reserve_compared(
+        &self,
+        request: &TxnRequest,
+        memory: &mut Charge,
+    ) -> Result<(), Error> {
+        let is_range = |part: &Stored<'_>| matches!(part, Stored::Compared(compare) if !compare.range_end.is_empty());
+        if !txn::stored(request).iter().any(is_range) {
+            return Ok(());
+        }
+        let keys = self.query_local(|Machine { store, .. }| {
+            store.compared_keys(request).min(store.live_keys())
+        });
+        memory
+            .wait(memory.bytes().max(keys as usize * KEY_BYTES))
+            .await
     }
 
     /// Returns true if all comparisons of a read-only transaction hold. Locks the store for one at a time.
@@ -399,6 +418,10 @@ impl Node {
         command: &Command,
         client: &Arc<Account>,
     ) -> Result<usize, Error> {
+        let mut memory = client.charge(Kind::Responses);
+        if let Command::Txn(request) = command {
+            self.reserve_compared(request, &mut memory).await?;
+        }
         let values = self.machine().store.preload(&command::stored(command));
         let mut values = self.load_values(client, values).await;
         match values.take_refused().pop_first() {

@@ -218,7 +218,7 @@ pub(crate) fn put_weight(request: &PutRequest) -> usize {
 
 /// Returns the parts of a transaction that need stored values. Includes all branches, because an earlier command of the
 /// same log entry may change which branches are taken.
-pub(crate) fn stored(request: &TxnRequest) -> Vec<Stored<'_>> {
+pub fn stored(request: &TxnRequest) -> Vec<Stored<'_>> {
     let compared = request.compare.iter().filter_map(Stored::by_compare);
     let mut parts: Vec<_> = compared.collect();
     for op in branches(request) {
