@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::Unlisted;
@@ -169,7 +170,8 @@ impl Watchdog {
             self.commits = Commits::default();
         } else {
             self.threads.check(!is_responding, 0);
-            self.apply.check(is_behind, applied);
+            let loaded = node.state().loaded.load(Ordering::Relaxed);
+            self.apply.check(is_behind, applied + loaded);
         }
         let waits = [
             (Stall::Log, self.log.check(log.is_writing(), log.durable())),

@@ -135,8 +135,17 @@ impl RaftStateMachine<Types> for Adapter {
                     None => break,
                     Some(Pause::Load(missing)) => {
                         // Apply does not queue behind the reads of clients.
-                        let tables = state.tables.clone();
-                        values = Some(blocking(move || missing.load(&*tables)).await);
+                        let state = state.clone();
+                        let load = move || {
+                            missing.load_with_progress(&*state.tables, || {
+                                // Each attempt on a damaged record loads the values again.
+                                let is_progress = !state.is_blocked.load(Ordering::Relaxed);
+                                state
+                                    .loaded
+                                    .fetch_add(is_progress.into(), Ordering::Relaxed);
+                            })
+                        };
+                        values = Some(blocking(load).await);
                     }
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
                     // Do not wait for the damaged record during startup, which would then never finish: see

@@ -76,6 +76,8 @@ pub(crate) struct State {
     /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
     /// it.
     pub(crate) is_blocked: AtomicBool,
+    /// How many stored values were loaded to apply entries. One entry can need millions.
+    pub(crate) loaded: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
     pub(crate) measured: AtomicU64,
 }
@@ -130,6 +132,7 @@ impl State {
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
             is_blocked: AtomicBool::new(false),
+            loaded: AtomicU64::new(0),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),
             tables,

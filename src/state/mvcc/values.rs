@@ -145,11 +145,17 @@ impl Values {
     }
 
     /// Loads the missing values, one at a time. Do not lock the store meanwhile.
-    pub fn load(mut self, view: &dyn View) -> Values {
+    pub fn load(self, view: &dyn View) -> Values {
+        self.load_with_progress(view, || ())
+    }
+
+    /// Like [`Values::load`]. Calls `progress` before each value.
+    pub fn load_with_progress(mut self, view: &dyn View, progress: impl Fn()) -> Values {
         for ((command, at), is_kept) in mem::take(&mut self.missing) {
             if self.refused.contains_key(&command) || !is_kept && self.known.contains_key(&at) {
                 continue;
             }
+            progress();
             match self.reader.load_kv(view, at) {
                 Ok(kv) => self.insert(at, kv.lease, &kv.value, is_kept),
                 Err(fault) => {
