@@ -19,8 +19,8 @@ pub struct Remote {
     pub is_secure: bool,
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
     pub common_name: Option<String>,
-    /// The identity of calls without a user.
-    identity: Identity,
+    /// The account of ordinary calls without a user. It also pays for a request while that arrives.
+    pub(crate) anonymous: Arc<Account>,
     /// The account of the last call.
     pub(crate) current: ArcSwap<Account>,
     accounts: Mutex<BTreeMap<(Identity, Priority), Arc<Account>>>,
@@ -60,14 +60,14 @@ impl Remote {
             (identity.clone(), Priority::Normal),
             Arc::<Progress>::default(),
         );
-        let flow = Flow::of(identity.clone(), Priority::Normal, &BUDGET);
+        let flow = Flow::of(identity, Priority::Normal, &BUDGET);
         let account = Arc::new(Account::new(flow, progress.clone()));
         Arc::new(Remote {
             address,
             ip: ip.unwrap_or_default(),
             is_secure,
             common_name,
-            identity,
+            anonymous: account.clone(),
             current: ArcSwap::new(account.clone()),
             accounts: Mutex::new(BTreeMap::from([(key, account)])),
             progress,
@@ -92,7 +92,7 @@ impl Remote {
             return last;
         }
         let identity = match user {
-            "" => self.identity.clone(),
+            "" => self.anonymous.flow().identity().clone(),
             name => Identity::User(name.into()),
         };
         let mut accounts = self.accounts.lock();

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_net::Remote;
-use kv_net::flow::{Account, Charge, Kind};
+use kv_net::flow::{Account, Charge, Kind, call_bytes};
 use kv_net::rpc::{Access, Method, head};
 use kv_state::auth::{Caller, EVERY_REVISION, Who, tokens};
 use kv_state::machine::{Command, Machine, Reply};
@@ -42,18 +42,6 @@ pub(crate) struct Call {
     pub(crate) deadline: Option<Instant>,
     /// Memory that is reserved for the response.
     pub(crate) memory: Charge,
-    uncounted: Uncounted,
-}
-
-/// Counts a call that is rejected or cancelled before its flow is known, for the last flow of its connection.
-struct Uncounted(Option<Arc<Account>>);
-
-impl Drop for Uncounted {
-    fn drop(&mut self) {
-        if let Some(account) = &self.0 {
-            account.flow().note_call();
-        }
-    }
 }
 
 impl Call {
@@ -63,15 +51,13 @@ impl Call {
         headers: &HeaderMap,
         deadline: Option<Instant>,
     ) -> Call {
-        let account = remote.account();
         Call {
             member: member.clone(),
             remote: remote.clone(),
             credentials: Credentials::new(headers, Some(remote)),
             who: Who::Anonymous,
             deadline,
-            memory: account.charge(Kind::Responses),
-            uncounted: Uncounted(Some(account)),
+            memory: remote.account().charge(Kind::Responses),
         }
     }
 
@@ -84,7 +70,6 @@ impl Call {
             who: self.who.clone(),
             deadline: self.deadline,
             memory: self.account().charge(Kind::Responses),
-            uncounted: Uncounted(None),
         }
     }
 
@@ -100,31 +85,39 @@ impl Call {
     }
 
     /// Assigns the call to the flow of its user and priority, and counts it. `message` is the encoded request, and
-    /// `request` its charge, which moves to that flow.
-    pub(crate) fn enter(&mut self, method: Method, message: &[u8], request: &mut Charge) {
+    /// `request` its charge, which moves to that flow. Fails if the flow has no memory for it.
+    pub(crate) fn enter(
+        &mut self,
+        method: Method,
+        message: &[u8],
+        request: &mut Charge,
+    ) -> Result<(), ApiError> {
         let (user, rules) = (self.who.name(), &self.member.config.priorities);
         let certificate = self.remote.common_name.as_deref();
         let priority = rules.of(user, certificate, Some(method), message);
         let account = self.remote.enter(user, priority);
         account.flow().note_call();
-        self.uncounted.0 = None;
         if !Arc::ptr_eq(&account, self.account()) {
             self.memory = account.charge(Kind::Responses);
         }
-        if !Arc::ptr_eq(&account, request.account()) {
-            let bytes = request.bytes();
-            *request = account.charge(Kind::Requests);
-            request.set(bytes);
-        }
+        let bytes = request.bytes();
+        *request = account.charge(Kind::Requests);
+        request.resize(bytes)
     }
 
     /// Like [`Call::enter`], for a stream whose service identifies the user for each request. It never waits, because
     /// a watch has to start when it arrives. If the token cannot be verified at once, the stream has no user's flow.
-    pub(crate) fn enter_stream(&mut self, method: Method, request: &mut Charge) {
+    pub(crate) fn enter_stream(
+        &mut self,
+        method: Method,
+        request: &mut Charge,
+    ) -> Result<(), ApiError> {
         let who = self.member.identify(&self.credentials).now_or_never();
         self.who = who.and_then(Result::ok).unwrap_or(Who::Anonymous);
-        self.enter(method, &[], request);
+        request.set(call_bytes(self.credentials.bytes()));
+        let entered = self.enter(method, &[], request);
         self.who = Who::Anonymous;
+        entered
     }
 
     /// Returns the client's identity for a log entry.

@@ -99,7 +99,7 @@ where
     }
     // Box the future that waits for more frames, so that it does not enlarge the future of a request that arrives in
     // one frame.
-    let charge = remote.account().charge(Kind::Requests);
+    let charge = remote.anonymous.charge(Kind::Requests);
     Box::pin(gather(body, &first, limit, charge)).await
 }
 
@@ -263,7 +263,7 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
             short => return boxed(std::future::ready(short)),
         }
     }
-    let client = remote.account();
+    let client = remote.anonymous.clone();
     boxed(async move {
         let mut charge = client.try_charge(Kind::Requests, frame.len())?;
         let inflate = move || {

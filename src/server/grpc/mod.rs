@@ -29,7 +29,7 @@ use http::{HeaderMap, Request, Response};
 use kv_api::Answer;
 use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
-use kv_net::flow::{Charge, SMALL_BYTES, Workers, call_bytes, convert};
+use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes, convert};
 use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
 use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
@@ -138,7 +138,7 @@ impl Grpc {
             drop(body);
             call_metrics::note_received(method, message.len());
             let held = call.credentials.bytes() + message.len() + check_size(method, &message)?;
-            charge.resize(call_bytes(held))?;
+            charge.set(call_bytes(held));
             let response = run(&mut call, method, message, &mut charge).await;
             let response = response.map_err(|status| for_other_member(method, status))?;
             let bytes = response.message().len();
@@ -162,7 +162,7 @@ impl Grpc {
         answered
     }
 
-    /// Starts the metrics of a call, does the checks that apply to every call, and charges its memory.
+    /// Starts the metrics of a call, and does the checks that apply to every call. Its charge is still empty.
     fn begin(
         &self,
         method: Method,
@@ -187,7 +187,7 @@ impl Grpc {
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
             }
-            Ok(remote.account().open_call(call.credentials.bytes())?)
+            Ok(call.account().charge(Kind::Requests))
         };
         let charge = admit().inspect_err(|status| metrics.end(status.code()))?;
         Ok((metrics, call, charge))
@@ -322,7 +322,7 @@ async fn authorize(
     charge: &mut Charge,
 ) -> Result<()> {
     let authorized = call.authorize(method).await;
-    call.enter(method, message, charge);
+    call.enter(method, message, charge)?;
     let Err(refusal) = authorized else {
         return Ok(());
     };

@@ -94,7 +94,7 @@ async fn open(
 ) -> Result<Response<Messages>> {
     let limit = call.member.config.max_receive_bytes();
     if method.shape() == Shape::Bidirectional {
-        call.enter_stream(method, charge);
+        call.enter_stream(method, charge)?;
         // The Watch and Lease services authorise each request of the stream themselves.
         let requests = Inbound::new(body, encoding, limit, &call.remote);
         let responses = if method == Method::Watch {
@@ -108,7 +108,7 @@ async fn open(
     let message = message::receive(&mut body, encoding, limit, &call.remote).await?;
     drop(body);
     let held = call.credentials.bytes() + message.len();
-    charge.resize(call_bytes(held))?;
+    charge.set(call_bytes(held));
     match super::authorize(&mut call, method, &message, charge).await {
         // For an unauthorised Observe call, etcd ends the stream without an error.
         Err(_) if method == Method::Observe => {
