@@ -15,16 +15,12 @@ use kv_net::flow::{Account, Charge, Kind, call_bytes};
 use kv_net::rpc::{Access, Method, head};
 use kv_state::auth::{Caller, EVERY_REVISION, Who, tokens};
 use kv_state::machine::{Command, Machine, Reply};
-use prost::Message;
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::http::is_v2_root;
 use super::logins::Tokens;
 use super::member::Member;
-
-/// As in etcd, a transaction without any key needs no login. But a large one is rejected.
-const ANONYMOUS_TXN_BYTES: usize = 256;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
 pub(crate) const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
@@ -148,16 +144,7 @@ impl Call {
             // retry on another member.
             return Err(Unlisted::NotSent.into());
         }
-        let allowed = |machine: &Machine| {
-            machine.check_access(&self.who, &command)?;
-            // Empty nested transactions need no permission, but would still take a log entry.
-            if let ("", Command::Txn(txn)) = (self.who.name(), &command)
-                && txn.encoded_len() > ANONYMOUS_TXN_BYTES
-            {
-                machine.auth.check_user(&self.who)?;
-            }
-            Ok(())
-        };
+        let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
         if node.query_local(allowed).is_err() {
             Box::pin(self.member.allow(allowed)).await?;
         }

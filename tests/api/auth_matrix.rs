@@ -234,10 +234,7 @@ fn txns() -> Vec<Row> {
     let mut rows = vec![
         row(TxnRequest::default(), NOTHING),
         row(nest_in_untaken_branches(TxnRequest::default(), 2), NOTHING),
-        row(
-            nest_in_untaken_branches(TxnRequest::default(), 60),
-            [Authenticated],
-        ),
+        row(nest_in_untaken_branches(TxnRequest::default(), 60), NOTHING),
     ];
     for depth in 0..4 {
         for span in SPANS {
