@@ -5,7 +5,6 @@
 pub mod encoded;
 pub mod error;
 pub mod fence;
-pub mod follow;
 pub mod json;
 mod peer;
 pub mod ranges;

@@ -334,48 +334,6 @@ fn merge<T: Nesting>(
     Ok(())
 }
 
-/// Estimates the memory that decoding adds to a request: a comparison or an operation of two bytes grows a
-/// hundredfold. Malformed input is left for the decoder to reject.
-pub fn decoded_bytes(request: &[u8]) -> usize {
-    // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
-    count_parts(request, 0) * 2 * size_of::<RequestOp>()
-}
-
-/// Counts the comparisons and operations in the encoded transaction `txn`, including nested ones.
-fn count_parts(mut txn: &[u8], depth: usize) -> usize {
-    let mut parts = 0;
-    while let Some((tag, mut part)) = next_bytes(&mut txn) {
-        parts += 1;
-        while matches!(tag, 2 | 3)
-            && depth < MAX_DEPTH
-            && let Some((tag, inner)) = next_bytes(&mut part)
-        {
-            if tag == INNER {
-                parts += count_parts(inner, depth + 1);
-            }
-        }
-    }
-    parts
-}
-
-/// Advances to the next length-delimited field, and returns its number and content. Stops before a malformed field, so
-/// `message` is empty afterwards only if it was well-formed.
-pub(super) fn next_bytes<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
-    while !message.is_empty() {
-        let mut field = *message;
-        let (tag, wire_type) = decode_key(&mut field).ok()?;
-        if wire_type == WireType::LengthDelimited {
-            let length = decode_varint(&mut field).ok()?;
-            let (bytes, rest) = field.split_at_checked(usize::try_from(length).ok()?)?;
-            *message = rest;
-            return Some((tag, bytes));
-        }
-        skip_field(wire_type, tag, &mut field, DecodeContext::default()).ok()?;
-        *message = field;
-    }
-    None
-}
-
 #[expect(deprecated, reason = "there is no other way to make one")]
 fn too_deep() -> DecodeError {
     DecodeError::new(TOO_DEEP)
@@ -485,20 +443,6 @@ mod tests {
         let bytes = txn.encode_to_vec();
         assert_eq!(bytes.len(), txn.encoded_len());
         assert_eq!(TxnResponse::decode(&bytes[..]), Ok(txn));
-    }
-
-    #[test]
-    fn operations_are_counted_without_decoding() {
-        // The innermost transaction has a comparison and a put. Each outer level has a put and a transaction.
-        for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {
-            let bytes = request(depth).encode_to_vec();
-            assert_eq!(count_parts(&bytes, 0), count, "{depth}");
-        }
-        assert_eq!(count_parts(&[0x12, 0].repeat(1000), 0), 1000);
-        // Truncated or too deeply nested input is left for the decoder to reject.
-        assert_eq!(count_parts(&[0x12, 9, 0x22], 0), 0);
-        let deep = request(2000).encode_to_vec();
-        assert_eq!(count_parts(&deep, 0), 2 * MAX_DEPTH + 2);
     }
 
     /// Protobuf groups are obsolete. Unknown groups are discarded, and do not bypass the depth limit.

@@ -6,20 +6,13 @@ use kv_api::kvpb::MemberChange;
 use kv_api::kvpb::member_change::Change;
 use kv_base::metrics;
 use kv_net::Url;
-use kv_net::rpc::message;
 use kv_state::cluster;
 
 use super::Result;
 use crate::call::Call;
 
-/// Validates a new member. As in etcd, this happens before authentication.
-pub(crate) fn check_add(message: &[u8]) -> Result<()> {
-    let request: MemberAddRequest = message::decode(message)?;
-    Ok(check_urls(&request.peer_ur_ls)?)
-}
-
 /// Rejects invalid addresses. Spaces around them are ignored.
-fn check_urls(urls: &[String]) -> Result<(), ApiError> {
+pub(crate) fn check_urls(urls: &[String]) -> Result<(), ApiError> {
     let is_invalid = |url: &String| Url::parse(url.trim()).is_err();
     if urls.is_empty() || urls.iter().any(is_invalid) {
         Err(ApiError::MemberBadURLs)
@@ -54,8 +47,8 @@ async fn change(call: &Call, change: Change, new_id: u64) -> Result<Vec<Member>>
     Ok(members)
 }
 
-/// Adds a member. The request must have passed [`check_add`].
 pub(crate) async fn add(call: &Call, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
+    check_urls(&request.peer_ur_ls)?;
     trim(&mut request.peer_ur_ls);
     let seconds = call.member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&request.peer_ur_ls, seconds);

@@ -7,7 +7,7 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::*;
-use kv_net::flow::{Charge, convert};
+use kv_net::flow::{Charge, Kind, convert};
 use kv_net::rpc::Method;
 use kv_net::rpc::message::decode;
 use kv_net::{keyless_methods, stream_methods};
@@ -16,6 +16,7 @@ use kv_state::mvcc;
 use kv_state::mvcc::Found;
 use prost::Message;
 
+use super::cluster::check_urls;
 use super::maintenance::wait_for_compaction;
 use super::{Result, expect_reply};
 use crate::call::Call;
@@ -31,6 +32,7 @@ pub(crate) fn check(call: &Call, method: Method, message: &[u8]) -> Result<()> {
         Method::Put => mvcc::check_put(&decode(message)?)?,
         Method::DeleteRange => mvcc::check_delete(&decode(message)?)?,
         Method::Txn => mvcc::txn::check(&decode(message)?, call.member.config.max_txn_ops)?,
+        Method::MemberAdd => check_urls(&decode::<MemberAddRequest>(message)?.peer_ur_ls)?,
         Method::LeaseTimeToLive | Method::Origins | keyless_methods!() | stream_methods!() => {}
     }
     Ok(())
@@ -139,6 +141,9 @@ pub(crate) async fn txn(call: &mut Call, request: TxnRequest) -> Result<TxnRespo
     let compares = request.compare.len();
     let (successes, failures) = (request.success.len(), request.failure.len());
     let response = if mvcc::txn::is_read_only(&request) {
+        let _decoded = call
+            .account()
+            .try_charge(Kind::Requests, request.allocated_bytes())?;
         let node = &call.member.node;
         node.read_txn(&call.who, &request, &mut call.memory).await?
     } else {

@@ -32,7 +32,7 @@ use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes, convert};
 use kv_net::rpc::head::{needs_leader, until};
 use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
-use kv_net::{Remote, RequestBody, keyless_methods, stream_methods};
+use kv_net::{Remote, RequestBody, stream_methods};
 use kv_raft::Node;
 use kv_state::machine::follow;
 use kv_state::mvcc::txn;
@@ -129,15 +129,14 @@ impl Grpc {
         drop(headers);
         let answered = pin!(async {
             let (encoding, mut limit) = (encoding?, self.0.config.max_receive_bytes());
-            // A compressed step gets no extra size: 34 KB could expand to a message that takes 0.1 s to scan.
-            if method == Method::Follow && encoding == Encoding::Identity {
+            if method == Method::Follow {
                 limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
             }
             let message = message::receive(&mut body, encoding, limit, remote).await?;
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
             call_metrics::note_received(method, message.len());
-            let held = call.credentials.bytes() + message.len() + check_size(method, &message)?;
+            let held = call.credentials.bytes() + message.len();
             charge.set(call_bytes(held));
             let response = run(&mut call, method, message, &mut charge).await;
             let response = response.map_err(|status| for_other_member(method, status))?;
@@ -205,24 +204,6 @@ fn for_other_member(method: Method, status: Status) -> Status {
         Unlisted::NotSent.into()
     } else {
         status
-    }
-}
-
-/// Rejects a request with too many items to decode. Returns the extra bytes of memory that its lists need.
-fn check_size(method: Method, message: &[u8]) -> Result<usize> {
-    match method {
-        Method::MemberAdd => cluster::check_add(message).map(|()| 0),
-        Method::Txn => Ok(kv_api::txn::decoded_bytes(message)),
-        Method::Follow => {
-            Ok(kv_api::follow::decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?)
-        }
-        Method::Range
-        | Method::Put
-        | Method::DeleteRange
-        | Method::LeaseTimeToLive
-        | Method::Origins
-        | keyless_methods!()
-        | stream_methods!() => Ok(0),
     }
 }
 
@@ -357,8 +338,6 @@ fn unimplemented(method: Method) -> Status {
 #[cfg(test)]
 mod tests {
     use http::HeaderValue;
-    use http_body_util::Full;
-    use kv_api::etcdserverpb::PutRequest;
 
     use super::*;
     use crate::testing::single_member;
@@ -372,25 +351,6 @@ mod tests {
         assert!(!needs_leader(&headers));
         headers.insert("hasleader", HeaderValue::from_static("true"));
         assert!(needs_leader(&headers));
-    }
-
-    #[tokio::test]
-    async fn compressed_migration_step_has_the_size_limit_of_other_requests() {
-        single_member::with_member("compressed-step", async |node, _| {
-            let server = single_member::server(node);
-            let (grpc, call) = (Grpc(server.member.clone()), single_member::call(&server));
-            let mut headers = HeaderMap::new();
-            headers.insert("grpc-encoding", HeaderValue::from_static("gzip"));
-            let large = PutRequest {
-                value: vec![0; server.member.config.max_receive_bytes()],
-                ..PutRequest::default()
-            };
-            let body = Full::new(message::encode(&large, Encoding::Gzip).expect("a frame"));
-            let answer = grpc.unary(Method::Follow, headers, body, None, &call.remote);
-            let code = answer.await.err().map(|status| status.code());
-            assert_eq!(code, Some(Code::ResourceExhausted));
-        })
-        .await;
     }
 
     #[tokio::test]
