@@ -1,7 +1,6 @@
 //! Sets of keys, stored as ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::ops::Bound;
 
 use super::KeyRange;
@@ -15,11 +14,6 @@ impl KeyRanges {
     pub fn into_ranges(self) -> impl Iterator<Item = KeyRange> {
         let ranges = self.0.into_iter();
         ranges.map(|(start, end)| KeyRange { start, end })
-    }
-
-    /// The number of separate ranges.
-    pub fn count(&self) -> usize {
-        self.0.len()
     }
 
     /// Adds a key range, and merges it with the ranges that it overlaps or touches. Start and end keys are moved
@@ -54,11 +48,8 @@ impl KeyRanges {
         self.0.insert(start, end);
     }
 
-    /// Adds all ranges of `other`. The smaller set is inserted into the larger one.
-    pub fn join(&mut self, mut other: KeyRanges) {
-        if self.0.len() < other.0.len() {
-            mem::swap(self, &mut other);
-        }
+    /// Adds all ranges of `other`.
+    pub fn join(&mut self, other: KeyRanges) {
         for (start, end) in other.0 {
             self.add(KeyRange { start, end });
         }
@@ -82,15 +73,6 @@ impl KeyRanges {
             (Some(Some(own)), Some(end)) => end <= own,
             (Some(Some(_)), None) | (None, _) => false,
         }
-    }
-
-    /// Returns true if the set contains any of `keys`.
-    pub fn meet(&self, keys: &BTreeSet<&[u8]>) -> bool {
-        if keys.len() < self.0.len() {
-            return keys.iter().any(|key| self.contains(key));
-        }
-        let mut ranges = self.0.iter();
-        ranges.any(|(start, end)| first_within(keys, start, end).is_some())
     }
 }
 
@@ -135,8 +117,6 @@ mod tests {
             for key in ends {
                 let expected = added.iter().any(|range| range.contains(key));
                 assert_eq!(ranges.contains(key), expected, "{key:?} in {added:?}");
-                let met = ranges.meet(&BTreeSet::from([key]));
-                assert_eq!(met, expected, "{key:?} in {added:?}");
             }
             let stored: Vec<_> = ranges.0.iter().collect();
             let apart = |pair: &[(&Vec<u8>, &Option<Vec<u8>>)]| {

@@ -6,8 +6,7 @@
 
 use bytes::{Buf, BufMut};
 use prost::encoding::{
-    DecodeContext, WireType, check_wire_type, decode_key, decode_varint, encode_key, encode_varint,
-    encoded_len_varint, merge_loop, message, skip_field,
+    DecodeContext, WireType, check_wire_type, decode_key, merge_loop, message, skip_field,
 };
 use prost::{DecodeError, Message, encoding};
 
@@ -51,7 +50,9 @@ impl TxnRequest {
 
 impl Message for TxnRequest {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        encode(self, buf);
+        message::encode_repeated(1, &self.compare, buf);
+        message::encode_repeated(2, &self.success, buf);
+        message::encode_repeated(3, &self.failure, buf);
     }
 
     fn merge_field(
@@ -75,60 +76,15 @@ impl Message for TxnRequest {
     }
 }
 
-/// Encodes `txn`, and measures each nested transaction once. prost would measure it again for each enclosing message,
-/// which can block a thread for 0.3 s.
-fn encode<T: Nesting>(txn: &T, buf: &mut impl BufMut) {
-    let mut lengths = Vec::new();
-    measure(txn, &mut lengths);
-    encode_measured(txn, &mut lengths.into_iter(), buf);
-}
-
-/// Returns the encoded length of `txn`. Appends the lengths of its nested transactions to `lengths`, in encoding order.
-fn measure<T: Nesting>(txn: &T, lengths: &mut Vec<usize>) -> usize {
-    let mut total = txn.other_len();
-    for (_, operation) in txn.tagged() {
-        let Some(inner) = T::nested(operation) else {
-            total += field_len(operation.encoded_len());
-            continue;
-        };
-        let at = lengths.len();
-        lengths.push(0);
-        let length = measure(inner, lengths);
-        lengths[at] = length;
-        total += field_len(field_len(length));
-    }
-    total
-}
-
-/// Encodes `txn` with the `lengths` from [`measure`].
-fn encode_measured<T: Nesting>(
-    txn: &T,
-    lengths: &mut impl Iterator<Item = usize>,
-    buf: &mut impl BufMut,
-) {
-    txn.encode_other(buf);
-    for (tag, operation) in txn.tagged() {
-        let Some(inner) = T::nested(operation) else {
-            message::encode(tag, operation, buf);
-            continue;
-        };
-        let length = lengths.next().expect("each transaction was measured");
-        for (tag, length) in [(tag, field_len(length)), (INNER, length)] {
-            encode_key(tag, WireType::LengthDelimited, buf);
-            encode_varint(length as u64, buf);
-        }
-        encode_measured(inner, lengths, buf);
-    }
-}
-
-/// Returns the encoded length of a field that has a number below 16, and holds a message of `length` bytes.
-fn field_len(length: usize) -> usize {
-    1 + encoded_len_varint(length as u64) + length
-}
-
 impl Message for TxnResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
-        encode(self, buf);
+        if let Some(header) = &self.header {
+            message::encode(1, header, buf);
+        }
+        if self.succeeded {
+            encoding::bool::encode(2, &self.succeeded, buf);
+        }
+        message::encode_repeated(3, &self.responses, buf);
     }
 
     fn merge_field(
@@ -142,7 +98,10 @@ impl Message for TxnResponse {
     }
 
     fn encoded_len(&self) -> usize {
-        self.other_len() + message::encoded_len_repeated(3, &self.responses)
+        let header = self.header.as_ref();
+        header.map_or(0, |header| message::encoded_len(1, header))
+            + if self.succeeded { 2 } else { 0 }
+            + message::encoded_len_repeated(3, &self.responses)
     }
 
     fn clear(&mut self) {
@@ -160,18 +119,6 @@ trait Nesting: Message + Default {
 
     /// Returns the nested transaction of an operation. Any other kind of operation is replaced by an empty transaction.
     fn inner(operation: &mut Self::Operation) -> &mut Self;
-
-    /// Returns all operations with their field numbers, in encoding order.
-    fn tagged(&self) -> impl Iterator<Item = (u32, &Self::Operation)>;
-
-    /// Returns the nested transaction of an operation, or `None` for any other kind of operation.
-    fn nested(operation: &Self::Operation) -> Option<&Self>;
-
-    /// Returns the encoded length of the fields that do not hold operations.
-    fn other_len(&self) -> usize;
-
-    /// Encodes the fields that do not hold operations.
-    fn encode_other(&self, buf: &mut impl BufMut);
 
     /// Decodes a field that does not hold operations.
     fn merge_other(
@@ -193,26 +140,6 @@ impl Nesting for TxnRequest {
             3 => Some(&mut self.failure),
             _ => None,
         }
-    }
-
-    fn tagged(&self) -> impl Iterator<Item = (u32, &RequestOp)> {
-        let success = self.success.iter().map(|op| (2, op));
-        success.chain(self.failure.iter().map(|op| (3, op)))
-    }
-
-    fn nested(operation: &RequestOp) -> Option<&TxnRequest> {
-        match &operation.request {
-            Some(Request::RequestTxn(txn)) => Some(txn),
-            _ => None,
-        }
-    }
-
-    fn other_len(&self) -> usize {
-        message::encoded_len_repeated(1, &self.compare)
-    }
-
-    fn encode_other(&self, buf: &mut impl BufMut) {
-        message::encode_repeated(1, &self.compare, buf);
     }
 
     fn inner(operation: &mut RequestOp) -> &mut TxnRequest {
@@ -245,32 +172,6 @@ impl Nesting for TxnResponse {
 
     fn operations(&mut self, tag: u32) -> Option<&mut Vec<ResponseOp>> {
         (tag == 3).then_some(&mut self.responses)
-    }
-
-    fn tagged(&self) -> impl Iterator<Item = (u32, &ResponseOp)> {
-        self.responses.iter().map(|op| (3, op))
-    }
-
-    fn nested(operation: &ResponseOp) -> Option<&TxnResponse> {
-        match &operation.response {
-            Some(Response::ResponseTxn(txn)) => Some(txn),
-            _ => None,
-        }
-    }
-
-    fn other_len(&self) -> usize {
-        let header = self.header.as_ref();
-        header.map_or(0, |header| message::encoded_len(1, header))
-            + if self.succeeded { 2 } else { 0 }
-    }
-
-    fn encode_other(&self, buf: &mut impl BufMut) {
-        if let Some(header) = &self.header {
-            message::encode(1, header, buf);
-        }
-        if self.succeeded {
-            encoding::bool::encode(2, &self.succeeded, buf);
-        }
     }
 
     fn inner(operation: &mut ResponseOp) -> &mut TxnResponse {

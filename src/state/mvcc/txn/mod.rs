@@ -5,7 +5,6 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::mem;
 use std::ops::ControlFlow;
 
 use kv_api::error::{ApiError, Error};
@@ -93,25 +92,6 @@ impl<'a> Written<'a> {
             Ok(())
         }
     }
-
-    /// Returns true if any key of `puts` is already put or deleted.
-    fn meets(&self, puts: &BTreeSet<&'a [u8]>) -> bool {
-        let (mut few, mut many) = (&self.puts, puts);
-        if few.len() > many.len() {
-            mem::swap(&mut few, &mut many);
-        }
-        few.iter().any(|key| many.contains(key)) || self.deletes.meet(puts)
-    }
-
-    /// Merges `other` into this set. Adds the smaller set to the larger, so that a deeply nested key moves only a few
-    /// times.
-    fn join(&mut self, mut other: Written<'a>) {
-        if self.puts.len() < other.puts.len() {
-            mem::swap(&mut self.puts, &mut other.puts);
-        }
-        self.puts.extend(other.puts);
-        self.deletes.join(other.deletes);
-    }
 }
 
 /// Rejects a list in which one key is put twice, or put and deleted.
@@ -133,12 +113,12 @@ fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
     }
     for op in ops {
         if let Some(Request::RequestTxn(txn)) = &op.request {
-            let mut nested = check_writes(&txn.success)?;
-            nested.join(check_writes(&txn.failure)?);
-            if written.meets(&nested.puts) {
-                return Err(ApiError::DuplicateKey);
+            let (success, failure) = (check_writes(&txn.success)?, check_writes(&txn.failure)?);
+            for key in success.puts.union(&failure.puts) {
+                written.put(key)?;
             }
-            written.join(nested);
+            written.deletes.join(success.deletes);
+            written.deletes.join(failure.deletes);
         }
     }
     for op in ops {

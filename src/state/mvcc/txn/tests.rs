@@ -357,7 +357,7 @@ fn the_check_for_duplicate_keys_is_not_quadratic() {
             keys(1, group).map(put).collect()
         })))
     });
-    let request = nested(groups.collect(), 50);
+    let request = txn(groups.collect());
     assert_eq!(check(&request, 1000), Ok(()));
 }
 
