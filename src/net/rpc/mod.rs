@@ -15,4 +15,4 @@ mod watch_ids;
 
 pub use message::{Encoding, Inbound};
 pub use method::{Access, Method, RetryPolicy, Shape};
-pub use watch_ids::{WatchIds, charge_watch, reduce_filters, request_bytes};
+pub use watch_ids::{WatchIds, charge_watch, request_bytes};

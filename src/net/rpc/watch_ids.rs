@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use kv_api::etcdserverpb::WatchCreateRequest;
-use kv_api::etcdserverpb::watch_create_request::FilterType;
 
 use crate::flow::{Account, Charge, Kind};
 
@@ -21,15 +20,6 @@ pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Opt
 /// Returns the size in bytes of a create request's variable-length fields: the key, the range end and the filters.
 pub fn request_bytes(request: &WatchCreateRequest) -> usize {
     request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
-}
-
-/// Removes unknown and repeated filters. They have no effect, and a request can have millions of them.
-pub fn reduce_filters(request: &mut WatchCreateRequest) {
-    let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
-    let given = known
-        .into_iter()
-        .filter(|filter| request.filters.contains(filter));
-    request.filters = given.collect();
 }
 
 /// Assigns the watch IDs of one stream, as etcd does.

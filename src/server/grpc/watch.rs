@@ -19,7 +19,7 @@ use kv_net::flow::{Account, Charge, Kind};
 use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{Inbound, reduce_filters, request_bytes};
+use kv_net::rpc::{Inbound, request_bytes};
 use kv_raft::{Arrival, Node};
 use kv_runtime::task;
 use kv_state::auth::Who;
@@ -211,15 +211,14 @@ impl Arrivals {
         {
             // Do not yield after 128 messages: the connection would receive frames faster than they are taken.
             let next = unconstrained(self.inbound.message::<WatchRequest>());
-            let Poll::Ready(mut message) = pin!(next).poll(cx) else {
+            let Poll::Ready(message) = pin!(next).poll(cx) else {
                 return;
             };
             let mut charge = self.account.charge(Kind::Requests);
             charge.set(size_of::<Arrived>());
-            if let Ok(Some(request)) = &mut message
-                && let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union
+            if let Ok(Some(request)) = &message
+                && let Some(RequestUnion::CreateRequest(create)) = &request.request_union
             {
-                reduce_filters(create);
                 charge.set(size_of::<Arrived>() + request_bytes(create));
             }
             self.has_ended = !matches!(message, Ok(Some(_)));
@@ -341,22 +340,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_queued_request_is_charged_and_keeps_only_known_filters() {
+    async fn a_queued_request_is_charged() {
         with_member("watch-queued", async |node, _| {
             let [memory] = accounts(1 << 30);
             let request = WatchCreateRequest {
                 key: vec![7; 100_000],
-                filters: [7, 1].repeat(1000),
                 ..WatchCreateRequest::default()
             };
             let mut arrivals = arrived(node, &memory, request, 1);
-            let (message, _, charge) = arrivals.next().await;
-            let Ok(Some(Some(RequestUnion::CreateRequest(request)))) =
-                message.map(|message| message.map(|request| request.request_union))
-            else {
-                panic!("expected a create request");
-            };
-            assert_eq!(request.filters, [1]);
+            let (_, _, charge) = arrivals.next().await;
             assert!(memory.used(Kind::Requests) >= 100_000);
             drop((charge, arrivals));
             assert_eq!(memory.used(Kind::Requests), 0);

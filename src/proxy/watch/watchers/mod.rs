@@ -13,7 +13,7 @@ use kv_api::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, Wat
 use kv_net::flow::Charge;
 use kv_net::rpc::outbox::Outbox;
 use kv_net::rpc::watch_frame::Frame;
-use kv_net::rpc::{WatchIds, charge_watch, reduce_filters};
+use kv_net::rpc::{WatchIds, charge_watch};
 use tonic::Status;
 
 use super::batch::{Batch, revision};
@@ -157,10 +157,7 @@ impl Watchers {
     }
 
     /// Handles a request from the client.
-    pub(crate) fn handle_request(&mut self, mut request: WatchRequest) -> Result<(), Status> {
-        if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
-            reduce_filters(create);
-        }
+    pub(crate) fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 match charge_watch(self.outbox.account(), &request) {

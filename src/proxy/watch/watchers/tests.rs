@@ -170,16 +170,15 @@ async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
     let mut watchers = empty_watchers().await;
     let [memory] = kv_net::testing::accounts(1 << 20);
     watchers.outbox = Outbox::new(memory.clone());
-    for (key_bytes, filters) in [(1, 100_000), (1 << 20, 0)] {
+    for key_bytes in [1, 1 << 20] {
         watchers.request(RequestUnion::CreateRequest(WatchCreateRequest {
             key: vec![7; key_bytes],
-            filters: vec![1; filters],
             ..WatchCreateRequest::default()
         }));
     }
     assert!(
         (1..2000).contains(&memory.used(Kind::Watches)),
-        "one filter is kept"
+        "only the first watch is charged"
     );
     assert!(matches!(watchers.held, Some(Held::Rejection)));
     let created = WatchResponse {
