@@ -59,8 +59,6 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// The limit for `rights` in bytes.
-    max_bytes: usize,
     /// Filled on first use, and emptied by each change of users and roles.
     rights: Mutex<RightsCache>,
     tokens: Tokens,
@@ -85,7 +83,6 @@ impl Auth {
             revision: record.revision,
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            max_bytes: usize::MAX,
             rights: Mutex::default(),
             tokens: Tokens::new(token_ttl),
         };
@@ -103,9 +100,8 @@ impl Auth {
         Ok(auth)
     }
 
-    /// Limits the cached permissions and the tokens to what a process with this memory limit can keep.
+    /// Limits the tokens to what a process with this memory limit can keep.
     pub(crate) fn within(mut self, memory_limit: usize) -> Auth {
-        self.max_bytes = memory_limit / 16;
         self.tokens.fit_into(memory_limit);
         self
     }

@@ -22,15 +22,8 @@ pub(crate) struct Rights {
     write: KeyRanges,
 }
 
-/// The memory in bytes that a range or the name of a role takes in a [`RightsCache`], besides its text.
-const ITEM_BYTES: usize = 128;
-
-/// The [`Rights`] for each list of roles. Thousands of users can share a large role, so the cache has a size limit.
-#[derive(Default)]
-pub(crate) struct RightsCache {
-    by_roles: HashMap<Vec<String>, Arc<Rights>>,
-    bytes: usize,
-}
+/// The [`Rights`] for each list of roles. Thousands of users can share a large role.
+pub(crate) type RightsCache = HashMap<Vec<String>, Arc<Rights>>;
 
 impl Auth {
     /// Returns the user whose permissions must be checked, or `None` if the caller has all permissions.
@@ -184,30 +177,18 @@ impl Auth {
             return rights;
         }
         let mut cache = self.rights.lock();
-        let cached = cache.by_roles.get(user.roles()).cloned();
-        let rights = cached.unwrap_or_else(|| {
-            if cache.bytes > self.max_bytes {
-                *cache = RightsCache::default();
-            }
-            let (rights, bytes) = self.merge_roles(user.roles());
-            cache.bytes += bytes;
-            cache.by_roles.insert(user.roles().to_vec(), rights.clone());
-            rights
-        });
-        *user.rights.lock() = Arc::downgrade(&rights);
-        rights
+        let rights = cache
+            .entry(user.roles().to_vec())
+            .or_insert_with(|| self.merge_roles(user.roles()));
+        *user.rights.lock() = Arc::downgrade(rights);
+        rights.clone()
     }
 
-    /// Returns the permissions of the roles, and an estimate of their memory in bytes.
-    fn merge_roles(&self, names: &[String]) -> (Arc<Rights>, usize) {
+    fn merge_roles(&self, names: &[String]) -> Arc<Rights> {
         let mut rights = Rights::default();
-        let mut bytes = names.iter().map(|name| name.len() + ITEM_BYTES).sum();
         let roles = names.iter().filter_map(|name| self.roles.get(name));
         for permission in roles.flat_map(|role| &role.key_permission) {
-            let (key, end) = (&permission.key, &permission.range_end);
-            // The range of a single key ends with a second copy of it.
-            bytes += 2 * (key.len() + key.len().max(end.len()) + ITEM_BYTES);
-            let range = KeyRange::new(key, end);
+            let range = KeyRange::new(&permission.key, &permission.range_end);
             match Type::try_from(permission.perm_type) {
                 Ok(Type::Read) => rights.read.add(range),
                 Ok(Type::Write) => rights.write.add(range),
@@ -218,7 +199,7 @@ impl Auth {
                 Err(_) => {}
             }
         }
-        (Arc::new(rights), bytes)
+        Arc::new(rights)
     }
 }
 

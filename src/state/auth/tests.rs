@@ -517,9 +517,8 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
 }
 
 #[test]
-fn permissions_of_users_are_shared_and_limited_in_size() {
-    // A single list of roles fills this cache.
-    let (mut auth, batch) = (secured().auth.within(16), &mut Batch::default());
+fn users_with_the_same_roles_share_their_permissions() {
+    let (mut auth, batch) = (secured().auth, &mut Batch::default());
     for (name, role) in [("x", "a"), ("y", "a"), ("z", "b")] {
         let _ = auth.role_add(batch, role);
         let mut user = User::new(Default::default());
@@ -532,7 +531,7 @@ fn permissions_of_users_are_shared_and_limited_in_size() {
     assert!(check("x").is_err() && check("y").is_err());
     assert!(rights("x").ptr_eq(&rights("y")) && rights("x").strong_count() == 1);
     assert!(check("z").is_err());
-    assert_eq!(rights("x").strong_count(), 0);
+    assert!(!rights("x").ptr_eq(&rights("z")));
 }
 
 #[test]
