@@ -7,12 +7,10 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use kv_api::kvpb::{V2Action, V2Request};
-use kv_net::flow::Account;
 use kv_net::{Remote, RequestBody};
 use kv_state::v2;
 use kv_state::v2::{NodePath, Refusal};
 
-use super::auth::read_many;
 use super::form::Form;
 use super::{BufferedRequest, propose, read_request};
 use crate::body::Body;
@@ -25,15 +23,6 @@ const DIRECTORY: &str = "/_etcd/registry";
 
 /// Hexadecimal digits of a token: 128 random bits, too many to guess.
 const TOKEN_DIGITS: usize = 32;
-
-/// Maximum cluster size that `/new` accepts.
-const MAX_MEMBERS: u64 = 1000;
-
-/// Maximum size of a member's entry: enough for its name and dozens of peer URLs.
-const MAX_ENTRY_BYTES: usize = 4 << 10;
-
-/// Maximum number of unexpired discovery URLs, so that anonymous clients cannot fill the store.
-const MAX_CLUSTERS: usize = 10_000;
 
 /// Lifetime of a discovery URL. A week is ample for the members of a new cluster to register.
 const DIRECTORY_TTL_SECONDS: u64 = 7 * 24 * 3600;
@@ -75,8 +64,8 @@ pub(crate) async fn serve(
                 "unknown or expired discovery URL: get a new one from /new",
             );
         }
-        if !is_entry(&request) || !may_write_entry(member, &remote.account(), &path).await {
-            let text = "a discovery URL accepts only the entries of its members, and only as many as a cluster can have";
+        if !is_entry(&path) {
+            let text = "a discovery URL accepts only the entries of its members";
             return error(StatusCode::FORBIDDEN, text);
         }
     }
@@ -90,49 +79,11 @@ pub(crate) async fn serve(
     super::route(member, request, remote, &path).await
 }
 
-/// Returns true if a write is small enough for a member's entry, whose value can also be in the URL. A POST is not an
-/// entry: it would add any number of keys below one.
-fn is_entry(request: &BufferedRequest) -> bool {
-    let url = request
-        .uri()
-        .path_and_query()
-        .map_or(0, |target| target.as_str().len());
-    let body = request.body().as_ref();
-    request.method() != Method::POST && body.is_some_and(|body| url + body.len() <= MAX_ENTRY_BYTES)
-}
-
-/// Returns true if a client may write `path`: it must name a member's entry in a discovery directory, and that entry
-/// must exist or the directory must not be full. The directory itself is not writable, or a client could remove its
-/// TTL.
-async fn may_write_entry(member: &Arc<Member>, client: &Arc<Account>, path: &str) -> bool {
+/// Returns true if `path` names a member's entry in a discovery directory. The directory itself is not writable, or a
+/// client could remove its TTL.
+fn is_entry(path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').skip(1).collect();
-    let [token, name] = parts[..] else {
-        return false;
-    };
-    let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
-    let entry = format!("{directory}/{name}");
-    let exists = member
-        .node
-        .query_local(|machine| machine.v2.read(&entry).is_some());
-    let is_member = !name.is_empty() && !name.starts_with('_');
-    is_member && (exists || !has_more(member, client, directory, MAX_MEMBERS as usize).await)
-}
-
-/// Returns true if a directory has more than `count` entries. Counting takes milliseconds, and an anonymous client can
-/// send thousands of requests at once.
-async fn has_more(
-    member: &Arc<Member>,
-    client: &Arc<Account>,
-    directory: String,
-    count: usize,
-) -> bool {
-    let has_more = move |member: &Member| {
-        let mut names = member
-            .node
-            .query_local(|machine| machine.v2.names(&directory));
-        names.nth(count).is_some()
-    };
-    read_many(member, client, has_more).await
+    matches!(parts[..], [_, name] if !name.is_empty() && !name.starts_with('_'))
 }
 
 /// Returns true if `/new` has created the token in `path`. On a miss, catches up with the leader and checks again.
@@ -161,16 +112,11 @@ async fn create(
         .await
         .unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
-    let size = size.ok().filter(|size| (1..=MAX_MEMBERS).contains(size));
+    let size = size.ok().filter(|size| *size > 0);
     let Some(size) = size else {
-        let text = format!("invalid size: expected a number from 1 to {MAX_MEMBERS}");
-        return error(StatusCode::BAD_REQUEST, &text);
+        let text = "invalid size: expected a number of 1 or more";
+        return error(StatusCode::BAD_REQUEST, text);
     };
-    let registry = format!("{}{DIRECTORY}", v2::KEYS);
-    if has_more(member, &remote.account(), registry, MAX_CLUSTERS - 1).await {
-        let text = "too many discovery URLs were created in the last week; try again later";
-        return error(StatusCode::SERVICE_UNAVAILABLE, text);
-    }
     let token = format!("{:032x}", u128::from_be_bytes(passwords::random()));
     match begin(member, &token, size).await {
         Ok(()) => answer(StatusCode::OK, TEXT, format!("{scheme}://{host}/{token}")),
@@ -200,20 +146,6 @@ async fn begin(member: &Member, token: &str, size: u64) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::single_member::{server, with_member};
-
-    #[tokio::test]
-    async fn entries_of_a_directory_are_counted() {
-        with_member("v2-registry", async |node, _| {
-            let (server, client) = (server(node), Arc::default());
-            let member = &server.member;
-            begin(member, "token", 3).await.expect("a new token");
-            let registry = format!("{}{DIRECTORY}", v2::KEYS);
-            assert!(has_more(member, &client, registry.clone(), 0).await);
-            assert!(!has_more(member, &client, registry, 1).await);
-        })
-        .await;
-    }
 
     #[test]
     fn a_token_is_the_first_part_of_a_path() {
@@ -229,17 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_cannot_grow_through_the_url_or_posts() {
-        let long = format!("/token/a?value={}", "v".repeat(MAX_ENTRY_BYTES));
-        let cases = [
-            ("PUT", "/token/a?value=v", true),
-            ("PUT", long.as_str(), false),
-            ("POST", "/token/a", false),
-        ];
-        for (method, url, accepted) in cases {
-            let request = Request::builder().method(method).uri(url);
-            let request = request.body(Some(bytes::Bytes::new())).expect("a request");
-            assert_eq!(is_entry(&request), accepted, "{method} {url}");
-        }
+    fn only_the_entries_of_members_are_writable() {
+        assert!(is_entry("/token/a"));
+        let others = ["/token", "/token/", "/token/_config", "/token/_config/size"];
+        assert!(!others.into_iter().any(is_entry));
     }
 }

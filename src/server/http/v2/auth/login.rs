@@ -13,13 +13,9 @@ use kv_state::auth::Secret;
 use super::super::{BufferedRequest, passes_v3};
 use super::files::is_enabled;
 use super::roles::{Role, User};
-use super::{Entry, GUEST, ROOT, read_many};
+use super::{Entry, GUEST, ROOT};
 use crate::call::Credentials;
 use crate::member::Member;
-
-/// The roles of a user are checked on a blocking thread if there are more than this. Parsing a large role takes about a
-/// millisecond.
-const FEW_ROLES: usize = 8;
 
 /// The credentials of a request. They are not verified yet.
 pub(crate) struct Login {
@@ -167,26 +163,22 @@ pub(crate) async fn may_use<const N: usize>(
     }
     // By default, guests may write all keys. That must not open a cluster that v3 authentication has closed.
     let is_closed = is_guest && member.node.query_local(|machine| machine.auth.is_enabled());
-    let key = String::from(if key.is_empty() { "/" } else { key });
-    let roles = roles.unwrap_or_default();
-    let has_few = roles.len() <= FEW_ROLES;
-    let covers = move |member: &Member| {
-        let mut allowed = [false; N];
-        for mut role in roles.iter().filter_map(|name| Role::find(member, name)) {
-            if is_closed {
-                role.permissions.remove_all_keys();
-            }
-            allowed = std::array::from_fn(|at| allowed[at] || uses[at].is_covered(&role, &key));
-            if allowed == [true; N] {
-                break;
-            }
+    let key = if key.is_empty() { "/" } else { key };
+    let mut allowed = [false; N];
+    for mut role in roles
+        .iter()
+        .flatten()
+        .filter_map(|name| Role::find(member, name))
+    {
+        if is_closed {
+            role.permissions.remove_all_keys();
         }
-        allowed
-    };
-    if has_few {
-        return covers(member.as_ref());
+        allowed = std::array::from_fn(|at| allowed[at] || uses[at].is_covered(&role, key));
+        if allowed == [true; N] {
+            break;
+        }
     }
-    read_many(member, &login.client, covers).await
+    allowed
 }
 
 /// Returns true if the client has the root role: in v2, or else in v3. Changing users and members requires this.

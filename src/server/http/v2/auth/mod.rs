@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
-use kv_net::flow::{Account, convert};
+use kv_net::flow::Account;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -206,9 +206,9 @@ pub(crate) async fn serve(
     }
     let served = match (kind, name.as_str()) {
         ("enable", _) => switch(member, &method).await,
-        ("users", "") => Ok(read_many(member, &account(&request), all_users).await),
+        ("users", "") => Ok(all_users(member)),
         ("users", name) => entry::<User>(member, request, name).await,
-        (_, "") => Ok(read_many(member, &account(&request), all_roles).await),
+        (_, "") => Ok(all_roles(member)),
         (_, name) => entry::<Role>(member, request, name).await,
     };
     served.unwrap_or_else(|(status, text)| error_response(status, &text))
@@ -264,16 +264,6 @@ struct Roles {
     roles: Vec<Role>,
 }
 
-/// Runs work that reads many users, roles or discovery entries on a blocking thread.
-pub(crate) async fn read_many<T: Send + 'static>(
-    member: &Arc<Member>,
-    client: &Arc<Account>,
-    work: impl FnOnce(&Member) -> T + Send + 'static,
-) -> T {
-    let member = member.clone();
-    convert(client, true, move || work(&member)).await
-}
-
 /// Returns the users or roles with these names.
 fn find_all<E: Entry>(member: &Member, names: impl IntoIterator<Item = String>) -> Vec<E> {
     let found = names.into_iter().filter_map(|name| E::find(member, &name));
@@ -321,14 +311,10 @@ async fn entry<E: Entry>(
         return Err(bad("Invalid path"));
     }
     match *request.method() {
-        Method::GET => {
-            let name = name.to_string();
-            let show = move |member: &Member| match E::find(member, &name) {
-                Some(entry) => Ok(entry.show(member)),
-                None => Err(unknown(E::KIND, &name, "does not exist.")),
-            };
-            read_many(member, &account(&request), show).await
-        }
+        Method::GET => match E::find(member, name) {
+            Some(entry) => Ok(entry.show(member)),
+            None => Err(unknown(E::KIND, name, "does not exist.")),
+        },
         Method::DELETE => {
             E::check_removal(member, name)?;
             if remove(member, &file(E::DIRECTORY, name)).await? {
