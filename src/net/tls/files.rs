@@ -1,8 +1,6 @@
 //! Reads certificates, keys and revocation lists from files, with the error texts of Go's TLS library.
 
 use std::collections::HashSet;
-use std::fs::File;
-use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -16,24 +14,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use super::errors;
 
-/// The size limit for a file with certificates, a key or a revocation list. It is enough even for a large revocation
-/// list.
-const MAX_BYTES: u64 = 64 << 20;
-
 pub(crate) fn read(path: &str) -> Result<Vec<u8>, String> {
-    let failed = |error| format!("open {path}: {}", os_text(&error));
-    let mut bytes = Vec::new();
-    let file = File::open(path).map_err(failed)?;
-    file.take(MAX_BYTES + 1)
-        .read_to_end(&mut bytes)
-        .map_err(|error| format!("read {path}: {}", os_text(&error)))?;
-    if bytes.len() as u64 > MAX_BYTES {
-        Err(format!(
-            "{path} exceeds the limit of {MAX_BYTES} bytes for certificates, keys and revocation lists"
-        ))
-    } else {
-        Ok(bytes)
-    }
+    std::fs::read(path).map_err(|error| format!("open {path}: {}", os_text(&error)))
 }
 
 /// Reads all certificates in a PEM file, in order.

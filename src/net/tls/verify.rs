@@ -30,11 +30,6 @@ use super::settings::Settings;
 
 type Certificate<'a> = CertificateDer<'a>;
 
-/// Maximum number of intermediate certificates from which a chain is built. webpki tries them in every order before it
-/// checks a signature, and parses all of them at each step. Five need at most 326 steps. Ten can reach its limit of
-/// 200,000 steps, which blocks a handshake thread for many seconds.
-const MAX_INTERMEDIATES: usize = 5;
-
 /// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
 pub(crate) struct Trusted {
@@ -181,11 +176,7 @@ pub(crate) fn objection(chain: &[Certificate<'_>], trusted: &[Certificate<'_>]) 
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(anchors.iter().cloned());
-    let (provider, now, others) = (
-        Settings::default().provider,
-        UnixTime::now(),
-        intermediates(others),
-    );
+    let (provider, now) = (Settings::default().provider, UnixTime::now());
     let algorithms = provider.signature_verification_algorithms.all;
     let server =
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, others, now, algorithms);
@@ -213,12 +204,6 @@ fn may_sign(certificate: &Certificate<'_>) -> bool {
     let is_ca = parsed.version() != X509Version::V3 || parsed.is_ca();
     let usage = parsed.key_usage();
     is_ca && usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()))
-}
-
-/// Returns the certificates that may be part of a chain. Further ones are ignored, because a certificate file may end
-/// with a bundle of unrelated CAs.
-fn intermediates<'a, 'b>(others: &'a [Certificate<'b>]) -> &'a [Certificate<'b>] {
-    &others[..others.len().min(MAX_INTERMEDIATES)]
 }
 
 /// Rejects a certificate that is not valid yet or has expired.
@@ -371,9 +356,8 @@ impl ClientCertVerifier for ClientVerifier {
                 .chains
                 .as_ref()
                 .ok_or(CertificateError::UnknownIssuer)?;
-            let verify = |chains: &dyn ClientCertVerifier| {
-                chains.verify_client_cert(leaf, intermediates(others), now)
-            };
+            let verify =
+                |chains: &dyn ClientCertVerifier| chains.verify_client_cert(leaf, others, now);
             verify(&**chains)?;
             self.trusted.check_root_time(now, |roots| {
                 let chains =
@@ -442,7 +426,7 @@ impl ServerCertVerifier for ServerVerifier {
             }
             (Some(trusted), Some(chains)) => {
                 let verify = |chains: &WebPkiServerVerifier| {
-                    chains.verify_server_cert(leaf, intermediates(others), name, ocsp, now)
+                    chains.verify_server_cert(leaf, others, name, ocsp, now)
                 };
                 verify(chains)?;
                 trusted.check_root_time(now, |roots| {
@@ -514,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn chain_is_built_only_from_the_first_intermediates() {
+    fn intermediate_is_found_after_a_bundle_of_other_certificates() {
         let (mut params, key) = named("ca");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let ca = params.self_signed(&key).unwrap().der().clone();
@@ -526,12 +510,9 @@ mod tests {
         let (params, key) = named("alice");
         let leaf = params.signed_by(&key, &issuer).unwrap().der().clone();
 
-        let trusted = [ca.clone()];
-        for (position, expected) in [(MAX_INTERMEDIATES - 1, true), (MAX_INTERMEDIATES, false)] {
-            let mut others = vec![ca.clone(); 2 * MAX_INTERMEDIATES];
-            others[position] = intermediate.clone();
-            assert_eq!(accepted(&trusted, &leaf, &others), (expected, expected));
-        }
+        let mut others = vec![ca.clone(); 10];
+        others.push(intermediate);
+        assert_eq!(accepted(&[ca], &leaf, &others), (true, true));
     }
 
     #[test]
