@@ -17,9 +17,6 @@ use tokio::sync::watch;
 /// After this time, a caller uses the addresses from an earlier lookup.
 const SLOW_LOOKUP: Duration = Duration::from_millis(200);
 
-/// If there are more names than this, all are forgotten.
-const MAX_HOSTS: usize = 1024;
-
 type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
 
 #[derive(Default)]
@@ -46,9 +43,6 @@ async fn resolve_with(
 ) -> io::Result<Vec<SocketAddr>> {
     let (known, mut lookup) = {
         let mut hosts = HOSTS.lock();
-        if hosts.len() > MAX_HOSTS {
-            hosts.clear();
-        }
         let entry = hosts.entry(host.to_string()).or_default();
         entry.lookup.take_if(|lookup| lookup.has_changed().is_err());
         let lookup = entry

@@ -24,10 +24,6 @@ use crate::stream::Stream;
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// How many TLS rejections are remembered in order to suppress repeated log lines. The limit bounds the memory;
-/// rejections beyond it are logged every time.
-const MAX_REMEMBERED: usize = 1000;
-
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
                            a CA in the --peer-trusted-ca-file of the others";
 
@@ -160,9 +156,7 @@ impl Acceptor {
         if logged.contains_key(&key) {
             return false;
         }
-        if logged.len() < MAX_REMEMBERED {
-            logged.insert(key, now);
-        }
+        logged.insert(key, now);
         true
     }
 

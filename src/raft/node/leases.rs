@@ -25,9 +25,6 @@ use crate::role::Route;
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
-const MAX_LATE_RENEWALS: usize = 100_000;
-
 /// The forwarded renewals that timed out on this member, with their term and auth epoch. See [`Node::scan_leases`].
 #[derive(Default)]
 pub(super) struct LateRenewals(Mutex<BTreeMap<LeaseId, (u64, u64)>>);
@@ -36,10 +33,8 @@ impl LateRenewals {
     /// Keeps the newest Raft term and auth epoch for each lease.
     fn insert(&self, renewal: &kvpb::Renewal, term: u64) {
         let mut late = self.0.lock();
-        if late.len() < MAX_LATE_RENEWALS {
-            let newest = late.entry(LeaseId(renewal.id)).or_default();
-            *newest = (term, renewal.epoch.unwrap_or(u64::MAX)).max(*newest);
-        }
+        let newest = late.entry(LeaseId(renewal.id)).or_default();
+        *newest = (term, renewal.epoch.unwrap_or(u64::MAX)).max(*newest);
     }
 
     /// Removes all renewals. Returns the leases of those that arrived in `term`, and were authorized in `epoch`.

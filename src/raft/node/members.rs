@@ -96,7 +96,6 @@ impl Node {
 
     /// Retries a membership change until it is applied on this member, or rejected.
     async fn make_change(&self, change: &MemberChange) -> Result<(), Error> {
-        let _permit = self.limits().member_changes.acquire().await;
         let mut route = self.route();
         let mut unknown = false;
         loop {

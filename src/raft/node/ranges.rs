@@ -50,8 +50,6 @@ pub struct Limits {
     /// Permits for requests about leases and watches that are sent to the leader. They share one connection, on which a
     /// longer queue would make all of them time out.
     pub(super) forwarded: Semaphore,
-    /// Permits to change the members. On a follower, each change opens its own connection to the leader.
-    pub(super) member_changes: Semaphore,
     /// The permit to flush the storage engine and measure its size, before a NOSPACE alarm is raised.
     pub(super) quota_checks: Arc<Semaphore>,
 }
@@ -64,7 +62,6 @@ impl Limits {
             disk: Workers::new(processors.max(MIN_DISK_THREADS)),
             diverted_until: AtomicU64::new(0),
             forwarded: Semaphore::new(2048),
-            member_changes: Semaphore::new(8),
             quota_checks: Arc::new(Semaphore::new(1)),
         }
     }

@@ -14,9 +14,6 @@ const COLLECT_FOR: Duration = Duration::from_secs(1);
 /// The shortest interval between two log lines about members of other clusters.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// One log line names at most this many members, because any sender can invent IDs.
-const MAX_LOGGED: usize = 16;
-
 /// The members of other clusters that were seen since the last log line.
 #[derive(Default)]
 pub(crate) struct Foreign(Mutex<ForeignMembers>);
@@ -34,9 +31,7 @@ impl Foreign {
         if met.ids.is_empty() {
             met.due = met.due.max(now + COLLECT_FOR);
         }
-        if met.ids.len() < MAX_LOGGED {
-            met.ids.insert(id);
-        }
+        met.ids.insert(id);
     }
 
     /// Returns the members to log, if a log line is due.

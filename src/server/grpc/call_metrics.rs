@@ -21,7 +21,6 @@ use kv_net::flow::Charge;
 use kv_net::rpc::body::trailers;
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::{Method, Shape, head};
-use parking_lot::RwLock;
 use prometheus::{Histogram, IntCounter};
 use tonic::{Code, Status};
 use tracing::{debug, warn};
@@ -153,43 +152,16 @@ pub(crate) fn note_sent(method: Method, bytes: usize) {
     metrics::GRPC_SENT_BYTES.inc_by(bytes as u64);
 }
 
-/// Maximum number of client versions with their own metric series. Real clients have fewer versions, but a client can
-/// invent versions, and a series is never removed.
-const MAX_VERSIONS: usize = 100;
-
-/// The client versions that have their own metric series. The list is global, because the series are global too.
-static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
-
 /// Validates and counts the `client-api-version` header.
 pub(crate) fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
-    let given = match headers.get(head::API_VERSION) {
-        Some(value) => {
-            let text = std::str::from_utf8(value.as_bytes());
-            Some(text.map_err(|_| ApiError::InvalidClientAPIVersion)?)
-        }
-        None => None,
-    };
-    let version = given.filter(|text| has_series(text)).unwrap_or("unknown");
+    let given = headers.get(head::API_VERSION);
+    let version = given.map_or(Ok("unknown"), |value| str::from_utf8(value.as_bytes()));
+    let version = version.map_err(|_| ApiError::InvalidClientAPIVersion)?;
     let kind = if unary { "unary" } else { "stream" };
     metrics::CLIENT_REQUESTS
         .with_label_values(&[kind, version])
         .inc();
     Ok(())
-}
-
-fn has_series(version: &str) -> bool {
-    let is_known = |versions: &[String]| versions.iter().any(|known| known == version);
-    if is_known(&VERSIONS.read()) {
-        return true;
-    }
-    if version.len() > 16 || !version.bytes().all(|b| b.is_ascii_digit() || b == b'.') {
-        return false;
-    }
-    let mut versions = VERSIONS.write();
-    if !is_known(&versions) && versions.len() < MAX_VERSIONS {
-        versions.push(version.to_string());
-    }
-    is_known(&versions)
 }
 
 /// The fields of etcd's log line "request stats".
@@ -485,15 +457,6 @@ mod tests {
             headers.insert("client-api-version", value);
             assert_eq!(note_version(&headers, true).is_ok(), *good);
         }
-    }
-
-    #[test]
-    fn invented_versions_get_a_limited_number_of_series() {
-        assert!(has_series("3.7"));
-        assert!(!has_series("3.7-mine"));
-        let invented = (0..1000).map(|n| format!("9.{n}"));
-        assert!(invented.filter(|text| has_series(text)).count() < MAX_VERSIONS);
-        assert!(has_series("3.7"));
     }
 
     #[test]

@@ -17,9 +17,6 @@ use parking_lot::Mutex;
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
 
-/// Maximum number of valid passwords in the cache.
-const MAX_CACHED: usize = 1 << 16;
-
 pub(crate) struct Passwords {
     cost: u32,
     known: Arc<ValidPasswords>,
@@ -74,9 +71,6 @@ impl ValidPasswords {
     fn keep(&self, password: &str, secret: &Secret) {
         let valid = self.digest(password, secret);
         let mut all = self.cached.lock();
-        if all.len() >= MAX_CACHED {
-            all.clear();
-        }
         all.entry(secret.hash.clone()).or_default().valid = valid;
     }
 }
