@@ -1,7 +1,7 @@
 //! Bulk-loads an index from versions in key order. Fills the leaves one by one, then builds the inner nodes.
 
 use super::entry::Entry;
-use super::leaf::{INLINE_KEY, Keys, Leaf};
+use super::leaf::{Keys, Leaf};
 use super::node::Node;
 use super::stamp::Stamp;
 use super::{Handle, Index, Version, bytes, key_bytes};
@@ -54,7 +54,7 @@ impl<const N: usize> Builder<N> {
             entry.push(version, Handle::BARE);
         } else if key > last {
             if self.keys.len() == N {
-                self.close_leaf(self.cut_before(key));
+                self.close_leaf();
             }
             self.keys.push(key);
             self.key_bytes += key_bytes(key.len());
@@ -70,7 +70,7 @@ impl<const N: usize> Builder<N> {
     /// Returns the index of all pushed versions. Revisions before `compacted` must not be read.
     pub(crate) fn finish(mut self, compacted: i64) -> Index<N> {
         if self.keys.len() > 0 {
-            self.close_leaf(self.keys.len());
+            self.close_leaf();
         }
         let now = self.newest.max(compacted);
         let root = Node::over(self.row, now, compacted);
@@ -83,26 +83,8 @@ impl<const N: usize> Builder<N> {
         }
     }
 
-    /// Returns how many keys stay in the full leaf if `next` follows them. The separator is a prefix of the key after the
-    /// cut, so a long key moves the cut to the shortest one in the upper half.
-    fn cut_before(&self, next: &[u8]) -> usize {
-        let key = |index| {
-            if index < N {
-                self.keys.get(index)
-            } else {
-                next
-            }
-        };
-        let cuts = (N / 2..=N).rev();
-        cuts.min_by_key(|cut| key(*cut).len().max(INLINE_KEY))
-            .unwrap_or(N)
-    }
-
-    /// Builds a leaf from the first `count` keys. The others begin the next leaf.
-    fn close_leaf(&mut self, count: usize) {
-        let mut entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
-        self.entries.extend(entries.drain(count..));
-        let rest = self.keys.split_off(count);
+    fn close_leaf(&mut self) {
+        let entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
         let separator = if self.row.is_empty() {
             Vec::new()
         } else {
@@ -113,7 +95,6 @@ impl<const N: usize> Builder<N> {
             .extend_from_slice(self.keys.last().unwrap_or_default());
         let leaf = Leaf::of(&mut self.keys, entries);
         self.keys.clear();
-        rest.into_iter().for_each(|key| self.keys.push(&key));
         self.row.push((separator, Node::Leaf(Box::new(leaf))));
     }
 }

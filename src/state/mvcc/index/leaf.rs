@@ -13,7 +13,7 @@ use super::{bytes, key_bytes};
 
 /// A key of more than this many bytes gets its own allocation. The suffixes of the other keys in a leaf then fit in one
 /// buffer with 16-bit offsets.
-pub(super) const INLINE_KEY: usize = 512;
+const INLINE_KEY: usize = 512;
 
 /// The maximum length of the common key prefix that a leaf stores. With its length byte, the prefix takes 48 bytes.
 const PREFIX: usize = 47;
@@ -72,20 +72,6 @@ impl Keys {
         self.heap.clear();
         self.ends.clear();
         self.long.clear();
-    }
-
-    /// Removes and returns the keys from position `at` on.
-    pub(super) fn split_off(&mut self, at: usize) -> Vec<Box<[u8]>> {
-        let positions = at..self.len();
-        let take = |index| {
-            self.long
-                .remove(&index)
-                .unwrap_or_else(|| self.get(index).into())
-        };
-        let rest = positions.map(take).collect();
-        self.ends.truncate(at);
-        self.heap.truncate(self.ends.last().map_or(0, |end| *end));
-        rest
     }
 
     /// Creates an empty list with capacity for the keys of a leaf and one more short key.
@@ -286,7 +272,7 @@ impl<const N: usize> Leaf<N> {
             self.insert_with_room(index, key, entry);
             return None;
         }
-        let cut = if run == APPEND_RUN { N } else { self.middle() };
+        let cut = if run == APPEND_RUN { N } else { N / 2 };
         let mut right = self.split_off(cut);
         right.appends = run;
         if index <= cut && cut < N {
@@ -298,20 +284,6 @@ impl<const N: usize> Leaf<N> {
         let last = self.key(self.len() - 1, &mut low);
         let separator = bytes::separator(last, right.key(0, &mut high));
         Some((separator, right))
-    }
-
-    /// Returns the position at which a full leaf is split. The separator is a prefix of the key there. So if that key is
-    /// long, take the shortest one in the middle half: a small put must not allocate megabytes.
-    fn middle(&self) -> usize {
-        let long_bytes = |index: usize| match self.suffixes[index].len {
-            LONG => self.suffix(index).len(),
-            _ => 0,
-        };
-        if long_bytes(N / 2) == 0 {
-            return N / 2;
-        }
-        let rank = |index: &usize| (long_bytes(*index), index.abs_diff(N / 2));
-        (N / 4..=N / 4 * 3).min_by_key(rank).unwrap_or(N / 2)
     }
 
     fn insert_with_room(&mut self, index: usize, key: &[u8], entry: Entry) {

@@ -15,7 +15,7 @@ use super::entry::Entry;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::separators::Separators;
-use super::{Change, Deleted, Export, Freed, Handle, Version, Visit, bytes};
+use super::{Change, Deleted, Export, Freed, Handle, Version, Visit};
 use crate::mvcc::Revision;
 
 /// A split rebuilds the log of a node only from fewer key creations and deletions than this, which takes about 2 ms.
@@ -101,15 +101,6 @@ impl Allowance {
 }
 
 impl<const N: usize> Node<N> {
-    /// Returns the first or the last key. `pick` chooses one of the children or keys of each node, which has at least
-    /// one.
-    fn edge_key<'a>(&'a self, pick: fn(usize) -> usize, buffer: &'a mut Vec<u8>) -> &'a [u8] {
-        match self {
-            Node::Leaf(leaf) => leaf.key(pick(leaf.len()), buffer),
-            Node::Inner(inner) => inner.children[pick(inner.children.len())].edge_key(pick, buffer),
-        }
-    }
-
     pub(super) fn new() -> Node<N> {
         Node::Leaf(Box::new(Leaf::new()))
     }
@@ -630,7 +621,7 @@ impl<const N: usize> Inner<N> {
 
     fn absorb(&mut self, separator: &[u8], mut right: Inner<N>) {
         let (len, more) = (self.children.len(), right.children.len());
-        self.separators.append(separator, right.separators);
+        self.separators.append(separator, &right.separators);
         self.live[len..len + more].copy_from_slice(&right.live[..more]);
         self.newest[len..len + more].copy_from_slice(&right.newest[..more]);
         self.garbage[len..len + more].copy_from_slice(&right.garbage[..more]);
@@ -655,22 +646,7 @@ impl<const N: usize> Inner<N> {
             self.children[index].compact(revision, allowed, freed);
             self.garbage[index] = self.children[index].garbage();
             index = self.tidy(index);
-            (index.saturating_sub(1)..=index).for_each(|at| self.shorten_separator(at));
         }
-    }
-
-    /// Replaces a long separator by the shortest one for the keys that are left. It could otherwise keep a copy of a
-    /// deleted key.
-    fn shorten_separator(&mut self, index: usize) {
-        if index + 1 >= self.children.len() || !self.separators.is_long(index) {
-            return;
-        }
-        let (mut low, mut high) = (Vec::new(), Vec::new());
-        let left = self.children[index].edge_key(|len| len - 1, &mut low);
-        let right = self.children[index + 1].edge_key(|_| 0, &mut high);
-        let separator = bytes::separator(left, right);
-        self.separators.remove(index);
-        self.separators.insert(index, &separator);
     }
 
     /// Removes child `index` if it is empty, or merges it with a sibling if both fit in three quarters of a node.

@@ -6,22 +6,16 @@ use std::cmp::Ordering;
 
 use super::bytes;
 
-/// A separator of this many bytes or more is boxed, so that changes of its node do not copy it. It can be as long as a
-/// request.
-const LONG: usize = 512;
-
 #[derive(Debug)]
 pub(super) struct Separators<const N: usize> {
     len: usize,
-    /// The length of the common prefix of all separators in the node, at most `LONG` bytes.
+    /// The length of the common prefix of all separators in the node.
     shared: usize,
     /// For each separator, the eight bytes after the shared prefix.
     heads: [u64; N],
     ends: [u32; N],
-    /// All separators in order, including the shared prefix. Each is cut off after `LONG` bytes.
+    /// All separators in order, including the shared prefix.
     heap: Vec<u8>,
-    /// The whole separators that have `LONG` bytes or more, in order.
-    long: Vec<Box<[u8]>>,
 }
 
 impl<const N: usize> Separators<N> {
@@ -32,7 +26,6 @@ impl<const N: usize> Separators<N> {
             heads: [0; N],
             ends: [0; N],
             heap: Vec::new(),
-            long: Vec::new(),
         }
     }
 
@@ -60,27 +53,7 @@ impl<const N: usize> Separators<N> {
 
     #[inline]
     pub(super) fn get(&self, index: usize) -> &[u8] {
-        let stored = self.in_heap(index);
-        match stored.len() {
-            LONG => &self.long[self.long_before(index)][..],
-            _ => stored,
-        }
-    }
-
-    #[inline]
-    fn in_heap(&self, index: usize) -> &[u8] {
         &self.heap[self.start(index)..self.ends[index] as usize]
-    }
-
-    pub(super) fn is_long(&self, index: usize) -> bool {
-        self.in_heap(index).len() == LONG
-    }
-
-    /// The number of long separators before `index`. Each long separator has its own allocation.
-    #[cold]
-    fn long_before(&self, index: usize) -> usize {
-        let long = (0..index).filter(|i| self.in_heap(*i).len() == LONG);
-        long.count()
     }
 
     #[inline]
@@ -89,11 +62,6 @@ impl<const N: usize> Separators<N> {
     }
 
     pub(super) fn insert(&mut self, index: usize, separator: &[u8]) {
-        if separator.len() >= LONG {
-            let at = self.long_before(index);
-            self.long.insert(at, separator.into());
-        }
-        let separator = &separator[..separator.len().min(LONG)];
         let start = self.start(index);
         self.heap.reserve_exact(separator.len());
         self.heap.splice(start..start, separator.iter().copied());
@@ -108,10 +76,6 @@ impl<const N: usize> Separators<N> {
 
     pub(super) fn remove(&mut self, index: usize) {
         let range = self.start(index)..self.ends[index] as usize;
-        if range.len() == LONG {
-            let at = self.long_before(index);
-            self.long.remove(at);
-        }
         let gone = offset(range.len());
         self.heap.drain(range);
         self.ends.copy_within(index + 1..self.len, index);
@@ -127,11 +91,8 @@ impl<const N: usize> Separators<N> {
         let middle = self.get(index).to_vec();
         let mut right = Separators::new();
         for from in index + 1..self.len {
-            right.append_one(self.in_heap(from));
+            right.append_one(self.get(from));
         }
-        let (kept, moved) = (self.long_before(index), self.long_before(index + 1));
-        right.long = self.long.split_off(moved);
-        self.long.truncate(kept);
         self.len = index;
         self.heap.truncate(self.start(index));
         self.heap.shrink_to_fit();
@@ -141,12 +102,11 @@ impl<const N: usize> Separators<N> {
     }
 
     /// Appends the separator `middle`, and then all separators of `right`. Used when two sibling nodes are merged.
-    pub(super) fn append(&mut self, middle: &[u8], right: Separators<N>) {
+    pub(super) fn append(&mut self, middle: &[u8], right: &Separators<N>) {
         self.insert(self.len, middle);
         for index in 0..right.len {
-            self.append_one(right.in_heap(index));
+            self.append_one(right.get(index));
         }
-        self.long.extend(right.long);
         self.refresh();
     }
 
@@ -163,7 +123,7 @@ impl<const N: usize> Separators<N> {
         self.shared = match self.len {
             0 => 0,
             // The separators are sorted, so all share the common prefix of the first and the last.
-            _ => bytes::shared(self.in_heap(0), self.in_heap(last)),
+            _ => bytes::shared(self.get(0), self.get(last)),
         };
         for index in 0..self.len {
             let rest = &self.get(index)[self.shared..];
@@ -174,8 +134,7 @@ impl<const N: usize> Separators<N> {
     /// Bytes on the heap.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
-        let long: usize = self.long.iter().map(|separator| separator.len() + 16).sum();
-        self.heap.capacity() + long
+        self.heap.capacity()
     }
 }
 
@@ -191,13 +150,7 @@ mod tests {
     fn child_is_the_number_of_separators_not_above() {
         let mut random = fastrand::Rng::with_seed(11);
         let string = |random: &mut fastrand::Rng| -> Vec<u8> {
-            let prefixes = [
-                &b""[..],
-                b"aaaa",
-                b"aaaabbbbbbbb",
-                &[b'a'; LONG - 2],
-                &[b'a'; LONG + 9],
-            ];
+            let prefixes = [&b""[..], b"aaaa", b"aaaabbbbbbbb", &[b'a'; 600]];
             let prefix: &[u8] = prefixes[random.usize(..prefixes.len())];
             let tail = (0..random.usize(..4)).map(|_| random.u8(..3));
             prefix.iter().copied().chain(tail).collect()
@@ -222,27 +175,10 @@ mod tests {
             if !plain.is_empty() {
                 let cut = random.usize(..plain.len());
                 let (middle, right) = separators.split_off(cut);
-                separators.append(&middle, right);
+                separators.append(&middle, &right);
             }
             let all: Vec<_> = (0..plain.len()).map(|i| separators.get(i)).collect();
             assert_eq!(all, plain);
         }
-    }
-
-    #[test]
-    fn long_separators_are_moved_and_not_copied() {
-        let long = |last: u8| [&[b'a'; 2 * LONG][..], &[last]].concat();
-        let mut separators = Separators::<8>::new();
-        separators.insert(0, &long(3));
-        let address = separators.get(0).as_ptr();
-        separators.insert(0, &long(2));
-        separators.insert(0, &long(1));
-        assert_eq!(separators.child(&long(2)), 2);
-        let (middle, right) = separators.split_off(1);
-        assert_eq!(right.get(0).as_ptr(), address);
-        separators.append(&middle, right);
-        separators.remove(0);
-        assert_eq!(separators.get(0), &long(2)[..]);
-        assert_eq!(separators.get(1).as_ptr(), address);
     }
 }

@@ -791,25 +791,6 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
 }
 
 #[test]
-fn compaction_frees_the_separator_between_two_long_keys() {
-    const LONG: usize = 100_000;
-    let mut index = Index::<4>::with_nodes();
-    let long = [b'1', b'2', b'3'].map(|last| [&[b'b'; LONG][..], &[last]].concat());
-    // In this order, the leaf splits between the long keys.
-    let keys = [&long[2], &long[1], &long[0], &b"a2"[..], b"a1", b"c1"];
-    for (main, key) in (2..).zip(keys) {
-        index.put(key, at(main), Handle::BARE);
-    }
-    assert!(index.root.bytes() > 4 * LONG);
-    for (main, key) in (9..).zip(&long) {
-        index.delete(key, at(main));
-    }
-    while !index.compact(12, 100, &mut Vec::new()) {}
-    index.check(12);
-    assert!(index.root.bytes() < LONG, "{} bytes", index.root.bytes());
-}
-
-#[test]
 fn a_range_deletion_equals_the_deletion_of_each_key() {
     let mut pair = Pair::<4>::new(1, 300);
     // Some keys get more than 1 KiB, so that they have their own allocations.
@@ -845,34 +826,4 @@ fn memory_of_a_deletion_depends_only_on_its_own_keys() {
     assert_eq!(index.deletion_bytes(&all), 1024 + 3 * 936);
     index.delete(&[2; 1000], at(4));
     assert_eq!(index.deletion_bytes(&all), 512);
-}
-
-#[test]
-fn a_leaf_is_not_split_between_two_long_keys_in_its_middle() {
-    const LONG: usize = 100_000;
-    let mut index = Index::new();
-    let short = |first| (0..31).map(move |last| vec![first, last]);
-    let long = [1, 2].map(|last| [&[2; LONG][..], &[last]].concat());
-    let keys = short(1).chain(long).chain(short(3)).chain([vec![0]]);
-    for (main, key) in (2..).zip(keys) {
-        index.put(&key, at(main), Handle::BARE);
-    }
-    index.check(100);
-    assert!(index.root.bytes() < 3 * LONG, "{}", index.root.bytes());
-}
-
-#[test]
-fn a_loaded_leaf_does_not_end_between_two_long_keys() {
-    const LONG: usize = 100_000;
-    let long = [1, 2].map(|last| [&[2; LONG][..], &[last]].concat());
-    let keys: Vec<_> = (0..63).map(|last| vec![1, last]).chain(long).collect();
-    let (mut written, mut builder) = (Index::new(), Builder::default());
-    for (main, key) in (2..).zip(&keys) {
-        written.put(key, at(main), Handle::BARE);
-        assert!(builder.push(key, written.get(key).expect("it was put").0));
-    }
-    let index = builder.finish(0);
-    index.check(100);
-    assert!(keys.iter().all(|key| index.get(key) == written.get(key)));
-    assert!(index.root.bytes() < 3 * LONG, "{}", index.root.bytes());
 }
