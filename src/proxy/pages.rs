@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{HeaderValue, Request, Response, StatusCode};
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use kv_base::metrics;
 use kv_client::{Client, Config};
 use kv_net::RequestBody;
+use kv_net::rpc::body::answer;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -55,14 +55,14 @@ impl Pages {
     /// Serves only the health and metrics pages, and never forwards the request itself.
     pub(crate) async fn show(&self, head: &Parts) -> Response<Body> {
         if head.method != http::Method::GET {
-            return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
+            return answer(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
         }
         match head.uri.path() {
             "/metrics" => self.metrics().await,
-            "/proxy/metrics" => page(StatusCode::OK, EXPOSITION, metrics::proxy_text()),
+            "/proxy/metrics" => answer(StatusCode::OK, EXPOSITION, metrics::proxy_text()),
             "/health" => health(check(&self.client).await),
             "/proxy/health" => health(self.check_itself().await),
-            _ => page(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),
+            _ => answer(StatusCode::NOT_FOUND, TEXT, "404 page not found\n"),
         }
     }
 
@@ -70,7 +70,7 @@ impl Pages {
     async fn forward(&self, request: Request<RequestBody>) -> Response<Body> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
-            return page(
+            return answer(
                 status,
                 TEXT,
                 "too many requests in progress; try again later\n",
@@ -78,7 +78,7 @@ impl Pages {
         };
         match self.client.forward(request).await {
             Ok(answer) => answer.map(|body| Body::forwarded(body).holding(permit)),
-            Err(error) => page(StatusCode::BAD_GATEWAY, TEXT, format!("{error}\n")),
+            Err(error) => answer(StatusCode::BAD_GATEWAY, TEXT, format!("{error}\n")),
         }
     }
 
@@ -86,11 +86,11 @@ impl Pages {
     async fn metrics(&self) -> Response<Body> {
         for member in self.client.servers() {
             if let Ok(found) = member.http_get("/metrics", SCRAPE_TIMEOUT).await {
-                return page(StatusCode::OK, EXPOSITION, found.text() + "\n");
+                return answer(StatusCode::OK, EXPOSITION, found.text() + "\n");
             }
         }
         let status = StatusCode::INTERNAL_SERVER_ERROR;
-        page(status, TEXT, "Internal server error\n")
+        answer(status, TEXT, "Internal server error\n")
     }
 
     async fn check_itself(&self) -> Result<(), String> {
@@ -141,15 +141,8 @@ fn health(checked: Result<(), String>) -> Response<Body> {
     let health = if reason.is_empty() { "true" } else { "false" };
     let text = json!({"health": health, "reason": reason}).to_string();
     if reason.is_empty() {
-        page(StatusCode::OK, TEXT, text)
+        answer(StatusCode::OK, TEXT, text)
     } else {
-        page(StatusCode::SERVICE_UNAVAILABLE, TEXT, text + "\n")
+        answer(StatusCode::SERVICE_UNAVAILABLE, TEXT, text + "\n")
     }
-}
-
-fn page(status: StatusCode, kind: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::text(text));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    response
 }

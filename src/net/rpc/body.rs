@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
-use http::{HeaderMap, HeaderValue, Response};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, StreamBody};
@@ -21,6 +21,14 @@ pub enum Body {
     Unary(Option<Data>),
     /// A body that is produced incrementally.
     Stream(UnsyncBoxBody<Data, Status>),
+}
+
+/// Returns a plain HTTP response with the content type `kind`.
+pub fn answer(status: StatusCode, kind: HeaderValue, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::text(text));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
 }
 
 /// Returns the response to a successful unary call. `charge` lasts until the client has read the frame.

@@ -16,6 +16,7 @@ use hyper::ext::ReasonPhrase;
 use kv_api::error::ApiError;
 use kv_base::release::VERSION;
 use kv_net::flow::Account;
+pub(crate) use kv_net::rpc::body::answer;
 use kv_net::{Remote, RequestBody, Service};
 
 use self::checks::Root;
@@ -288,17 +289,6 @@ fn version(member: &Member) -> Response<Body> {
 pub(crate) fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
-    response
-}
-
-pub(crate) fn answer(
-    status: StatusCode,
-    kind: HeaderValue,
-    text: impl Into<bytes::Bytes>,
-) -> Response<Body> {
-    let mut response = Response::new(Body::text(text));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }
 
