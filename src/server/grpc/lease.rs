@@ -20,7 +20,6 @@ use tonic_prost::ProstEncoder;
 use super::{Result, expect_reply};
 use crate::call::Call;
 use crate::grpc::call_metrics::{Messages, Received};
-use crate::logins::passwords;
 
 /// With this many leases or more, sort the list on a blocking thread: it takes a millisecond.
 const LISTED_INLINE: usize = 10_000;
@@ -32,19 +31,17 @@ pub(crate) async fn grant(
     call: &mut Call,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
-    let mut id = match request.id {
-        0 => call.member.services.lease_ids.next_positive(),
-        id => id,
-    };
     loop {
+        let id = match request.id {
+            0 => call.member.services.lease_ids.next_positive(),
+            id => id,
+        };
         let command = Command::LeaseGrant(LeaseGrantRequest { id, ..request });
         call.check_space(command::cost(&command), || command.clone())
             .await?;
         match call.submit(command).await {
-            // The generated ID is in use. A client can predict and take the next ones too, so retry with a random one.
-            Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {
-                id = (i64::from_le_bytes(passwords::random()) & i64::MAX).max(1);
-            }
+            // The generated ID is in use, so take the next one.
+            Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {}
             reply => return Ok(expect_reply!(reply?, LeaseGrant)),
         }
     }

@@ -1,15 +1,10 @@
 //! Parses parameters like Go's `ParseForm`: first from the body, then from the query.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use http::{Method, header};
 use kv_base::text::go;
-use kv_net::flow::{Account, convert};
 use kv_state::v2::{Code, Refusal};
 
 use super::BufferedRequest;
-use crate::http::gateway::LARGE_BYTES;
 
 /// Go's limit on the number of parameters in a query or a body.
 const MAX_PARAMETERS: usize = 10_000;
@@ -25,21 +20,15 @@ pub(crate) fn asks_for_quorum(query: &str) -> bool {
 
 impl Form {
     /// Reads the parameters from the query, and from the body if it is a form.
-    pub(crate) async fn read(
-        request: &BufferedRequest,
-        client: &Arc<Account>,
-    ) -> Result<Form, Refusal> {
+    pub(crate) fn read(request: &BufferedRequest) -> Result<Form, Refusal> {
         let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
-        let query = request.uri().query().unwrap_or_default().to_string();
         let body = if has_form(request) {
-            request.body().clone()
+            request.body().as_deref()
         } else {
-            Some(Bytes::new())
+            Some(&[][..])
         };
         let body = body.ok_or_else(|| invalid("http: POST too large".into()))?;
-        let is_large = body.len() >= LARGE_BYTES;
-        let form = convert(client, is_large, move || Form::parse(&body, &query)).await;
-        form.map_err(invalid)
+        Form::parse(body, request.uri().query().unwrap_or_default()).map_err(invalid)
     }
 
     fn parse(body: &[u8], query: &str) -> Result<Form, String> {

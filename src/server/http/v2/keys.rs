@@ -82,7 +82,7 @@ async fn run(
     if member.config.serves_discovery && registry::is_list(&path) {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
-    let form = Form::read(&request, &auth::account(&request)).await?;
+    let form = Form::read(&request)?;
     let (operation, recursive) = parse(method, &path, &form)?;
     // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);

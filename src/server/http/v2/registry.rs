@@ -108,9 +108,7 @@ async fn create(
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
     let host = host.unwrap_or("localhost").to_string();
     let scheme = if remote.is_secure { "https" } else { "http" };
-    let form = Form::read(request, &remote.account())
-        .await
-        .unwrap_or_default();
+    let form = Form::read(request).unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
     let size = size.ok().filter(|size| *size > 0);
     let Some(size) = size else {
