@@ -31,7 +31,7 @@ use super::call::VIA_GATEWAY;
 use super::config::Config;
 use super::config::proxy::{Mode, Options};
 use super::discovery;
-use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty};
+use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty, error_response};
 use super::router::settings;
 use super::tls::Tls;
 
@@ -244,11 +244,6 @@ impl kv_net::Service for Proxy {
     }
 }
 
-fn error_response(status: StatusCode, text: &str) -> Response<Body> {
-    let message = json!({ "message": format!("httpproxy: {text}") });
-    answer(status, JSON, message.to_string())
-}
-
 impl Proxy {
     fn set_endpoints(&self, urls: Vec<Url>) {
         let mut endpoints = self.endpoints.lock();
@@ -288,16 +283,14 @@ impl Proxy {
     async fn forward(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
         let ordered = self.ordered();
         if ordered.is_empty() {
-            let text = "zero endpoints currently available";
+            let text = "httpproxy: zero endpoints currently available";
             return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
         }
         let (mut head, body) = request.into_parts();
         // Buffer the body, because it may have to be sent to another member.
         let Some(body) = remote.read(body, MAX_FORM_BYTES).await else {
-            return error_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                "failed to read request body",
-            );
+            let text = "httpproxy: failed to read request body";
+            return error_response(StatusCode::INTERNAL_SERVER_ERROR, text);
         };
         remove_hop_headers(&mut head.headers);
         add_forwarded_for(&mut head.headers, &remote.address);
@@ -307,7 +300,7 @@ impl Proxy {
         match self.send_to_any(&ordered, &head, &body).await {
             Ok(response) => pass_back(response),
             Err(asked) => {
-                let text = format!("unable to get response from {asked} endpoint(s)");
+                let text = format!("httpproxy: unable to get response from {asked} endpoint(s)");
                 error_response(StatusCode::BAD_GATEWAY, &text)
             }
         }

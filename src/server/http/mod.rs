@@ -22,7 +22,7 @@ use kv_net::{Remote, RequestBody, Service};
 use self::checks::Root;
 use self::gateway::Gateway;
 use self::v2::registry;
-pub(crate) use self::v2::{MAX_FORM_BYTES, is_v2_root};
+pub(crate) use self::v2::{MAX_FORM_BYTES, error_response, is_v2_root};
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;

@@ -55,14 +55,9 @@ pub(crate) async fn metrics(
         .run(client, move || scrape(member.as_deref(), is_zipped))
         .await;
     good.inc();
-    if !is_zipped {
-        return answer(StatusCode::OK, EXPOSITION, page);
-    }
     let mut response = answer(StatusCode::OK, EXPOSITION, page);
-    let gzip = HeaderValue::from_static("gzip");
-    response
-        .headers_mut()
-        .insert(header::CONTENT_ENCODING, gzip);
+    let gzip = is_zipped.then_some((header::CONTENT_ENCODING, HeaderValue::from_static("gzip")));
+    response.headers_mut().extend(gzip);
     response
 }
 

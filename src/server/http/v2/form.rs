@@ -87,13 +87,17 @@ impl Form {
     }
 }
 
-/// Returns true if the body has parameters: the request is a POST or PUT with a form content type.
-fn has_form(request: &BufferedRequest) -> bool {
+/// Returns the content type without its parameters.
+pub(crate) fn media_type(request: &BufferedRequest) -> &str {
     let kind = request.headers().get(header::CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    let kind = kind.split(';').next().unwrap_or_default().trim();
+    kind.split(';').next().unwrap_or_default().trim()
+}
+
+/// Returns true if the body has parameters: the request is a POST or PUT with a form content type.
+fn has_form(request: &BufferedRequest) -> bool {
     let takes_form = matches!(*request.method(), Method::POST | Method::PUT);
-    takes_form && kind.eq_ignore_ascii_case("application/x-www-form-urlencoded")
+    takes_form && media_type(request).eq_ignore_ascii_case("application/x-www-form-urlencoded")
 }
 
 /// Decodes percent escapes. With `plus`, also decodes `+` as a space.

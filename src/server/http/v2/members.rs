@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::{Method, Response, StatusCode, header};
+use http::{Method, Response, StatusCode};
 use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb;
 use kv_api::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, MemberUpdateRequest};
@@ -98,9 +98,7 @@ struct Addresses {
 
 /// Returns the sorted peer URLs from the request body.
 fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    let kind = kind.split(';').next().unwrap_or_default().trim();
+    let kind = super::form::media_type(&request);
     if !kind.eq_ignore_ascii_case("application/json") {
         let text = format!("Bad Content-Type {kind}, accept application/json");
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));

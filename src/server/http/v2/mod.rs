@@ -111,7 +111,7 @@ async fn passes_v3(member: &Member, credentials: &Credentials) -> bool {
 }
 
 /// Builds an error response in the format that all paths except `/v2/keys` use.
-fn error_response(status: StatusCode, message: &str) -> Response<Body> {
+pub(crate) fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     let text = json!({ "message": message }).to_string();
     answer(status, JSON, text)
 }

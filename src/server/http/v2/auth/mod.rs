@@ -11,6 +11,8 @@ use std::sync::Arc;
 
 use http::{Method, Response, StatusCode};
 use kv_api::error::ApiError;
+use kv_api::json;
+use kv_api::json::Escape;
 use kv_net::flow::Account;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -171,9 +173,7 @@ impl Entry for Role {
 
 /// Serializes to JSON like Go, which escapes HTML characters.
 fn print(value: &impl Serialize) -> String {
-    let text = serde_json::to_string(value).unwrap_or_default();
-    let text = text.replace('<', "\\u003c").replace('>', "\\u003e");
-    text.replace('&', "\\u0026")
+    json::to_string(value, Escape::Html)
 }
 
 fn page(status: StatusCode, value: &impl Serialize) -> Response<Body> {
