@@ -206,15 +206,7 @@ pub(crate) async fn move_leader(
 pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<FollowResponse> {
     // An Adopt request without a migration step only tests whether the server is kv. Propose no log entry for it:
     // members of an older version could not apply that entry.
-    if let Some(step) = &request.step {
-        // Keep a step that would be rejected out of the log, because every member would have to decode it.
-        let node = &call.member.node;
-        let check = || node.query_local(|machine| machine.check_step(step, request.source));
-        if check().is_err() {
-            // This member may not have applied the start of the migration yet.
-            node.read_index().await?;
-            check()?;
-        }
+    if request.step.is_some() {
         call.submit(Command::Follow(request)).await?;
     }
     let header = Some(call.member.header());

@@ -60,7 +60,7 @@ impl Machine {
     }
 
     /// Fails unless the state of the migration allows this step from the cluster `source`. Returns the current fences.
-    pub fn check_step(&self, step: &Step, source: u64) -> Result<Vec<Fence>, Error> {
+    fn check_step(&self, step: &Step, source: u64) -> Result<Vec<Fence>, Error> {
         let alarms = self.cluster.alarms(AlarmType::Corrupt as i32);
         let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
         let fences = fences.ok_or(ApiError::Corrupt)?;
