@@ -178,7 +178,7 @@ pub struct Account {
     held: Held,
     /// Shared by all accounts of the connection.
     progress: Arc<Progress>,
-    /// The average time of a poll of the connection's tasks, in nanoseconds.
+    /// The average time of the first poll of the connection's tasks, in nanoseconds.
     poll_nanos: AtomicU64,
     /// Permits for [`Account::next_step`].
     steps: Semaphore,

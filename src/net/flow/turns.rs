@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::Remote;
 const TURN: Duration = Duration::from_millis(1);
 const TURN_NANOS: u64 = TURN.as_nanos() as u64;
 
-/// The time of a poll that is assumed for a new account.
+/// The time of a task's first poll that is assumed for a new account.
 pub(super) const FIRST_POLL_NANOS: u64 = 20_000;
 
 thread_local! {
@@ -37,8 +37,16 @@ thread_local! {
 struct Turns {
     /// The nanoseconds that the tasks of clients have run in this turn.
     spent: AtomicU64,
-    /// The tasks that wait for a turn, and since when. [`Turns::dispatch`] runs while there are any.
-    waiting: Mutex<FairQueue<(Waker, Instant)>>,
+    /// The tasks that wait for a turn. [`Turns::dispatch`] runs while there are any.
+    waiting: Mutex<FairQueue<Waiting>>,
+}
+
+struct Waiting {
+    task: Waker,
+    waits: Arc<AtomicBool>,
+    /// The expected time of the task's next poll.
+    nanos: u64,
+    since: Instant,
 }
 
 impl Remote {
@@ -47,30 +55,32 @@ impl Remote {
         self: Arc<Remote>,
         mut task: F,
     ) -> impl Future<Output = F::Output> {
-        let (mut turns, mut has_waited) = (None, false);
+        let (mut turns, mut last_nanos) = (None, None);
+        let mut waits: Option<Arc<AtomicBool>> = None;
         poll_fn(move |cx| {
             // Another thread may have created the task, so look up the turns of the thread only now.
             let turns = turns.get_or_insert_with(Turns::of_thread);
-            has_waited = !has_waited && turns.spent.load(Relaxed) > TURN_NANOS;
-            if has_waited {
-                turns.wait(self.account(), cx.waker());
-                return Poll::Pending;
+            match &waits {
+                // Something else has woken the task before its turn.
+                Some(waits) if waits.load(Relaxed) => return Poll::Pending,
+                None if turns.spent.load(Relaxed) > TURN_NANOS => {
+                    waits = Some(turns.wait(self.account(), cx.waker(), last_nanos));
+                    return Poll::Pending;
+                }
+                _ => waits = None,
             }
             let start = Instant::now();
             let polled = Pin::new(&mut task).poll(cx);
-            let took = start.elapsed();
-            turns.spent.fetch_add(took.as_nanos() as u64, Relaxed);
-            self.current.load().note_poll(took);
+            let (took, account) = (start.elapsed(), self.current.load());
+            let nanos = took.as_nanos() as u64;
+            turns.spent.fetch_add(nanos, Relaxed);
+            account.flow.note_work(took);
+            if last_nanos.replace(nanos).is_none() {
+                let average = (7 * account.poll_nanos.load(Relaxed) + nanos) / 8;
+                account.poll_nanos.store(average, Relaxed);
+            }
             polled
         })
-    }
-}
-
-impl Account {
-    fn note_poll(&self, took: Duration) {
-        let average = (7 * self.poll_nanos.load(Relaxed) + took.as_nanos() as u64) / 8;
-        self.poll_nanos.store(average, Relaxed);
-        self.flow.note_work(took);
     }
 }
 
@@ -85,12 +95,26 @@ impl Turns {
         })
     }
 
-    fn wait(self: &Arc<Turns>, account: Arc<Account>, task: &Waker) {
+    /// Queues a task, and returns a flag that is cleared in its turn. The task is expected to run as long as last time.
+    fn wait(
+        self: &Arc<Turns>,
+        account: Arc<Account>,
+        task: &Waker,
+        last_nanos: Option<u64>,
+    ) -> Arc<AtomicBool> {
+        let waits = Arc::new(AtomicBool::new(true));
+        let next = Waiting {
+            task: task.clone(),
+            waits: waits.clone(),
+            nanos: last_nanos.unwrap_or_else(|| account.poll_nanos.load(Relaxed)),
+            since: Instant::now(),
+        };
         let mut waiting = self.waiting.lock();
         if waiting.is_empty() {
             detach("next turn", self.clone().dispatch());
         }
-        waiting.push(account, (task.clone(), Instant::now()));
+        waiting.push(account, next);
+        waits
     }
 
     /// Starts new turns until no task waits.
@@ -108,13 +132,13 @@ impl Turns {
             self.spent.store(0, Relaxed);
             let (mut waiting, now, mut planned) = (self.waiting.lock(), Instant::now(), 0);
             while planned < TURN_NANOS
-                && let Some((account, (task, since))) = waiting.pop()
+                && let Some((account, next)) = waiting.pop()
             {
-                let cost = account.poll_nanos.load(Relaxed);
-                waiting.spend(&account, cost);
-                account.flow.note_wait(now - since);
-                planned += cost;
-                task.wake();
+                waiting.spend(&account, next.nanos);
+                account.flow.note_wait(now - next.since);
+                planned += next.nanos;
+                next.waits.store(false, Relaxed);
+                next.task.wake();
             }
             if waiting.is_empty() {
                 return;
