@@ -59,7 +59,7 @@ impl Open {
     /// Counts a new connection, or returns false if it has to be closed.
     fn add(&mut self, source: Source, limit: usize, lacks_memory: bool) -> bool {
         let has_many = self.by_source.get(&source) >= Some(&MANY_CONNECTIONS);
-        let is_short = lacks_memory || self.total >= limit - limit / 8;
+        let is_short = lacks_memory || self.total >= limit - limit / 32;
         if has_many && is_short || self.total >= limit && !source.is_essential {
             return false;
         }
@@ -120,9 +120,9 @@ mod tests {
                 .count()
         };
         assert_eq!(accepted(1, false, true), MANY_CONNECTIONS);
-        assert_eq!(accepted(1, false, false), 7000 - MANY_CONNECTIONS);
-        let others = [2, 3, 4, 5, 6].map(|host| accepted(host, false, false));
-        assert_eq!(others, [256, 256, 256, 232, 0]);
+        assert_eq!(accepted(1, false, false), 7750 - MANY_CONNECTIONS);
+        let others = [2, 3].map(|host| accepted(host, false, false));
+        assert_eq!(others, [250, 0]);
         assert_eq!(accepted(1, true, false), MANY_CONNECTIONS);
     }
 }
