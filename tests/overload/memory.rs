@@ -272,10 +272,14 @@ async fn thousands_of_connections_stay_within_the_container_and_remove_no_histor
     }
     // Each connection takes about 128 KiB, so together they would exceed the memory limit.
     let limit = metric(&member.container.server, "kv_memory_limit_bytes").await;
-    member.connections = limit as usize / (100 << 10);
-    let flood = member.flood(&bytes);
-    // Connections are accepted in order. When this one is served or refused, so are all of the flood.
-    let _ = member.container.kv().range(range("small", "")).await;
+    member.connections = 1;
+    // A client that leaks connections opens the next one after the last was served or refused.
+    let leak = |_| {
+        let mut stream = member.flood(&bytes).remove(0);
+        let _ = stream.read(&mut [0]);
+        stream
+    };
+    let flood: Vec<_> = (0..limit as usize / (100 << 10)).map(leak).collect();
     let read = kv.range(range("small", "")).await;
     read.expect("an older connection");
     drop(flood);
