@@ -1163,8 +1163,9 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             })
             .await;
             server.signal("-CONT");
-            eventually("all have begun", async || {
-                metric(&server, begun).await >= before + f64::from(CALLS)
+            // The responses to a third of the calls exceed the memory of the proxy.
+            eventually("enough have begun", async || {
+                metric(&server, begun).await >= before + f64::from(CALLS / 3)
             })
             .await;
             // On a busy machine, the responses take half a minute or more to arrive at the proxy.
