@@ -14,10 +14,13 @@ use super::Account;
 /// A level remembers what this many idle members have spent, and as many more as it has waiting ones.
 const IDLE_MEMBERS: usize = 64;
 
+/// The items of one account.
+type Items<T> = VecDeque<(Arc<Account>, T)>;
+
 /// Orders items by what their flows and accounts have [spent](FairQueue::spend). The items of one account keep their
 /// order.
 pub struct FairQueue<T> {
-    flows: Level<Level<VecDeque<(Arc<Account>, T)>>>,
+    flows: Level<Level<Items<T>>>,
     len: usize,
 }
 

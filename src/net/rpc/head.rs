@@ -44,6 +44,10 @@ pub fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 /// Returns the method and the timeout of a gRPC call, or else the error response.
+#[expect(
+    clippy::result_large_err,
+    reason = "the caller returns the response at once"
+)]
 pub fn start<B>(request: &Request<B>) -> Result<(Method, Option<Duration>), Response<Body>> {
     let path = request.uri().path();
     let started = check(request).and_then(|timeout| match Method::find(path) {

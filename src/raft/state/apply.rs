@@ -84,7 +84,7 @@ pub(crate) type Item = EntryResponder<Types>;
 /// The reason why the applier has paused before it applied all entries.
 pub(super) enum Pause {
     /// The next entry depends on stored values, and some of them must first be loaded from disk.
-    Load(Values),
+    Load(Box<Values>),
     /// The storage engine has no capacity for more changes.
     Full,
     /// The next entry depends on a damaged record, or damage prevents the flush of a full buffer.
@@ -239,7 +239,7 @@ impl Applier {
             (Some(batch), None) => {
                 let mut values = values.or_else(|| machine.values(batch.proposals()));
                 if let Some(values) = values.take_if(|values| values.missing() > 0) {
-                    return Ok(Some(Pause::Load(values)));
+                    return Ok(Some(Pause::Load(Box::new(values))));
                 }
                 match self.apply_batch(machine, context, batch, values, outcome) {
                     Err(fault) if fault.is_damage() && is_alone => {
