@@ -81,7 +81,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Records that `account` has used `cost` units of the resource. Nothing counts while the queue is empty, because
-    /// nobody was delayed.
+    /// no item was delayed.
     pub fn spend(&mut self, account: &Account, cost: u64) {
         if self.is_empty() {
             return;

@@ -48,7 +48,7 @@ const DELAY_PER_RANK: Duration = Duration::from_millis(60);
 /// up, which takes only a moment.
 pub(crate) const MAX_LAG_ENTRIES: u64 = 1000;
 
-/// The same limit in bytes, because each entry can have megabytes. It exceeds the admitted writes of one address.
+/// The same limit in bytes, because each entry can have megabytes.
 const MAX_LAG_BYTES: usize = 64 << 20;
 
 /// The order in which voters campaign: the most up-to-date log first, then the smaller ID.

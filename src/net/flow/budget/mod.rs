@@ -137,7 +137,7 @@ pub struct Budget {
     pub(super) shortages: AtomicUsize,
     pub(super) flows: Flows,
     queue: Mutex<FairQueue<Waiter>>,
-    /// The length of `queue`, so that a release needs no lock while nobody waits.
+    /// The length of `queue`, so that a release needs no lock while it is empty.
     waiters: AtomicUsize,
     /// The least output that a waiting flow holds. `usize::MAX` if none waits.
     least_waiting: AtomicUsize,
@@ -223,7 +223,7 @@ impl Budget {
             }
         }
         self.waiters.store(queue.len(), SeqCst);
-        // Unlock first: a charge that nobody receives is released, which wakes the queue again.
+        // Unlock first: the charge for a cancelled call is released, which wakes the queue again.
         drop(queue);
         for (grant, charge) in grants {
             grant.send(charge).ok();

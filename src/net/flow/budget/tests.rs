@@ -135,7 +135,7 @@ async fn a_client_is_closed_only_while_others_lack_the_memory_that_it_does_not_r
             let _ = account.charge(Responses).wait(50 * MIB).await;
         }
     };
-    assert!(!is_closed(&stuck).await, "nobody waits");
+    assert!(!is_closed(&stuck).await, "no call waits");
     tokio::select! {
         is_closed = is_closed(&stuck) => assert!(!is_closed, "only it waits"),
         () = wait(&stuck) => {}
