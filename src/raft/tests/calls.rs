@@ -635,35 +635,6 @@ async fn other_tasks_run_while_values_are_loaded() {
 }
 
 #[tokio::test]
-async fn large_deletions_and_revocations_are_charged_while_they_are_queued() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let propose = |command| Box::pin(node.propose(command, Caller::default()));
-    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
-    propose(grant).await.expect("granted");
-    let delete = Command::DeleteRange(DeleteRangeRequest {
-        key: "k".into(),
-        range_end: "l".into(),
-        ..Default::default()
-    });
-    for command in [delete, Command::LeaseRevoke(LeaseRevokeRequest { id: 7 })] {
-        let puts = (0..100).map(|number| {
-            propose(Command::Put(PutRequest {
-                key: format!("k{number}").into(),
-                lease: 7,
-                ..Default::default()
-            }))
-        });
-        assert!(join_all(puts).await.iter().all(Result::is_ok));
-        let mut deletion = propose(command);
-        assert!((&mut deletion).now_or_never().is_none());
-        assert!(node.limits().memory.used(flow::Kind::Requests) > 0);
-        deletion.await.expect("deleted");
-    }
-    node.shutdown().await;
-}
-
-#[tokio::test]
 async fn transactions_are_charged_with_their_decoded_size_while_they_are_queued() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;

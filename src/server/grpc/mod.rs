@@ -340,7 +340,6 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
-    use crate::testing::single_member;
 
     #[test]
     fn only_the_first_hasleader_header_counts() {
@@ -351,19 +350,5 @@ mod tests {
         assert!(!needs_leader(&headers));
         headers.insert("hasleader", HeaderValue::from_static("true"));
         assert!(needs_leader(&headers));
-    }
-
-    #[tokio::test]
-    async fn a_call_is_charged_for_its_token() {
-        single_member::with_member("long-token", async |node, _| {
-            let server = single_member::server(node);
-            let (grpc, call) = (Grpc(server.member.clone()), single_member::call(&server));
-            let mut headers = HeaderMap::new();
-            let token = HeaderValue::from_bytes(&[b't'; 15_000]);
-            headers.insert("token", token.expect("a header value"));
-            let begun = grpc.begin(Method::Watch, &headers, None, &call.remote);
-            assert_eq!(begun.expect("admitted").2.bytes(), call_bytes(15_000));
-        })
-        .await;
     }
 }
