@@ -5,6 +5,7 @@
 //! in a fair queue until the thread has checked its sockets and run its other tasks.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,9 +22,12 @@ use tokio::time::Instant;
 use super::{Account, FairQueue};
 use crate::Remote;
 
-/// About a hundred small calls fit into one turn. A call can wait for a turn four times.
+/// About a hundred small calls fit into one turn. A call needs four polls, each behind one turn.
 const TURN: Duration = Duration::from_millis(1);
 const TURN_NANOS: u64 = TURN.as_nanos() as u64;
+
+/// After a turn has ended, each flow may still run for this many nanoseconds. So a quiet flow never waits for a turn.
+const OVERTIME_NANOS: u64 = TURN_NANOS / 4;
 
 /// The time of a task's first poll that is assumed for a new account.
 pub(super) const FIRST_POLL_NANOS: u64 = 20_000;
@@ -37,6 +41,8 @@ thread_local! {
 struct Turns {
     /// The nanoseconds that the tasks of clients have run in this turn.
     spent: AtomicU64,
+    /// The overtime that each flow has asked for in this turn.
+    overtime: Mutex<BTreeMap<u64, u64>>,
     /// The tasks that wait for a turn. [`Turns::dispatch`] runs while there are any.
     waiting: Mutex<FairQueue<Waiting>>,
 }
@@ -62,12 +68,14 @@ impl Remote {
             let turns = turns.get_or_insert_with(Turns::of_thread);
             match &waits {
                 // Something else has woken the task before its turn.
-                Some(waits) if waits.load(Relaxed) => return Poll::Pending,
+                Some(waits) if waits.load(Relaxed) => {}
                 None if turns.spent.load(Relaxed) > TURN_NANOS => {
-                    waits = Some(turns.wait(self.account(), cx.waker(), last_nanos));
-                    return Poll::Pending;
+                    waits = turns.wait(self.account(), cx.waker(), last_nanos);
                 }
                 _ => waits = None,
+            }
+            if waits.is_some() {
+                return Poll::Pending;
             }
             let start = Instant::now();
             let polled = Pin::new(&mut task).poll(cx);
@@ -95,18 +103,26 @@ impl Turns {
         })
     }
 
-    /// Queues a task, and returns a flag that is cleared in its turn. The task is expected to run as long as last time.
+    /// Queues a task, and returns a flag that is cleared in its turn. Returns `None` if it runs in overtime. The task
+    /// is expected to run as long as last time.
     fn wait(
         self: &Arc<Turns>,
         account: Arc<Account>,
         task: &Waker,
         last_nanos: Option<u64>,
-    ) -> Arc<AtomicBool> {
+    ) -> Option<Arc<AtomicBool>> {
+        let nanos = last_nanos.unwrap_or_else(|| account.poll_nanos.load(Relaxed));
+        let mut overtime = self.overtime.lock();
+        let asked = overtime.entry(account.flow.id).or_default();
+        *asked += nanos;
+        if *asked <= OVERTIME_NANOS {
+            return None;
+        }
         let waits = Arc::new(AtomicBool::new(true));
         let next = Waiting {
             task: task.clone(),
             waits: waits.clone(),
-            nanos: last_nanos.unwrap_or_else(|| account.poll_nanos.load(Relaxed)),
+            nanos,
             since: Instant::now(),
         };
         let mut waiting = self.waiting.lock();
@@ -114,7 +130,7 @@ impl Turns {
             detach("next turn", self.clone().dispatch());
         }
         waiting.push(account, next);
-        waits
+        Some(waits)
     }
 
     /// Starts new turns until no task waits.
@@ -130,6 +146,7 @@ impl Turns {
                 tokio::task::yield_now().await;
             }
             self.spent.store(0, Relaxed);
+            self.overtime.lock().clear();
             let (mut waiting, now, mut planned) = (self.waiting.lock(), Instant::now(), 0);
             while planned < TURN_NANOS
                 && let Some((account, next)) = waiting.pop()
@@ -195,7 +212,7 @@ mod tests {
             let mut seen = 0;
             while seen < CALLS {
                 let before = std::mem::replace(&mut seen, finished.load(Relaxed));
-                assert!(seen - before <= 10, "from {before} to {seen}");
+                assert!(seen - before <= 15, "from {before} to {seen}");
                 tokio::task::yield_now().await;
             }
         });
