@@ -139,8 +139,8 @@ pub struct Budget {
     queue: Mutex<FairQueue<Waiter>>,
     /// The length of `queue`, so that a release needs no lock while it is empty.
     waiters: AtomicUsize,
-    /// The least output that a waiting flow holds. `usize::MAX` if none waits.
-    least_waiting: AtomicUsize,
+    /// The least output that a waiting flow holds, and the ID of that flow.
+    least_waiting: Mutex<Option<(usize, u64)>>,
     last_warning: Mutex<Option<Instant>>,
 }
 
@@ -162,7 +162,7 @@ impl Budget {
             flows: Flows(parking_lot::Mutex::new(BTreeMap::new())),
             queue: Mutex::new(FairQueue::new()),
             waiters: AtomicUsize::new(0),
-            least_waiting: AtomicUsize::new(usize::MAX),
+            least_waiting: Mutex::new(None),
             last_warning: Mutex::new(None),
         }
     }
@@ -207,9 +207,9 @@ impl Budget {
             let possible = queue
                 .heads()
                 .filter(|(_, next)| next.wants <= self.largest());
-            let held = possible.map(|(account, _)| account.flow.held.side(true));
-            self.least_waiting
-                .store(held.min().unwrap_or(usize::MAX), SeqCst);
+            let held = possible.map(|(account, _)| (account.flow.held.side(true), account.flow.id));
+            let least = held.min();
+            *self.least_waiting.lock() = least;
             let Some((account, waiter)) = queue.pop_if(|account, waiter| {
                 waiter.grant.is_closed() || account.fits(waiter.kind, waiter.has, waiter.wants)
             }) else {
@@ -294,16 +294,10 @@ impl Account {
         if !kind.is_output() {
             return more <= self.room(kind);
         }
-        let most = budget
-            .least_waiting
-            .load(SeqCst)
-            .max(budget.capacity() / 16);
-        self.flow.held.side(true) <= most && (more <= self.room(kind) || is_largest() && is_free())
-    }
-
-    fn note_shortage(&self) {
-        self.flow.budget.shortages.fetch_add(1, SeqCst);
-        self.progress.shortages.fetch_add(1, SeqCst);
+        let (holds, least) = (self.flow.held.side(true), *budget.least_waiting.lock());
+        let gives_way = holds > budget.capacity() / 16
+            && least.is_some_and(|(least, flow)| flow != self.flow.id && holds > least);
+        !gives_way && (more <= self.room(kind) || is_largest() && is_free())
     }
 
     /// Counts and logs a rejection. The client only gets etcd's error, which does not name the limit.
@@ -424,7 +418,8 @@ impl Charge {
             self.set(bytes);
             return Ok(());
         }
-        self.account.note_shortage();
+        self.account.flow.budget.shortages.fetch_add(1, SeqCst);
+        self.account.progress.shortages.fetch_add(1, SeqCst);
         // Output that does not fit is tried again, so only input is rejected here.
         if self.kind.is_output() {
             Err(ApiError::TooManyRequests)
@@ -485,7 +480,10 @@ impl Charge {
                 drop(more);
                 break Ok(());
             }
-            account.note_shortage();
+            // A small charge may fit although the ones before it do not.
+            if self.resize(wants).is_ok() {
+                break Ok(());
+            }
             let free = budget.largest();
             if wants > free {
                 account.flow.metrics.rejected.inc();

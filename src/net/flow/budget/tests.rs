@@ -125,6 +125,22 @@ async fn a_stream_of_small_lists_does_not_starve_a_large_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_small_read_does_not_wait_for_the_large_ones_of_its_flow() {
+    let budget = budget(800 * MIB);
+    let [stuck, large, small] = [(); 3].map(|()| account(budget, "user", Normal));
+    let (mut held, mut list) = (stuck.charge(Responses), large.charge(Responses));
+    held.set(800 * MIB);
+    let mut list = pin!(list.wait(500 * MIB));
+    let mut read = small.charge(Responses);
+    let mut read = pin!(read.wait(MIB));
+    assert!(list.as_mut().now_or_never().is_none() && read.as_mut().now_or_never().is_none());
+    held.set(600 * MIB);
+    read.await.expect("it fits");
+    let more = [(); 2].map(|()| small.try_charge(Responses, MIB));
+    assert!(more.iter().all(Result::is_ok), "new reads fit at once");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_is_closed_only_while_others_lack_the_memory_that_it_does_not_read() {
     let [stuck, reading, paused, other] = accounts(80 * MIB);
     let unread = |account: &Arc<Account>, bytes| account.charge(Responses).unsent(bytes);
