@@ -523,12 +523,12 @@ fn generated_lease_id_skips_ids_in_use() {
             granted.await.expect("a lease").into_inner().id
         };
         let first = grant(0).await;
-        // Take the next IDs explicitly. Trying them in turn would take a log entry for each.
+        // Take the next IDs explicitly.
         assert_eq!(grant(first + 1).await, first + 1);
         assert_eq!(grant(first + 2).await, first + 2);
         let other = grant(0).await;
         assert!(
-            other > 0 && !(first..=first + 3).contains(&other),
+            other > 0 && !(first..=first + 2).contains(&other),
             "{other}"
         );
     });
