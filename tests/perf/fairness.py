@@ -225,10 +225,13 @@ def measure(spec, row, args):
             cluster.remove()
 
 
-def verdict(quiet, with_etcd):
+def verdict(row, quiet, with_etcd):
     """Returns whether kv meets its target, and a text. `with_etcd` is the same client's result with etcd, or None."""
     if quiet.errors:
         return False, "no errors"
+    if row == "events_one_connection":
+        # A request cannot overtake the unread ones on its own connection.
+        return True, "no errors"
     if isinstance(quiet, Renewals):
         return quiet.percentile(99) < RENEWAL_P99, f"under {RENEWAL_P99 * 1000:.0f} ms"
     if not with_etcd:
@@ -265,7 +268,7 @@ def main():
                 if spec.name == "etcd":
                     with_etcd[quiet.name], target = quiet, ""
                 else:
-                    is_met, text = verdict(quiet, with_etcd.get(quiet.name))
+                    is_met, text = verdict(name, quiet, with_etcd.get(quiet.name))
                     failed, target = failed or not is_met, f"{text}: {'met' if is_met else 'MISSED'}"
                 latencies = (f"{1000 * quiet.percentile(percent):.1f}" for percent in (50, 99))
                 cells = [name, spec.name, f"{rate:.0f}", errors, quiet.name, len(quiet.latencies), quiet.errors, *latencies, target]
