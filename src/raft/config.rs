@@ -63,11 +63,10 @@ pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),
-        api_batch_linger_ms: 0,
         // The queue of commits is large, because openraft stops all its work while the queue is full. A follower can
         // receive 10,000 commits per second while it applies one long entry.
         state_machine_channel_size: Some(1 << 18),
-        backoff: "50ms 100ms 200ms ..1s".into(),
+        backoff: Some("50ms 100ms 200ms ..1s".into()),
         removed_leader_step_down: StepDownPolicy::After(150),
         allow_log_reversion: None,
         ..Config::default()
@@ -98,8 +97,7 @@ mod tests {
         assert_eq!(config.snapshot_policy, SnapshotPolicy::Never);
         assert_eq!(config.max_in_snapshot_log_to_keep, 5000);
         assert_eq!(config.purge_batch_size, 256);
-        assert_eq!(config.api_batch_linger_ms, 0);
-        assert_eq!(config.backoff, "50ms 100ms 200ms ..1s");
+        assert_eq!(config.backoff.as_deref(), Some("50ms 100ms 200ms ..1s"));
         assert_eq!(config.removed_leader_step_down, StepDownPolicy::After(150));
         assert_eq!(config.allow_log_reversion, None);
         assert!(config.enable_tick && config.enable_elect && !config.enable_heartbeat);

@@ -34,6 +34,8 @@ impl RaftTypeConfig for Types {
     type R = ();
     type NodeId = u64;
     type Node = Peer;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Peer>;
     type Term = u64;
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
@@ -218,8 +220,7 @@ impl fmt::Display for Payload {
 
 impl RaftPayload for Payload {
     type D = Batch;
-    type NodeId = u64;
-    type Node = Peer;
+    type Membership = Membership;
 
     fn blank() -> Payload {
         Payload {

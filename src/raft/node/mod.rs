@@ -330,8 +330,7 @@ impl Node {
     async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
         // Disable openraft's election timer during startup, because it could start a second election in another term.
-        // `Leaders::follow` enables the timer later.
-        raft.runtime_config().tick(false);
+        raft.runtime_config().elect(false);
         placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
             let ids: Vec<String> = plan.members.keys().map(|id| format!("{id:x}")).collect();
@@ -357,6 +356,7 @@ impl Node {
             let asked = raft.with_raft_state(|_| ()).await;
             asked.map_err(|fatal| cannot_start(&fatal))?;
         }
+        raft.runtime_config().elect(true);
         Ok(())
     }
 

@@ -18,7 +18,6 @@ use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
 use kv_state::machine::command;
-use openraft::raft::AppendEntriesResponse;
 use openraft::vote::RaftLeaderId;
 use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
@@ -474,11 +473,11 @@ impl Connection {
         if !request.entries.is_empty() && self.node.0.free_space.is_full() {
             return Ok(refuse("the disk of this member is full"));
         }
-        let vote = request.vote;
+        let (vote, previous) = (request.vote, request.prev_log_id);
         let response = tokio::select! {
             biased;
             response = self.node.raft().append_entries(request) => response.map_err(stopped)?,
-            true = self.has_accepted(vote), if is_heartbeat => AppendEntriesResponse::Success,
+            true = self.has_accepted(vote), if is_heartbeat => Ok(previous),
         };
         Ok(Answer::Appended(message::appended(&response)))
     }

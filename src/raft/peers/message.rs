@@ -6,7 +6,8 @@ use kv_api::kvpb;
 use kv_api::kvpb::appended;
 use kv_storage::wal;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 
 use crate::log::entry;
@@ -69,31 +70,35 @@ pub(crate) fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesReque
     })
 }
 
-pub(crate) fn appended(response: &AppendEntriesResponse<Types>) -> kvpb::Appended {
-    let result = match response {
+pub(crate) fn appended(result: &AppendResult<Types>) -> kvpb::Appended {
+    let result = match result {
         // A member accepts all entries of a request or none.
-        AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
-            appended::Result::Success(true)
-        }
-        AppendEntriesResponse::Conflict => appended::Result::Conflict(true),
-        AppendEntriesResponse::HigherVote(vote) => {
-            appended::Result::Higher(entry::vote_record(vote))
-        }
+        Ok(_) => appended::Result::Success(true),
+        Err(AppendError::Conflict { .. }) => appended::Result::Conflict(true),
+        Err(AppendError::HigherVote(vote)) => appended::Result::Higher(entry::vote_record(vote)),
     };
     kvpb::Appended {
         result: Some(result),
     }
 }
 
-pub(crate) fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesResponse<Types>> {
-    match &appended.result {
-        Some(appended::Result::Success(_)) => Ok(AppendEntriesResponse::Success),
-        Some(appended::Result::Conflict(_)) => Ok(AppendEntriesResponse::Conflict),
+/// Reads the response to an append whose entries follow `previous` and end at `last`.
+pub(crate) fn read_appended(
+    appended: &kvpb::Appended,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> io::Result<AppendResult<Types>> {
+    Ok(match &appended.result {
+        Some(appended::Result::Success(_)) => Ok(last),
+        Some(appended::Result::Conflict(_)) => Err(AppendError::Conflict {
+            log_id: previous.ok_or_else(|| missing("previous entry"))?,
+            hint: None,
+        }),
         Some(appended::Result::Higher(vote)) => {
-            Ok(AppendEntriesResponse::HigherVote(entry::vote_from(vote)))
+            Err(AppendError::HigherVote(entry::vote_from(vote)))
         }
-        None => Err(missing("result")),
-    }
+        None => return Err(missing("result")),
+    })
 }
 
 pub(crate) fn request_vote(
@@ -105,7 +110,10 @@ pub(crate) fn request_vote(
         vote: Some(entry::vote_record(&request.vote)),
         last: record(&request.last_log_id),
         pre,
-        transfer: request.leadership_transfer,
+        transfer_from: request
+            .leadership_transfer_from
+            .as_ref()
+            .map(entry::vote_record),
         membership: record(&membership),
     }
 }
@@ -116,7 +124,7 @@ pub(crate) fn read_request_vote(
     Ok(VoteRequest {
         vote: vote(&request_vote.vote)?,
         last_log_id: log_id(&request_vote.last),
-        leadership_transfer: request_vote.transfer,
+        leadership_transfer_from: request_vote.transfer_from.as_ref().map(entry::vote_from),
     })
 }
 
@@ -171,16 +179,16 @@ mod tests {
         let read = read_append(append(&sent)).expect("our own message");
         assert_eq!((read.vote, read.prev_log_id), (vote, last));
         assert_eq!((read.leader_commit, read.entries), (None, sent.entries));
-        for response in [
-            AppendEntriesResponse::Success,
-            AppendEntriesResponse::Conflict,
-            AppendEntriesResponse::HigherVote(vote),
-        ] {
-            let read = read_appended(&appended(&response)).expect("our own message");
-            assert_eq!(read, response);
+        let conflict = AppendError::Conflict {
+            log_id: entry::log_id(3, 9),
+            hint: None,
+        };
+        for result in [Ok(last), Err(conflict), Err(AppendError::HigherVote(vote))] {
+            let read = read_appended(&appended(&result), last, last).expect("our own message");
+            assert_eq!(read, result);
         }
         let mut request = VoteRequest::new(vote, last);
-        request.leadership_transfer = true;
+        request.leadership_transfer_from = Some(vote);
         let read =
             read_request_vote(&request_vote(&request, false, None)).expect("our own message");
         assert_eq!(read, request);
@@ -195,7 +203,7 @@ mod tests {
     #[test]
     fn a_message_without_its_vote_is_refused() {
         assert!(read_append(kvpb::Append::default()).is_err());
-        assert!(read_appended(&kvpb::Appended::default()).is_err());
+        assert!(read_appended(&kvpb::Appended::default(), None, None).is_err());
         assert!(read_request_vote(&kvpb::RequestVote::default()).is_err());
         assert!(read_vote_reply(&kvpb::VoteReply::default()).is_err());
         assert!(read_transfer(&kvpb::Transfer::default()).is_err());

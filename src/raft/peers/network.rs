@@ -18,8 +18,8 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable}
 use openraft::metrics::RaftServerMetrics;
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
@@ -149,7 +149,7 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Appended {
         InFlight::send(&self.link, &self.log, &request, self.heartbeats)
             .answer
             .await
@@ -159,10 +159,7 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -230,12 +227,10 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-type Appended = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
+type Appended = Result<AppendResult<Types>, RPCError<Types>>;
 
 /// An append that waits for its response.
 struct InFlight {
-    previous: Option<LogId>,
-    last: Option<LogId>,
     bytes: usize,
     answer: BoxFuture<'static, Appended>,
 }
@@ -260,16 +255,20 @@ impl InFlight {
         let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
         let (followed, sent) = (link.followed.clone(), Instant::now());
         let (to, term) = (link.to, request.vote.leader_id().term());
-        let answer = read_answer(to, link.ask(Ask::Append(append)));
+        let previous = request.prev_log_id;
+        let answer = read_answer(
+            to,
+            link.ask(Ask::Append(append)),
+            previous,
+            last.or(previous),
+        );
         InFlight {
-            previous: request.prev_log_id,
-            last: last.or(request.prev_log_id),
             bytes,
             answer: Box::pin(async move {
                 let answer = answer.await;
                 match &answer {
-                    Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
-                    Ok(AppendEntriesResponse::Success) => {
+                    Err(_) | Ok(Err(AppendError::HigherVote(_))) => {}
+                    Ok(Ok(_)) => {
                         followed.accepted(to, term, sent, last, commit);
                     }
                     // A log conflict also shows that the member accepts this leader.
@@ -285,10 +284,17 @@ fn bytes(append: &Append) -> usize {
     append.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, LinkError>>) -> Appended {
+async fn read_answer(
+    to: u64,
+    answer: impl Future<Output = Result<Answer, LinkError>>,
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Appended {
     let damaged = |error: io::Error| LinkError::after(to, error.to_string());
     let read = match answer.await {
-        Ok(Answer::Appended(appended)) => message::read_appended(&appended).map_err(damaged),
+        Ok(Answer::Appended(appended)) => {
+            message::read_appended(&appended, previous, last).map_err(damaged)
+        }
         Ok(answer) => Err(unexpected(to, answer)),
         Err(error) => Err(error),
     };
@@ -335,7 +341,7 @@ impl<S> Stream for Appends<S>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 {
-    type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
+    type Item = Appended;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.send(context);
@@ -345,13 +351,12 @@ where
                 None => Poll::Ready(None),
             };
         };
-        let Poll::Ready(answer) = oldest.answer.as_mut().poll(context) else {
+        let Poll::Ready(mut result) = oldest.answer.as_mut().poll(context) else {
             return Poll::Pending;
         };
         let done = self.in_flight.pop_front().expect("it has a front");
         self.bytes -= done.bytes;
         debug_assert!(!self.in_flight.is_empty() || self.bytes == 0);
-        let mut result = answer.map(|answer| answer.into_stream_result(done.previous, done.last));
         let matched = |last: &Option<LogId>| last.map_or(0, |last| last.index());
         if let Ok(Ok(last)) = &result
             && let Some(retention) = &self.retention
