@@ -42,12 +42,7 @@ pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
-        // openraft also uses its heartbeat interval as the timeout of a heartbeat, so the interval must be long. A
-        // round trip may take longer than `--heartbeat-interval`, and a leader whose heartbeats all time out accepts no
-        // writes.
-        heartbeat_interval: heartbeat.max(election * 2 / 5),
-        // openraft sends no heartbeats. `Leaders::send_heartbeats` sends them, every `--heartbeat-interval`.
-        enable_heartbeat: false,
+        heartbeat_interval: heartbeat,
         // In openraft, a follower campaigns once the leader was silent for a time between `election_timeout_max +
         // election_timeout_min` and twice `election_timeout_max`. In etcd, the range is one to two election timeouts.
         election_timeout_min: (election / 2).max(2 * heartbeat),
@@ -87,7 +82,7 @@ mod tests {
     #[test]
     fn unsuitable_openraft_defaults_are_overridden() {
         let config = config(&Timing::default(), 5000).expect("etcd's defaults");
-        assert_eq!(config.heartbeat_interval, 400);
+        assert_eq!(config.heartbeat_interval, 100);
         assert_eq!(config.election_timeout_min, 500);
         assert_eq!(config.election_timeout_max, 1000);
         assert_eq!(config.enable_pre_vote, Some(true));
@@ -100,7 +95,7 @@ mod tests {
         assert_eq!(config.backoff.as_deref(), Some("50ms 100ms 200ms ..1s"));
         assert_eq!(config.removed_leader_step_down, StepDownPolicy::After(150));
         assert_eq!(config.allow_log_reversion, None);
-        assert!(config.enable_tick && config.enable_elect && !config.enable_heartbeat);
+        assert!(config.enable_tick && config.enable_elect && config.enable_heartbeat);
     }
 
     #[test]

@@ -44,7 +44,7 @@ mod tests;
 pub use config::Timing;
 pub use fatal::Fatal;
 pub use identity::Identity;
-pub use node::{Arrival, Node, Stall, response_memory};
+pub use node::{Arrival, LeaderAnswer, Node, Stall, response_memory};
 pub use options::{Environment, Options, Rules};
 pub use peers::wire::{Connect, Lane, Wire};
 pub use start::data_dir::{is_blank, member_dirs, remove_unfinished};

@@ -19,7 +19,7 @@ use openraft::impls::OneshotResponder;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use super::Node;
+use super::{Node, reads};
 use crate::log::entry;
 use crate::log::entry::Batch;
 use crate::propose::queue::{KEPT_COPIES, Pending};
@@ -198,7 +198,7 @@ impl Node {
         let result = match tokio::time::timeout(inner.timing.request(), answer).await {
             Ok(Some(Ok(result))) => return result,
             Ok(_) => ApiError::Stopped.into(),
-            Err(_) => inner.leaders.timed_out(start),
+            Err(_) => self.timed_out(start),
         };
         metrics::PROPOSALS_FAILED.inc();
         Err(result)
@@ -231,24 +231,21 @@ impl Node {
         if self.misses_entries() {
             return Err(Unlisted::DiskFull.into());
         }
-        // On a sole voter, `committed` covers every acknowledged write. The voter raises `committed` before it applies
-        // an entry, and before it sends the commit index to a learner (`peers/network.rs`). It also stops being the
-        // sole voter before another leader can exist. So check for a sole voter first, and load `committed` second.
-        let alone = self.leads_alone();
-        let committed = inner.log.committed();
-        if alone && inner.state.index() >= committed {
+        if self
+            .index_if_alone()
+            .is_some_and(|end| inner.state.index() >= end.index)
+        {
             return Ok(());
         }
         let done = tokio::time::timeout(inner.timing.request(), async {
-            if alone {
+            let end = self.quorum_round().await?;
+            if inner.state.index() < end.index {
                 let mut applied = self.applied();
-                let reached = applied.wait_for(|applied| applied.index >= committed);
-                let reached = inner.tasks.stop.run_until_cancelled(reached).await?;
-                return reached.ok().map(drop);
+                let reached = applied.wait_for(|applied| reads::is_reached(end, applied));
+                let reached = inner.removed.run_until_cancelled(reached);
+                inner.tasks.stop.run_until_cancelled(reached).await??.ok()?;
             }
-            let (read, released) = oneshot::channel();
-            inner.queues.reads.send(read).await.ok()?;
-            inner.removed.run_until_cancelled(released).await?.ok()
+            Some(())
         });
         match done.await {
             Ok(Some(())) => Ok(()),
@@ -258,46 +255,6 @@ impl Node {
                 Err(ApiError::Timeout.into())
             }
         }
-    }
-
-    /// Returns true if a quorum has recently acknowledged this member as the leader. The time is measured by a clock
-    /// that also runs while the process is suspended.
-    ///
-    /// A recent acknowledgement is not enough in two cases, which are checked too:
-    /// - The leader gives up its leadership, in a transfer or after its removal.
-    /// - The followers consider the leader dead and replace it at once. Their connections are then closed.
-    pub(crate) fn has_recent_quorum(&self) -> bool {
-        let own = self.0.identity.member_id;
-        let voters: Vec<u64> = self.0.raft.voter_ids().collect();
-        let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);
-        // Check the quorum in `followed` too. `live` alone is not enough: it relies on openraft, which can mistake a
-        // response to an old request for the response to a new one. See `followed.rs`.
-        let (followed, term) = (&self.0.links.followed, self.0.role.term());
-        self.0.leaders.live() == own
-            && followed.is_recent_majority(own, &voters, term, self.0.timing.election)
-            && !self.is_handing_over()
-            && voters.contains(&own)
-            && voters.iter().filter(is_here).count() > voters.len() / 2
-    }
-
-    /// Confirms that this member is the leader, and returns the index that it must apply to be up to date. Contacts a
-    /// quorum, unless `has_recent_quorum` is true.
-    pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
-        if self.has_recent_quorum() {
-            return Ok(self.0.log.committed());
-        }
-        let confirmed = self.confirmed_index(None).await;
-        confirmed.map_err(|_| ApiError::NoLeader.into())
-    }
-
-    /// Returns true if this member is the leader and the only voter.
-    fn leads_alone(&self) -> bool {
-        // `role` is stale while the main thread is blocked. So also ask openraft, unless the cluster has had no other
-        // member since startup: the leadership cannot be lost then.
-        let (role, sole_voter) = (&self.0.role, &self.0.log.sole_voter);
-        role.is_established()
-            && sole_voter.votes_alone()
-            && (sole_voter.has_fast_path() || self.leading_term() == Some(role.term()))
     }
 
     /// Returns true if a committed entry is not applied on this member yet.

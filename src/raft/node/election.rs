@@ -8,13 +8,11 @@
 //! If there is no leader and a majority is reachable, the voter with the longest log also campaigns without waiting for
 //! openraft's timer. This happens when a cluster starts, and after a leader has become silent.
 //!
-//! A leader that begins a transfer accepts no more writes, and openraft cannot cancel a transfer. So the leader retries
-//! until any other member leads.
+//! A leader that begins a transfer accepts no more writes. If the target does not take over, the leader campaigns again.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
@@ -24,12 +22,11 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use openraft::vote::RaftLeaderId;
-use tracing::{info, warn};
+use tracing::info;
 
-use super::{Node, leaders};
+use super::Node;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
-use crate::role::Route;
 
 /// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one,
 /// which takes less than 100 ms.
@@ -77,7 +74,7 @@ impl Node {
     /// Fails without any effect if `to` is not ready to lead.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
         let inner = &self.0;
-        if self.leading_term().is_none() {
+        if !self.leads() {
             return Err(ApiError::NotLeader.into());
         }
         if !self.has_vote(to) || !self.is_prepared(to).await {
@@ -90,9 +87,8 @@ impl Node {
         );
         let start = inner.clock.uptime();
         self.hand_over(to).await?;
-        let mut route = inner.role.route();
-        let led =
-            route.wait_for(|route| matches!(route, Route::To { leader, .. } if *leader == to));
+        let mut views = self.leadership();
+        let led = views.wait_for(|view| view.leader == to && !view.leads);
         match tokio::time::timeout(inner.timing.request(), led).await {
             Ok(Ok(_)) => {}
             Ok(Err(_)) => return Err(ApiError::Stopped.into()),
@@ -105,17 +101,6 @@ impl Node {
             "leadership transfer finished"
         );
         Ok(())
-    }
-
-    /// Records a leadership transfer in `term`. Returns true if it is the first one in that term.
-    fn record_transfer(&self, term: u64) -> bool {
-        self.0.handed_over_in.swap(term, Ordering::Relaxed) != term
-    }
-
-    /// Returns true while this member leads and has begun a transfer. The target may already be the leader.
-    pub(super) fn is_handing_over(&self) -> bool {
-        let term = self.0.handed_over_in.load(Ordering::Relaxed);
-        self.leading_term() == Some(term)
     }
 
     /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log. Its
@@ -147,58 +132,8 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(crate) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        // Take the permit for membership changes: if the last other voter were removed now, openraft would wait for it
-        // forever and accept no writes. A stalled member continues without the permit, which may never be released.
-        let no_change =
-            tokio::time::timeout(self.timing().election, self.changing().acquire()).await;
-        if no_change.is_err() && self.stall().is_none() {
-            return Err(ApiError::BadLeaderTransferee);
-        }
-        // Ask openraft instead of reading its reports. A cancelled removal has released the permit, but may still be in
-        // openraft's queue. openraft handles requests in order, and rejects removals once it has begun the transfer.
-        let is_voter = self.raft().with_raft_state(move |state| {
-            let mut voters = state.membership_state.effective().voter_ids();
-            voters.any(|id| id == to)
-        });
-        if !is_voter.await.map_err(|_| ApiError::Stopped)? {
-            return Err(ApiError::BadLeaderTransferee);
-        }
-        let term = self.leading_term().ok_or(ApiError::NotLeader)?;
-        if self.record_transfer(term) {
-            let retry = self.clone().retry_transfer(term);
-            self.tasks().spawn_consensus("retry transfer", retry);
-        }
         let asked = self.raft().trigger().transfer_leader(to).await;
         asked.map_err(|_| ApiError::Stopped)
-    }
-
-    /// Repeats the transfer with the currently best target until another member leads. The first target may have
-    /// stopped, or missed the request.
-    async fn retry_transfer(self, term: u64) {
-        let (mut reports, start) = (self.raft().server_metrics(), self.clock().uptime());
-        loop {
-            let over = reports.wait_until(|report| leaders::leading_term(report) != Some(term));
-            let over = tokio::time::timeout(self.timing().election, over);
-            if over.await.is_ok() || self.is_replaced_since(start) {
-                return;
-            }
-            let Some(&to) = self.successors().first() else {
-                continue;
-            };
-            warn!(
-                "transferee-member-id" = format!("{to:x}"),
-                "leadership transfer has not completed; requesting it again"
-            );
-            if self.raft().trigger().transfer_leader(to).await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Returns true if another leader has contacted this member since `start`, a time at which this member led.
-    /// openraft's reports are not enough: it saves the vote before it reports a new leader, and the disk may hang.
-    pub(super) fn is_replaced_since(&self, start: Uptime) -> bool {
-        self.0.role.last_contact_of_any_leader() > Some(start)
     }
 
     /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
@@ -212,7 +147,9 @@ impl Node {
         let election = self.timing().election;
         // Voters reject candidates for one election timeout after the last heartbeat. Wait a quarter of a timeout
         // longer: in etcd, the first of two followers campaigns after about that delay.
-        let silence = self.0.role.last_contact().map(|at| now.saturating_sub(at));
+        let contact = *self.0.role.contact.lock();
+        let contact = contact.filter(|(id, _)| *id == self.view().leader);
+        let silence = contact.map(|(_, at)| now.saturating_sub(at));
         if silence.is_some_and(|silence| silence < election + election / 4) {
             return;
         }
@@ -231,7 +168,7 @@ impl Node {
         let mut reachable = self.peers().active();
         // Do not count a silent leader as reachable, although it stays in the list of active peers until a ping times
         // out.
-        let silent_leader = silence.map(|_| self.leader());
+        let silent_leader = contact.map(|(id, _)| id);
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
@@ -254,7 +191,7 @@ impl Node {
 
     /// Called when the last connection from a member has closed.
     pub(crate) fn on_disconnect(&self, id: u64) {
-        if id == self.leader() && self.has_vote(self.identity().member_id) {
+        if id == self.view().leader && self.has_vote(self.identity().member_id) {
             let replace = self.clone().replace(id);
             self.tasks().spawn_consensus("replace leader", replace);
         }
@@ -268,7 +205,6 @@ impl Node {
             return;
         };
         tokio::time::sleep(DELAY_PER_RANK * before).await;
-        // Read the vote from openraft, because the main thread may not have noticed a new leader yet.
         let vote = self.vote();
         if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.is_slow() {
             return;
@@ -279,9 +215,7 @@ impl Node {
             "the leader process has stopped; starting an election"
         );
         // Start the election with a leadership transfer request, which normally only the leader sends. Voters then vote
-        // despite recent contact with the leader. Reads stay safe, because they ask a quorum (`reads.rs`)
-        // and do not rely on the leader's clock. Leases stay safe, because a new leader extends them by one election
-        // timeout, which covers renewals by the old leader.
+        // despite recent contact with the leader. Reads and renewals stay safe, because they ask a quorum (`reads.rs`).
         let own = self.identity().member_id;
         let request = TransferLeaderRequest::new(vote, own, None);
         // openraft rejects the request if the vote has changed meanwhile, because another election has then begun.

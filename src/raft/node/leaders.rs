@@ -1,238 +1,162 @@
-//! Tracks the leader that openraft reports, decides whether it is alive, and sends heartbeats.
+//! Publishes this member's view of the leader, and lets the lessor follow it.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_base::{Fault, Uptime, metrics, text};
-use kv_runtime::clock::Clock;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::metrics::RaftServerMetrics;
-use openraft::type_config::alias::WatchReceiverOf;
-use openraft::vote::RaftLeaderId;
-use openraft::{Instant, Raft, ServerState};
-use tokio_util::sync::CancellationToken;
+use openraft::{Instant, RaftMetrics, ServerState};
 use tracing::{info, warn};
 
-use crate::fatal::Fatal;
-use crate::log::Log;
+use super::Node;
 use crate::log::entry::Types;
-use crate::role::{Report, Role, Transition};
-use crate::state::State;
-use crate::state::adapter::Adapter;
+use crate::role::Leadership;
 
-/// openraft's reports of the vote, the leader and the membership.
-type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
-
-pub(crate) fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
-    (report.state == ServerState::Leader).then(|| report.vote.leader_id().term())
-}
-
-pub(crate) struct Leaders {
-    pub(crate) member_id: u64,
-    pub(crate) heartbeat: Duration,
-    /// The election timeout. A leader that is silent for this long does not count as alive.
-    pub(crate) election: Duration,
-    pub(crate) raft: Raft<Types, Adapter>,
-    pub(crate) log: Arc<Log>,
-    pub(crate) state: Arc<State>,
-    pub(crate) role: Arc<Role>,
-    /// The last log index when this leader was last found to have no quorum. Entries up to it may revoke leases, so the
-    /// leader renews no leases until it has applied them.
-    pub(crate) silent_at: AtomicU64,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) fatal: Fatal,
-    pub(crate) stop: CancellationToken,
-}
-
-impl Leaders {
-    /// Processes openraft's reports until openraft stops. Then stops the process, unless this is a shutdown.
-    pub(crate) async fn follow(self: Arc<Self>) {
-        let mut reports = self.raft.server_metrics();
-        let mut applied = self.state.applied.subscribe();
+impl Node {
+    /// Publishes the view until openraft stops. Then stops the process, unless this is a shutdown. Runs on the consensus
+    /// thread, so the view is current while the main thread is busy.
+    pub(super) async fn publish_leader(self) {
+        let (mut changes, reports) = (self.raft().server_metrics(), self.raft().metrics());
+        let mut had_others = None;
         loop {
-            self.process_report(&reports);
-            self.raft
-                .runtime_config()
-                .tick(!self.has_no_followers(&reports));
-            let waits = self.role.leads() && !self.role.is_established();
-            let may_lose_quorum = self.role.leads() && !self.log.is_sole_voter();
+            let has_others = {
+                let report = reports.borrow_watched();
+                let update = |view: &mut Leadership| {
+                    let next = self.next_view(*view, &report);
+                    std::mem::replace(view, next) != next
+                };
+                self.0.role.view.send_if_modified(update);
+                report.membership_config.nodes().count() > 1
+                    || report.committed_membership_config.nodes().count() > 1
+            };
+            // An idle member without others needs no timer.
+            if had_others.replace(has_others) != Some(has_others) {
+                self.raft().runtime_config().heartbeat(has_others);
+            }
             tokio::select! {
-                changed = reports.changed() => if changed.is_err() {
+                changed = changes.changed() => if changed.is_err() {
                     break;
                 },
-                _ = applied.changed(), if waits => {}
-                // openraft does not report the loss of the quorum, so poll for it.
-                () = tokio::time::sleep(self.election / 4), if may_lose_quorum => {}
+                // openraft does not report silence, so poll for it.
+                () = self.wait_one_heartbeat(), if has_others || !self.leads() => {}
             }
         }
-        if !self.stop.is_cancelled() {
-            let state = self.raft.metrics().borrow_watched().running_state.clone();
+        if !self.0.tasks.stop.is_cancelled() {
+            let state = reports.borrow_watched().running_state.clone();
             let reason = state
                 .err()
                 .map_or("the task has ended".into(), |fatal| fatal.to_string());
-            let fault = Fault::Stopped(format!("consensus stopped: {reason}"));
-            self.fatal.stop(&fault);
+            self.end(&Fault::Stopped(format!("consensus stopped: {reason}")));
         }
     }
 
-    /// Sends heartbeats while this member is a leader with followers. Runs on the consensus thread, and waits for no
-    /// other thread.
-    pub(crate) async fn send_heartbeats(self: Arc<Self>) {
-        let mut reports = self.raft.server_metrics();
-        loop {
-            let leads = leading_term(&reports.borrow_watched()).is_some();
-            if !leads || self.has_no_followers(&reports) {
-                if reports.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            let start = self.clock.uptime();
-            if self.raft.trigger().heartbeat().await.is_err() {
-                return;
-            }
-            tokio::time::sleep(self.heartbeat).await;
-            self.warn_if_late(self.clock.uptime().saturating_sub(start));
-        }
-    }
-
-    /// Logs etcd's warning if a heartbeat is more than two intervals late.
-    fn warn_if_late(&self, interval: Duration) {
-        let delay = interval.saturating_sub(self.heartbeat);
-        if delay > 2 * self.heartbeat {
+    /// Sleeps for a heartbeat interval. Logs etcd's warning if this thread, which sends the heartbeats, wakes up late.
+    async fn wait_one_heartbeat(&self) {
+        let heartbeat = self.timing().heartbeat;
+        let due = self.clock().uptime() + heartbeat;
+        tokio::time::sleep(heartbeat).await;
+        let delay = self.clock().uptime().saturating_sub(due);
+        if delay > 2 * heartbeat && self.leads() {
             metrics::HEARTBEAT_FAILURES.inc();
             warn!(
-                "heartbeat-interval" = %text::format_duration(self.heartbeat),
+                "heartbeat-interval" = %text::format_duration(heartbeat),
                 "exceeded-duration" = %text::format_duration(delay),
                 "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
             );
         }
     }
 
-    /// Returns true if this member leads a cluster without other members, which needs no heartbeats.
-    fn has_no_followers(&self, reports: &Reports) -> bool {
-        let seen = reports.borrow_watched();
-        let memberships = [&seen.membership_config, &seen.committed_membership_config];
-        seen.state == ServerState::Leader
-            && memberships
-                .into_iter()
-                .all(|membership| membership.nodes().count() <= 1)
-    }
-
-    /// Returns true while this leader has no quorum, and afterwards until it has applied the entries that it appended
-    /// up to then. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
-    fn lacks_quorum(&self) -> bool {
-        if !self.role.leads() {
-            // This member no longer leads, so forget the log index at which it lost the quorum. The next leader may
-            // truncate the log below that index.
-            self.silent_at.store(0, Ordering::Relaxed);
-            return false;
-        }
-        let last = self.log.last_index();
-        if self.shown() == 0 {
-            self.silent_at.store(last, Ordering::Relaxed);
-            return true;
-        }
-        self.state.index() < self.silent_at.load(Ordering::Relaxed).min(last)
-    }
-
-    fn process_report(&self, reports: &Reports) {
-        // Restart the TTLs of all leases when the quorum returns, as a new leader does in etcd. In openraft, a leader
-        // without a quorum remains the leader, but clients cannot renew their leases. Without the restart, the leases
-        // would all expire at once.
-        let no_quorum = self.lacks_quorum();
-        let report = {
-            let seen = reports.borrow_watched();
-            Report {
-                term: seen.vote.leader_id().term(),
-                leader: seen.current_leader.unwrap_or(0),
-                leads: seen.state == ServerState::Leader,
-                applied_term: *self.state.term.borrow(),
-                no_quorum,
-            }
+    fn next_view(&self, before: Leadership, report: &RaftMetrics<Types>) -> Leadership {
+        let (own, now) = (self.identity().member_id, self.clock().uptime());
+        let election = self.timing().election;
+        let is_recent = |at: Uptime| now.saturating_sub(at) < election;
+        let contact = *self.0.role.contact.lock();
+        let sender = contact.filter(|(_, at)| is_recent(*at)).map(|(id, _)| id);
+        let leader = match sender {
+            // openraft reports a new leader only after it has saved the term.
+            Some(sender) if self.disk_hangs() => sender,
+            _ if report.state == ServerState::Leader => own,
+            _ => report.current_leader.filter(|id| *id != own).unwrap_or(0),
         };
-        let own = || format!("{:x}", self.member_id);
-        let before = self.role.leader();
-        let now = self.clock.uptime();
-        let transition = self.role.record(report, now);
-        if report.leader != before && report.leader != 0 {
+        let mut view = Leadership {
+            term: report.current_term,
+            leader,
+            leads: leader == own,
+            ..before
+        };
+        if (view.term, leader) != (before.term, before.leader) {
+            view.elected = (leader != 0).then_some(now);
+            metrics::HAS_LEADER.set(i64::from(leader != 0));
+        }
+        if leader != before.leader && leader != 0 {
             metrics::LEADER_CHANGES.inc();
             info!(
-                local_member_id = own(),
-                leader = format!("{:x}", report.leader),
-                term = report.term,
+                local_member_id = format!("{own:x}"),
+                leader = format!("{leader:x}"),
+                term = view.term,
                 "elected leader"
             );
         }
-        match transition {
-            Transition::Promoted => {
-                let mut machine = self.state.machine.write();
-                machine.lessor.promote(now, self.election);
-                drop(machine);
-                info!(
-                    local_member_id = own(),
-                    term = report.term,
-                    "became leader at term"
-                );
-            }
-            Transition::Demoted => {
-                self.state.machine.write().lessor.demote();
-                let message = if report.leads && report.no_quorum {
-                    "this leader has no quorum; leases do not expire until it has one"
-                } else {
-                    "lost leader"
-                };
-                info!(local_member_id = own(), term = report.term, "{message}");
-            }
-            Transition::None => {}
+        view.is_live = if view.leads {
+            let acked = report.last_quorum_acked;
+            acked.is_some_and(|at| at.elapsed() < election)
+                || view.elected.is_some_and(is_recent)
+                || report.membership_config.voter_ids().eq([own])
+        } else {
+            sender == Some(leader)
+        };
+        if before.is_live && !view.is_live {
+            view.lost = Some(now);
         }
-        self.role.announce(report, transition);
-        metrics::HAS_LEADER.set(i64::from(report.leader != 0));
-        metrics::IS_LEADER.set(i64::from(self.role.is_established()));
+        view.is_established &= view.live_term() == before.live_term();
+        view
     }
 
-    /// Returns the leader if it was in contact within the election timeout, else 0.
-    pub(crate) fn live(&self) -> u64 {
-        let is_fresh = |at: Uptime| self.clock.uptime().saturating_sub(at) < self.election;
-        if !self.role.leads() {
-            let fresh = self.role.last_contact().is_some_and(is_fresh);
-            return if fresh { self.role.leader() } else { 0 };
-        }
-        if self.log.is_sole_voter() {
-            return self.member_id;
-        }
-        let metrics = self.raft.data_metrics();
-        let acked = metrics.borrow_watched().last_quorum_acked;
-        let fresh = acked.is_some_and(|at| at.elapsed() < self.election);
-        if fresh { self.member_id } else { 0 }
-    }
+    /// Promotes the lessor while this member is the live leader.
+    ///
+    /// In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. So the TTLs
+    /// restart when the quorum returns, as with a new leader in etcd.
+    pub(super) async fn time_leases_while_leading(self) {
+        let (mut views, mut applied) = (self.leadership(), self.applied());
+        let own = format!("{:x}", self.identity().member_id);
+        loop {
+            let live_term = views.borrow_and_update().live_term();
+            let Some(term) = live_term else {
+                views.changed().await.ok();
+                continue;
+            };
+            // The entries in the log may revoke leases, and a lease must not be renewed just before it is revoked.
+            let last = self.log().last_index();
+            tokio::select! {
+                biased;
+                _ = views.changed() => continue,
+                _ = applied.wait_for(|applied| applied.term == term && applied.index >= last) => {}
+            }
+            let (now, election) = (self.clock().uptime(), self.timing().election);
+            self.machine_mut().lessor.promote(now, election);
+            metrics::IS_LEADER.set(1);
+            let establish =
+                |view: &mut Leadership| view.is_established = view.live_term() == Some(term);
+            self.0.role.view.send_modify(establish);
+            info!(local_member_id = own, term, "became leader at term");
 
-    /// Returns the leader that is reported to clients. Unlike [`Leaders::live`], it includes a newly elected leader
-    /// that no majority has acknowledged yet.
-    pub(crate) fn shown(&self) -> u64 {
-        let now = self.clock.uptime();
-        let elected = self.role.elected().filter(|_| self.role.leads());
-        let is_new = elected.is_some_and(|at| now.saturating_sub(at) < self.election);
-        match self.live() {
-            0 if is_new => self.member_id,
-            live => live,
+            views.wait_for(|view| !view.is_established).await.ok();
+            self.machine_mut().lessor.demote();
+            metrics::IS_LEADER.set(0);
+            let message = if self.leads() {
+                "this leader has no quorum; leases do not expire until it has one"
+            } else {
+                "lost leader"
+            };
+            info!(local_member_id = own, term = self.term(), "{message}");
         }
     }
 
     /// Returns etcd's error for a proposal that timed out. The error depends on the state of the leader since `start`.
-    pub(crate) fn timed_out(&self, start: Uptime) -> Error {
-        let took = self.clock.uptime().saturating_sub(start);
-        let last_contact = self.role.last_contact_of_any_leader();
-        let metrics = self.raft.data_metrics();
-        let acked = metrics.borrow_watched().last_quorum_acked;
-        // A leader counts as alive for one election timeout after the last contact, unless it is known to be deposed.
-        let vacant = self.role.vacant().is_some_and(|since| since <= start);
-        let alive = last_contact.is_some_and(|at| at + self.election > start)
-            || acked.is_some_and(|at| at.elapsed() < took + self.election);
-        let led = self.live() != 0 || alive && !vacant;
-        timed_out(start, self.role.elected(), led, self.election)
+    pub(super) fn timed_out(&self, start: Uptime) -> Error {
+        let view = self.view();
+        let led = view.is_live || view.lost > Some(start);
+        timed_out(start, view.elected, led, self.timing().election)
     }
 }
 

@@ -103,24 +103,17 @@ impl Node {
     where
         F: Future<Output = Result<Answer, Error>>,
     {
-        let mut route = self.route();
+        let mut views = self.leadership();
         let timeout = self.timing().election;
-        let target = |reported| match self.leader_while_disk_hangs() {
-            Some(leader) => Route::To {
-                leader,
-                term: self.term(),
-            },
-            None => reported,
-        };
         let answered = async {
             loop {
-                let is_remote = matches!(target(*route.borrow()), Route::To { .. });
+                let is_remote = matches!(views.borrow().route(), Route::To { .. });
                 let permit = if is_remote {
                     Some(self.limits().forwarded.acquire().await)
                 } else {
                     None
                 };
-                let to = target(*route.borrow_and_update());
+                let to = views.borrow_and_update().route();
                 let answer = match to {
                     Route::Here { .. } => here().await,
                     Route::To { leader, .. } => {
@@ -142,7 +135,7 @@ impl Node {
                 }
                 tokio::select! {
                     () = self.removed() => return Err(ApiError::Stopped.into()),
-                    _ = route.changed() => {}
+                    _ = views.changed() => {}
                     () = tokio::time::sleep(LEADER_RETRY_PAUSE) => {}
                 }
             }
@@ -183,7 +176,7 @@ impl Node {
                         .check_renewal(&who, id)
                         .map_err(|_| ApiError::AuthOldRevision)?;
                 }
-                confirmed = confirmed || self.has_recent_quorum() && !self.is_behind();
+                confirmed = confirmed || self.index_if_alone().is_some() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {
@@ -258,9 +251,6 @@ impl Node {
         &self,
         request: &LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
-        if !self.is_leader() {
-            return Err(ApiError::NoLeader.into());
-        }
         // Another member may have acknowledged the lease grant before this member has applied it.
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;

@@ -96,10 +96,10 @@ impl Node {
 
     /// Retries a membership change until it is applied on this member, or rejected.
     async fn make_change(&self, change: &MemberChange) -> Result<(), Error> {
-        let mut route = self.route();
+        let mut views = self.leadership();
         let mut unknown = false;
         loop {
-            let to = *route.borrow_and_update();
+            let to = views.borrow_and_update().route();
             match self.try_change(to, change).await {
                 Ok(log_id) => {
                     self.apply_until(log_id.index).await;
@@ -117,7 +117,7 @@ impl Node {
                 Err(Failure::Unknown) => unknown = true,
             }
             tokio::select! {
-                _ = route.changed() => {}
+                _ = views.changed() => {}
                 () = tokio::time::sleep(CHANGE_RETRY_PAUSE) => {}
             }
         }
@@ -129,11 +129,12 @@ impl Node {
             Route::To { leader, .. } => leader,
             Route::Nowhere => return Err(Failure::Later),
         };
-        let (link, mut route) = (self.links().separate(leader, Lane::Control), self.route());
+        let link = self.links().separate(leader, Lane::Control);
+        let mut views = self.leadership();
         let answer = tokio::select! {
             biased;
             answer = link.ask(Ask::Change(change.clone())) => answer,
-            _ = route.wait_for(|now| *now != to) => return Err(Failure::Unknown),
+            _ = views.wait_for(|view| view.route() != to) => return Err(Failure::Unknown),
         };
         match answer {
             Ok(Answer::Changed(log_id)) => Ok(log_id),

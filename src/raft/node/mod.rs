@@ -38,20 +38,18 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, Raft};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use self::components::{Components, cannot_start};
 use self::given_up::GivenUp;
-use self::leaders::Leaders;
 use self::leases::LateRenewals;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::LastQuorum;
 pub use self::stalls::Stall;
-pub use self::watches::Arrival;
-use self::watches::WatchStarts;
+pub use self::watches::{Arrival, LeaderAnswer};
 use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;
@@ -94,7 +92,6 @@ struct Inner {
     /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
     checkpoint: Option<CheckpointConfig>,
     role: Arc<Role>,
-    leaders: Arc<Leaders>,
     links: Arc<Links>,
     peers: Arc<Peers>,
     /// The [start number](super::start::starts). Distinguishes this process from another process with the same data.
@@ -106,14 +103,12 @@ struct Inner {
     given_up: GivenUp,
 
     rules: Rules,
-    /// One permit: the leader runs one membership change or begins one leadership transfer at a time, in FIFO order.
+    /// One permit: the leader runs one membership change at a time, in FIFO order.
     changing: Semaphore,
     /// Notified after each round of pings.
     pinged: Notify,
     /// Cancelled once this member was removed from the cluster.
     removed: CancellationToken,
-    /// The last term in which this member began a leadership transfer.
-    handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
     /// True if the log of another member was far longer at the last round of pings.
@@ -132,7 +127,6 @@ struct Inner {
     compaction_key_second: AtomicU64,
     last_quorum: LastQuorum,
     late_renewals: LateRenewals,
-    watch_starts: WatchStarts,
 
     requests: Requests,
     max_request_bytes: usize,
@@ -148,7 +142,7 @@ struct Inner {
 struct Queues {
     proposals: mpsc::UnboundedSender<Pending>,
     forwarded: mpsc::Sender<Forwarded>,
-    reads: mpsc::Sender<oneshot::Sender<()>>,
+    reads: mpsc::Sender<reads::Waiter>,
 }
 
 /// The parts of an assembled member that are needed only to start openraft and the background tasks.
@@ -158,7 +152,7 @@ struct Startup {
     components: Components,
     proposals: mpsc::UnboundedReceiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
-    reads: mpsc::Receiver<oneshot::Sender<()>>,
+    reads: mpsc::Receiver<reads::Waiter>,
 }
 
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
@@ -252,20 +246,7 @@ impl Node {
         ));
         let raft = components.build(config, &links, &placement).await?;
         let term = raft.metrics().borrow_watched().current_term;
-        let role = Arc::new(Role::new(identity.member_id, term));
-        let leaders = Leaders {
-            member_id: identity.member_id,
-            heartbeat: timing.heartbeat,
-            election: timing.election,
-            raft: raft.clone(),
-            log: opened.log.clone(),
-            state: opened.state.clone(),
-            role: role.clone(),
-            silent_at: AtomicU64::new(0),
-            clock: environment.clock.clone(),
-            fatal: environment.fatal.clone(),
-            stop: tasks.stop.clone(),
-        };
+        let role = Arc::new(Role::new(term));
         let (send_proposals, proposals) = mpsc::unbounded_channel();
         let (send_forwarded, forwarded) = mpsc::channel(queue::MAX_FORWARDED);
         let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
@@ -282,7 +263,6 @@ impl Node {
             installer: components.installer.clone(),
             checkpoint: opened.checkpoint,
             role,
-            leaders: Arc::new(leaders),
             links,
             peers,
             start: opened.start,
@@ -293,7 +273,6 @@ impl Node {
             changing: Semaphore::new(1),
             pinged: Notify::new(),
             removed: CancellationToken::new(),
-            handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
             free_space: opened.free_space,
             is_far_behind: AtomicBool::new(false),
@@ -304,7 +283,6 @@ impl Node {
             compaction_key_second: AtomicU64::new(u64::MAX),
             last_quorum: LastQuorum::default(),
             late_renewals: LateRenewals::default(),
-            watch_starts: WatchStarts::new(),
             max_request_bytes: options.max_request_bytes,
             queues: Queues {
                 proposals: send_proposals,
@@ -385,11 +363,11 @@ impl Node {
             free_space: inner.free_space.clone(),
             clock: inner.clock.clone(),
         };
-        let (tasks, leaders) = (&inner.tasks, &inner.leaders);
+        let tasks = &inner.tasks;
         tasks.spawn_graceful("propose", proposer.run());
         tasks.spawn("read index", self.clone().confirm_reads(startup.reads));
-        tasks.spawn("follow leader changes", leaders.clone().follow());
-        tasks.spawn_consensus("heartbeats", leaders.clone().send_heartbeats());
+        tasks.spawn_consensus("publish leader", self.clone().publish_leader());
+        tasks.spawn("promote lessor", self.clone().time_leases_while_leading());
         // An in-memory engine is rebuilt from the log at each start, so its log is never purged.
         if inner.checkpoint.is_some() {
             tasks.spawn("purge log", purger.run());

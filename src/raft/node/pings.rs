@@ -39,6 +39,7 @@ impl Node {
         let mut campaigned = None;
         // The term in which the last round of pings saw a leader.
         let mut led_in = None;
+        let mut views = self.leadership();
         let mut asked = BTreeSet::new();
         let mut answers = FuturesUnordered::new();
         loop {
@@ -53,16 +54,17 @@ impl Node {
                 }
                 // Ping a member as soon as it connects or disconnects. Requests may be waiting for it to count as healthy.
                 () = self.peers().changed.notified() => next = Instant::now(),
+                Ok(()) = views.changed() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
-                    let (term, led) = (self.term(), self.has_leader());
+                    let view = self.view();
+                    let (term, led) = (view.term, view.is_live);
                     // If the leader has gone with its term, an election is in progress, usually for a transfer. A
                     // campaign would disrupt it, so pause as after one of this member.
                     let before = std::mem::replace(&mut led_in, led.then_some(term));
-                    if !led && before.is_some_and(|before| before < self.term()) {
+                    if !led && before.is_some_and(|before| before < term) {
                         campaigned = Some(self.clock().uptime());
                     }
-                    let is_steady = led && !self.misses_heartbeats();
-                    next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
+                    next = Instant::now() + if led { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
@@ -95,17 +97,6 @@ impl Node {
         while let Some((id, answer, took)) = answers.next().await {
             self.handle_ping_result(id, answer, took);
         }
-    }
-
-    /// Returns true if the leader's silence could reach an election timeout before the next regular ping.
-    fn misses_heartbeats(&self) -> bool {
-        let (now, timing) = (self.clock().uptime(), self.timing());
-        let limit = timing
-            .election
-            .saturating_sub(INTERVAL)
-            .max(2 * timing.heartbeat);
-        let last_contact = self.0.role.last_contact();
-        last_contact.is_some_and(|at| now.saturating_sub(at) > limit)
     }
 
     /// Returns the other members, including those that are only in the log so far. Otherwise a member that is removed
@@ -168,10 +159,7 @@ impl Node {
     }
 
     fn handle_given_up(&self) {
-        if !self.is_given_up()
-            && self.0.role.last_contact_of_any_leader().is_none()
-            && !self.leads()
-        {
+        if !self.is_given_up() && self.0.role.contact.lock().is_none() && !self.leads() {
             self.set_given_up(true);
         }
     }

@@ -1,29 +1,30 @@
-//! Linearizable reads (ReadIndex), confirmed in batches.
+//! The quorum round, which is the only proof of leadership. Linearizable reads (ReadIndex), lease renewals, TTL queries
+//! and new watches share it.
 //!
-//! In each round, the leader confirms with a quorum that it still leads. This member then waits until it has applied
-//! all entries that were committed by then, and releases the reads that arrived before the round began. Reads that
-//! arrive during a round wait for the next one.
+//! In each round, the leader confirms with a quorum that it still leads, and returns its term and its commit index. The
+//! result goes to the requests that arrived before the round began. Later ones wait for the next round.
 //!
 //! A voter confirms the leader by reporting that its saved term is still the leader's. A later leader needs a majority
 //! that has saved a higher term, and two majorities overlap. No clock is involved.
 //!
-//! openraft's own ReadIndex is not used. It sends a heartbeat through the core of every member, and can count the
-//! response to an earlier request.
+//! openraft's own ReadIndex is not used. It sends a heartbeat through the core of every member.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kv_api::kvpb::{ReadIndex, SavedTerm};
+use kv_api::error::{ApiError, Error};
+use kv_api::kvpb::{LogId, ReadIndex, SavedTerm};
 use kv_base::metrics;
+use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::vote::RaftLeaderId;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
 use super::Node;
-use super::leaders::leading_term;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
@@ -42,6 +43,9 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// If the last quorum has not confirmed the leader within this time, the other voters are asked too. It is several
 /// round trips in a data centre.
 const ASK_ALL_AFTER: Duration = Duration::from_millis(2);
+
+/// A request that waits for the result of a round.
+pub(super) type Waiter = oneshot::Sender<LogId>;
 
 /// The voters that have last confirmed this leader. They are asked first, so a slow or dead voter gets few requests.
 #[derive(Default)]
@@ -86,18 +90,24 @@ impl LastQuorum {
 }
 
 impl Node {
-    /// Confirms with a quorum that this member leads. Returns an index that covers all writes acknowledged so far.
+    /// Confirms with a quorum that this member leads. Returns its term, and an index that covers all acknowledged writes.
     ///
     /// `reader` is the ID of the member that serves the reads, and its saved term after they arrived. It counts towards
     /// the quorum, so a read on one of three members takes one round trip.
-    pub(crate) async fn confirmed_index(&self, reader: Option<(u64, u64)>) -> Result<u64, String> {
+    pub(crate) async fn confirmed_index(
+        &self,
+        reader: Option<(u64, u64)>,
+    ) -> Result<LogId, String> {
         let not_leader = || "this member is not the leader".to_string();
         // The report lacks at most one change of one voter, because `append_membership` requires the reported
         // membership. So its majorities overlap those of the newest membership.
         let (term, mut voters) = {
             let reports = self.raft().server_metrics();
             let report = reports.borrow_watched();
-            let term = leading_term(&report).ok_or_else(not_leader)?;
+            if report.state != ServerState::Leader {
+                return Err(not_leader());
+            }
+            let term = report.vote.leader_id().term();
             let membership = report.membership_config.membership();
             debug_assert_eq!(membership.get_joint_config().len(), 1, "it is never joint");
             (term, Vec::from_iter(membership.voter_ids()))
@@ -113,7 +123,7 @@ impl Node {
         };
         let quorum = self.0.last_quorum.gather(&voters, needed, confirms);
         match tokio::time::timeout(self.round_timeout(), quorum).await {
-            Ok(true) => Ok(index),
+            Ok(true) => Ok(LogId { term, index }),
             Ok(false) | Err(_) => Err("this leader has no quorum".into()),
         }
     }
@@ -122,30 +132,65 @@ impl Node {
         self.timing().election.max(MIN_TIMEOUT)
     }
 
-    /// Releases the reads in `queue`. All reads that wait together share one round.
-    pub(super) async fn confirm_reads(self, mut queue: mpsc::Receiver<oneshot::Sender<()>>) {
+    /// Returns the result of a round without any wait, if this member is the leader and the only voter.
+    pub(super) fn index_if_alone(&self) -> Option<LogId> {
+        // A sole voter raises `committed` before it applies an entry, and before it sends the commit index to a learner
+        // (`peers/network.rs`). It also stops being the sole voter before another leader can exist. So check for a sole
+        // voter first, and load `committed` second.
+        let view = self.view();
+        (view.is_established && self.log().is_sole_voter()).then(|| LogId {
+            term: view.term,
+            index: self.log().committed(),
+        })
+    }
+
+    /// Returns the result of the next round. `None` if this member stops or was removed.
+    pub(super) async fn quorum_round(&self) -> Option<LogId> {
+        if let Some(end) = self.index_if_alone() {
+            return Some(end);
+        }
+        let (waiter, result) = oneshot::channel();
+        self.0.queues.reads.send(waiter).await.ok()?;
+        self.0.removed.run_until_cancelled(result).await?.ok()
+    }
+
+    /// Confirms that this member is the leader, and returns the index that it must apply to be up to date.
+    pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
+        let view = self.view();
+        if view.is_established
+            && let Ok(Some(end)) =
+                tokio::time::timeout(self.round_timeout(), self.quorum_round()).await
+            && end.term == view.term
+        {
+            return Ok(end.index);
+        }
+        Err(ApiError::NoLeader.into())
+    }
+
+    /// Runs the rounds. All requests that wait together in `queue` share one.
+    pub(super) async fn confirm_reads(self, mut queue: mpsc::Receiver<Waiter>) {
         let mut round = Vec::new();
         while queue.recv_many(&mut round, QUEUED_READS).await > 0 {
-            self.confirm(&mut round).await;
-            for read in round.drain(..) {
-                read.send(()).ok();
+            if let Some(end) = self.confirm(&mut round).await {
+                for waiter in round.drain(..) {
+                    waiter.send(end).ok();
+                }
             }
         }
     }
 
-    /// Returns once the reads of `round` may be served, or all of them were cancelled.
-    async fn confirm(&self, round: &mut Vec<oneshot::Sender<()>>) {
-        let mut route = self.0.role.route();
+    /// Retries a round until it succeeds. `None` if all its requests were cancelled.
+    async fn confirm(&self, round: &mut Vec<Waiter>) -> Option<LogId> {
+        let mut views = self.leadership();
         let mut retried = false;
         loop {
-            let to = *route.borrow_and_update();
+            let to = views.borrow_and_update().route();
             let asked = tokio::select! {
                 asked = self.request_index(to) => asked,
-                _ = route.changed() => continue,
+                _ = views.changed() => continue,
             };
             match asked {
-                Ok(index) if is_reached(index, &mut self.applied(), &mut route).await => return,
-                Ok(_) => continue,
+                Ok(end) => return Some(end),
                 Err(_) if retried => {}
                 Err(error) => {
                     retried = true;
@@ -158,17 +203,16 @@ impl Node {
             }
             round.retain(|read| !read.is_closed());
             if round.is_empty() {
-                return;
+                return None;
             }
             tokio::select! {
-                _ = route.changed() => {}
+                _ = views.changed() => {}
                 () = tokio::time::sleep(RETRY_AFTER) => {}
             }
         }
     }
 
-    /// Returns an index that covers all writes acknowledged so far.
-    async fn request_index(&self, route: Route) -> Result<u64, String> {
+    async fn request_index(&self, route: Route) -> Result<LogId, String> {
         let Route::To { leader, .. } = route else {
             return self.confirmed_index(None).await;
         };
@@ -184,24 +228,14 @@ impl Node {
     }
 }
 
-/// Returns true once entry `index` is applied, or false if the leader changes first. The entry may be the first one of
-/// a leader that failed before replicating it, and the next leader's log may not reach that index for a long time.
-async fn is_reached(
-    index: u64,
-    applied: &mut watch::Receiver<Applied>,
-    route: &mut watch::Receiver<Route>,
-) -> bool {
-    tokio::select! {
-        biased;
-        reached = applied.wait_for(|applied| applied.index >= index) => reached.is_ok(),
-        _ = route.changed() => false,
-    }
+/// Returns true if `applied` covers the result `end` of a round. An entry of a later term is enough: the leader may
+/// have failed before replicating entry `end`, and the next leader's log may not reach that index for a long time.
+pub(super) fn is_reached(end: LogId, applied: &Applied) -> bool {
+    applied.index >= end.index || applied.term > end.term
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
 
     /// Gathers two of the voters 2 to 5. Returns the result, and the voters that were asked.
@@ -237,15 +271,15 @@ mod tests {
     }
 
     #[test]
-    fn read_stops_waiting_for_its_index_when_the_leader_changes() {
-        let (applied, mut seen) = watch::channel(Applied::default());
-        let (route, mut to) = watch::channel(Route::To { leader: 2, term: 5 });
-        let mut waiting = Box::pin(is_reached(7, &mut seen, &mut to));
-        assert_eq!((&mut waiting).now_or_never(), None);
-        route.send_replace(Route::To { leader: 3, term: 6 });
-        assert_eq!(waiting.now_or_never(), Some(false));
-        applied.send_modify(|applied| applied.index = 7);
-        let reached = is_reached(7, &mut seen, &mut to);
-        assert_eq!(reached.now_or_never(), Some(true));
+    fn read_stops_waiting_for_its_index_when_a_later_term_is_applied() {
+        let reached = [(5, 6), (5, 7), (6, 6)].map(|(term, index)| {
+            let applied = Applied {
+                term,
+                index,
+                ..Applied::default()
+            };
+            is_reached(LogId { term: 5, index: 7 }, &applied)
+        });
+        assert_eq!(reached, [false, true, true]);
     }
 }

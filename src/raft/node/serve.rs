@@ -125,7 +125,7 @@ impl Node {
     /// works, so this also clears the mark that the cluster was given up.
     fn record_leader_contact(&self, leader: u64) {
         let now = self.0.clock.uptime();
-        self.0.role.record_leader_contact(leader, now);
+        *self.0.role.contact.lock() = Some((leader, now));
         if self.is_given_up() {
             self.set_given_up(false);
         }
@@ -158,7 +158,7 @@ impl Node {
     }
 
     fn pong(&self, from: u64) -> Pong {
-        let leader = self.0.role.leader();
+        let leader = self.view().leader;
         let applied = *self.0.state.applied.borrow();
         let index = applied.index.min(self.log().durable());
         // The synced part of the log may end in an earlier term than the applied entry.
@@ -243,7 +243,7 @@ impl Connection {
         }
         // A leader that has removed itself still has to hand over, or writes would pause for an election timeout.
         let hands_over = self.is_addressed
-            && self.from == self.node.leader()
+            && self.from == self.node.view().leader
             && matches!(
                 request.ask,
                 Some(Ask::Append(_) | Ask::Transfer(_) | Ask::Ping(_) | Ask::SavedTerm(_))

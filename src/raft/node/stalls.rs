@@ -41,8 +41,8 @@ const FLUSH_FACTOR: u32 = 6;
 const LAG_CHECKS: usize = 4;
 const LAG_ENTRIES: u64 = 16;
 
-/// A leader counts as unheard if no majority has accepted a request of the last this many election timeouts.
-const UNHEARD_ELECTIONS: u32 = 3;
+/// A leader hands over once it has had no quorum for this many election timeouts.
+const CUT_OFF_ELECTIONS: u32 = 4;
 
 /// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -317,33 +317,24 @@ impl Node {
         }
     }
 
-    /// Returns true if this member leads, but no majority has accepted one of its recent requests. Slow syncs do not cause
-    /// this unless they take seconds.
-    fn is_unheard(&self) -> bool {
-        let (own, followed) = (self.identity().member_id, &self.links().followed);
-        let voters = Vec::from_iter(self.raft().voter_ids());
-        let limit = UNHEARD_ELECTIONS * self.timing().election;
-        let term = self.leading_term();
-        term.is_some_and(|term| !followed.is_recent_majority(own, &voters, term, limit))
-    }
-
     /// Transfers the leadership whenever this member is unfit to lead, and another member is ready to lead.
     pub(super) async fn transfer_when_unfit(self) {
         let mut transferred: Option<Uptime> = None;
-        let mut unheard = Wait::default();
+        let mut silence = Wait::default();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let unheard = unheard.check(self.is_unheard(), self.term());
+            let view = self.view();
+            let silence = silence.check(view.leads && !view.is_live, view.term);
             // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
             // `is_prepared` rejects a stalled successor.
             let now = self.clock().uptime();
             let is_recent = |last| now.saturating_sub(last) < 2 * self.timing().request();
             let pauses = transferred.is_some_and(is_recent) && self.stall().is_none();
-            if pauses || self.leading_term().is_none() || self.is_handing_over() {
+            if pauses || !view.leads {
                 continue;
             }
             // Such a leader accepts no writes, but the followers that still get its heartbeats elect no other.
-            let is_cut_off = unheard >= 2 * self.timing().election;
+            let is_cut_off = silence >= CUT_OFF_ELECTIONS * self.timing().election;
             let cut_off = is_cut_off.then_some("no majority answers this leader in time");
             let Some(reason) = self.unfit_reason().or(cut_off) else {
                 continue;

@@ -19,8 +19,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::Node;
 use super::election::MAX_LAG_ENTRIES;
-use super::{Node, leaders};
 use crate::config::Timing;
 use crate::identity::Identity;
 use crate::log::entry::{Types, Vote};
@@ -28,7 +28,7 @@ use crate::log::{Log, entry};
 use crate::options::Rules;
 use crate::peers::Peers;
 use crate::peers::link::Links;
-use crate::role::{Leadership, Route};
+use crate::role::Leadership;
 use crate::state::adapter::Adapter;
 use crate::state::install::Installer;
 use crate::state::{Applied, State};
@@ -151,18 +151,22 @@ impl Node {
         self.0.timing
     }
 
+    pub fn view(&self) -> Leadership {
+        *self.0.role.view.borrow()
+    }
+
     pub fn term(&self) -> u64 {
-        self.0.role.term()
+        self.view().term
     }
 
     pub fn status(&self) -> Status {
         let inner = &self.0;
-        let member_id = inner.identity.member_id;
+        let view = self.view();
         Status {
-            id: member_id,
+            id: inner.identity.member_id,
             cluster_id: inner.identity.cluster_id,
-            term: inner.role.term(),
-            leader: inner.leaders.shown(),
+            term: view.term,
+            leader: if view.is_live { view.leader } else { 0 },
             last_index: inner.log.last_index(),
             applied: inner.state.index(),
             committed: inner.log.committed(),
@@ -192,15 +196,15 @@ impl Node {
         }
     }
 
-    /// Returns true while this member leads, has applied an entry of its term, and has a quorum.
+    /// See [`Leadership::is_established`].
     pub fn is_leader(&self) -> bool {
-        self.0.role.is_established()
+        self.view().is_established
     }
 
     /// How long the current leader has led, as far as this member knows.
     pub fn leader_age(&self) -> Duration {
         let now = self.0.clock.uptime();
-        let elected = self.0.role.elected();
+        let elected = self.view().elected;
         elected.map_or(Duration::ZERO, |at| now.saturating_sub(at))
     }
 
@@ -218,18 +222,7 @@ impl Node {
 
     /// Returns true if this member knows a leader that is alive.
     pub fn has_leader(&self) -> bool {
-        self.0.leaders.live() != 0 || self.leader_while_disk_hangs().is_some()
-    }
-
-    /// Returns the sender of recent heartbeats while the log's disk hangs. openraft reports a new leader only after it has
-    /// saved the term.
-    pub(super) fn leader_while_disk_hangs(&self) -> Option<u64> {
-        let sender = || {
-            self.0
-                .role
-                .last_sender(self.clock().uptime(), self.timing().election)
-        };
-        self.disk_hangs().then(sender)?
+        self.view().is_live
     }
 
     /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that
@@ -358,27 +351,13 @@ impl Node {
         &self.0.changing
     }
 
-    pub(crate) fn leader(&self) -> u64 {
-        self.0.role.leader()
-    }
-
-    pub(crate) fn route(&self) -> watch::Receiver<Route> {
-        self.0.role.route()
-    }
-
     pub(crate) fn vote(&self) -> Vote {
         self.0.raft.server_metrics().borrow_watched().vote
     }
 
-    /// Returns the term in which this member leads according to openraft. Unlike [`Node::leads`], this is up to date
-    /// while the main thread is busy.
-    pub(crate) fn leading_term(&self) -> Option<u64> {
-        leaders::leading_term(&self.0.raft.server_metrics().borrow_watched())
-    }
-
     /// Returns true while this member leads according to openraft, even if [`Node::is_leader`] is false.
     pub(crate) fn leads(&self) -> bool {
-        self.0.role.leads()
+        self.view().leads
     }
 
     /// Returns the ID of the last log entry, in the form that is sent to other members.

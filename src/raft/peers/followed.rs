@@ -1,15 +1,9 @@
-//! Tracks which requests of this leader each member has accepted.
-//!
-//! openraft tracks this too, but counts a response for every request that ends with the same entry, including later
-//! requests. So a leader that was paused and deposed could count old responses as a recent quorum, and renew leases. In
-//! this module, a response counts only for its own request.
+//! Tracks which entries of this leader each member has acknowledged.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use kv_api::kvpb;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::log::entry;
 use crate::log::entry::LogId;
@@ -23,8 +17,6 @@ pub(crate) struct Followed(Mutex<BTreeMap<u64, Acknowledged>>);
 struct Acknowledged {
     /// The last term in which the follower has accepted this leader.
     term: u64,
-    /// When the last request was sent that the follower has accepted in `term`.
-    sent: Option<Instant>,
     /// The last entry that the follower has acknowledged in `term`.
     last: Option<LogId>,
     /// The last acknowledged entry that is known to be committed.
@@ -38,13 +30,11 @@ impl Followed {
         &self,
         id: u64,
         term: u64,
-        sent: Instant,
         synced: Option<LogId>,
         commit: Option<LogId>,
     ) {
         let mut followers = self.0.lock();
         let known = followers.entry(id).or_default();
-        (_, known.sent) = (known.term, known.sent).max((term, Some(sent)));
         (known.term, known.last) = (known.term, known.last).max((term, synced));
         // Both entries must come from the log of one leader. An entry that was acknowledged in an earlier term may have
         // been truncated before it was committed.
@@ -65,23 +55,6 @@ impl Followed {
                 .unwrap_or_default()
         };
         (record(known.committed), record(own))
-    }
-
-    /// Returns true if a majority of `voters` has accepted a request of `term` that was sent less than `limit` ago. The
-    /// leader `own` always counts.
-    pub(crate) fn is_recent_majority(
-        &self,
-        own: u64,
-        voters: &[u64],
-        term: u64,
-        limit: Duration,
-    ) -> bool {
-        let followers = self.0.lock();
-        let is_recent = |known: &Acknowledged| {
-            known.term == term && known.sent.is_some_and(|at| at.elapsed() < limit)
-        };
-        let follows = |id: &&u64| **id == own || followers.get(id).is_some_and(is_recent);
-        voters.iter().filter(follows).count() * 2 > voters.len()
     }
 }
 
@@ -106,25 +79,12 @@ mod tests {
             (4, id(4, 30), id(4, 11), [(6, 20), (6, 22)]),
         ];
         for (term, synced, commit, expected) in steps {
-            followed.accepted(2, term, Instant::now(), synced, commit);
+            followed.accepted(2, term, synced, commit);
             let (committed, own) = followed.acknowledged(2);
             assert_eq!(
                 [committed, own].map(|log_id| (log_id.term, log_id.index)),
                 expected
             );
         }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn response_that_is_read_after_a_pause_is_not_recent() {
-        let (followed, limit) = (Followed::default(), Duration::from_secs(1));
-        let is_recent = |term| followed.is_recent_majority(1, &[1, 2, 3], term, limit);
-        let before_pause = Instant::now();
-        tokio::time::advance(limit).await;
-        let after_pause = Instant::now();
-        followed.accepted(2, 7, before_pause, None, None);
-        assert!(!is_recent(7));
-        followed.accepted(2, 7, after_pause, None, None);
-        assert!(is_recent(7) && !is_recent(8));
     }
 }

@@ -24,7 +24,6 @@ use openraft::raft::{
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
-use tokio::time::Instant;
 
 use super::link::{Answer, Ask, Link, LinkError, Links};
 use super::message;
@@ -253,7 +252,7 @@ impl InFlight {
         let last = request.entries.last().map(|entry| entry.log_id);
         // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
         let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
-        let (followed, sent) = (link.followed.clone(), Instant::now());
+        let followed = link.followed.clone();
         let (to, term) = (link.to, request.vote.leader_id().term());
         let previous = request.prev_log_id;
         let answer = read_answer(
@@ -269,10 +268,10 @@ impl InFlight {
                 match &answer {
                     Err(_) | Ok(Err(AppendError::HigherVote(_))) => {}
                     Ok(Ok(_)) => {
-                        followed.accepted(to, term, sent, last, commit);
+                        followed.accepted(to, term, last, commit);
                     }
                     // A log conflict also shows that the member accepts this leader.
-                    Ok(_) => followed.accepted(to, term, sent, None, None),
+                    Ok(_) => followed.accepted(to, term, None, None),
                 }
                 answer
             }),

@@ -95,12 +95,12 @@ pub(crate) struct Proposer {
 impl Proposer {
     /// Runs until the node stops. Callers that still wait then find their channel closed.
     pub(crate) async fn run(mut self) {
-        let mut route = self.role.route();
+        let mut route = self.role.leadership();
         let mut queue = Queue::default();
         let mut in_flight = InFlight::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
         loop {
-            let to = match *route.borrow_and_update() {
+            let to = match route.borrow_and_update().route() {
                 // An entry of a new term can be applied before its leader is reported. A proposal for the old leader
                 // would then not be repeated.
                 Route::To { term, .. } if term < *self.terms.borrow() => Route::Nowhere,

@@ -134,7 +134,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         assert!((&mut later).now_or_never().is_none());
         // Unlike a watch, a lease renewal does not wait until everything is applied.
         node.renew(LeaseId(7)).await.expect("the member leads");
-        let mut start = std::pin::pin!(node.watch_start(request));
+        let mut start = std::pin::pin!(watch_start(node, request));
         let longer_than_a_lease = node.timing().election * 3 / 4;
         let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
         assert!(early.is_err(), "entries are not applied yet");

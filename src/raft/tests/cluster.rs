@@ -131,7 +131,7 @@ async fn reader_counts_towards_the_quorum_only_as_a_voter_in_the_term_of_the_lea
         assert!(index.is_err(), "{reader:?}");
     }
     let index = leader.confirmed_index(Some((voter, term))).await;
-    assert_eq!(index, Ok(leader.status().committed));
+    assert_eq!(index.map(|end| end.index), Ok(leader.status().committed));
     net.stop(leader).await;
 }
 

@@ -103,9 +103,9 @@ async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     net.stop(leader).await;
 }
 
-/// The client cancels the removal while it is in openraft's queue. A transfer would then block all writes forever.
+/// The client cancels the removal while it is in openraft's queue, so the transfer has no target.
 #[tokio::test]
-async fn leadership_is_not_transferred_to_a_member_whose_removal_is_queued() {
+async fn writes_continue_after_a_transfer_to_a_member_whose_removal_is_queued() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lenient = |options: &mut Options| {
         long_election_timeout(options);
@@ -124,9 +124,9 @@ async fn leadership_is_not_transferred_to_a_member_whose_removal_is_queued() {
     let removed = leader.change_members(removal(&target)).now_or_never();
     assert!(removed.is_none(), "{removed:?}");
     let resumed = async move { drop(resume) };
-    let (refused, ()) = tokio::join!(leader.hand_over(id(&target)), resumed);
+    let (begun, ()) = tokio::join!(leader.hand_over(id(&target)), resumed);
 
-    assert_eq!(refused, Err(ApiError::BadLeaderTransferee));
+    begun.expect("openraft is running");
     put_at(&leader, "k", "w").await;
     for node in [target, leader] {
         net.stop(node).await;
@@ -174,7 +174,7 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
 
 /// The transfer's target has stopped, and the other follower would not start an election by itself.
 #[tokio::test]
-async fn failed_leadership_transfer_falls_back_to_another_follower() {
+async fn leader_campaigns_again_after_a_failed_transfer() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     // Make the member with the smallest ID the leader. With equal logs only that member campaigns, so no follower will.
@@ -198,7 +198,7 @@ async fn failed_leadership_transfer_falls_back_to_another_follower() {
 
     leader.hand_over(id(gone)).await.expect("the member leads");
     put_at(next, "k", "v").await;
-    assert!(next.is_leader());
+    until("the member leads again", || leader.is_leader()).await;
     for node in &nodes[..2] {
         net.stop(node.clone()).await;
     }
@@ -383,7 +383,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     // the round trip that follows its request.
     until_heartbeats(&nodes[1], 10).await;
     net.1.lock().remove(&id(&former));
-    assert_eq!(former.watch_start(former.arrival()).await, old);
+    assert_eq!(watch_start(&former, former.arrival()).await, old);
     for node in nodes.into_iter().chain([former]) {
         net.stop(node).await;
     }
@@ -391,18 +391,27 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
 
 /// The other members can elect a new leader immediately, before this leader's own timeout expires.
 #[tokio::test]
-async fn leader_without_peer_connections_does_not_assume_a_quorum() {
+async fn leader_renews_no_lease_without_a_quorum_round() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
     let leader = nodes.remove(leader(&nodes).await);
-    until("the leader has a quorum", || leader.has_recent_quorum()).await;
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
+    let granted = leader.propose(grant, Caller::default()).await;
+    granted.expect("there is a quorum");
+    let renewal = kvpb::Renewal {
+        id: 7,
+        ..Default::default()
+    };
+    leader
+        .renew_here(&renewal)
+        .await
+        .expect("there is a quorum");
     for node in nodes {
-        let other = id(&node);
         net.stop(node).await;
-        until("it is gone", || !leader.peers().is_connected(other)).await;
     }
-    assert!(leader.is_leader() && !leader.has_recent_quorum());
+    assert!(leader.is_leader());
+    assert!(leader.renew_here(&renewal).await.is_err());
     net.stop(leader).await;
 }
 

@@ -376,6 +376,12 @@ async fn until_equal(nodes: &[Node]) {
     );
 }
 
+/// Returns the start revision of the first watch of a stream.
+async fn watch_start(node: &Node, request: Arrival) -> i64 {
+    let mut known = crate::LeaderAnswer::default();
+    node.watch_start(request, &mut known).await
+}
+
 /// Waits until a follower in an idle cluster has received `count` more heartbeats.
 async fn until_heartbeats(follower: &Node, count: u64) {
     // The last write may still cause two append requests: its entry, and its commit index.

@@ -12,7 +12,7 @@ async fn acknowledged_writes_survive_a_restart() {
     let node = start(scratch.options(Kind::Memory)).await;
     let mut leadership = node.leadership();
     let led = leadership
-        .wait_for(|leadership| leadership.leader)
+        .wait_for(|view| view.is_established)
         .await
         .expect("openraft is running");
     let first_term = led.term;

@@ -14,7 +14,7 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
     // The watch is created late, when all members have already applied the write.
     until_equal(&nodes).await;
     for (node, request) in nodes.iter().zip(requests) {
-        assert!(node.watch_start(request).await < written);
+        assert!(watch_start(node, request).await < written);
     }
     for node in nodes {
         net.stop(node).await;
@@ -41,7 +41,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     let request = lagging.arrival();
     assert!(request.revision() < old);
     net.1.lock().remove(&id);
-    assert_eq!(lagging.watch_start(request).await, old);
+    assert_eq!(watch_start(&lagging, request).await, old);
     assert_eq!(lagging.machine().store.revision(), old);
     for node in nodes.into_iter().chain([lagging]) {
         net.stop(node).await;
@@ -49,7 +49,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
 }
 
 #[tokio::test]
-async fn only_the_first_watch_waits_for_a_leader() {
+async fn member_without_a_leader_creates_watches_at_once() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     let node = nodes.remove(0);
@@ -57,9 +57,11 @@ async fn only_the_first_watch_waits_for_a_leader() {
         net.stop(other).await;
     }
     let request = node.arrival();
-    assert_eq!(node.watch_start(request).await, request.revision());
-    let request = node.arrival();
-    let start = node.watch_start(request).now_or_never();
-    assert_eq!(start, Some(request.revision()));
+    assert_eq!(watch_start(&node, request).await, request.revision());
+    until("a watch does not wait", || {
+        let start = watch_start(&node, node.arrival()).now_or_never();
+        start.is_some_and(|start| start >= request.revision())
+    })
+    .await;
     net.stop(node).await;
 }

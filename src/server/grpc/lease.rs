@@ -115,7 +115,7 @@ pub(crate) fn keep_alive(call: Call, requests: Inbound<Received>) -> Messages {
         let mut renewal =
             boxed(async move { renewals.renew(LeaseId(id)).await.map_err(Status::from) });
         async move {
-            // On the leader, a renewal never waits. So yield during a burst of them.
+            // On a sole voter, a renewal never waits. So yield during a burst of them.
             tokio::task::coop::consume_budget().await;
             if let Some(response) = renewal.as_mut().now_or_never() {
                 return response;

@@ -20,7 +20,7 @@ use kv_net::rpc::outbox::{BATCH_BYTES, Outbox};
 use kv_net::rpc::shared_bytes::Data;
 use kv_net::rpc::watch_frame::Frame;
 use kv_net::rpc::{Inbound, request_bytes};
-use kv_raft::{Arrival, Node};
+use kv_raft::{Arrival, LeaderAnswer, Node};
 use kv_runtime::task;
 use kv_state::auth::Who;
 use tokio::task::coop::unconstrained;
@@ -49,6 +49,7 @@ pub(crate) async fn watch(call: Call, inbound: Inbound<Received>) -> Result<Mess
         call,
         requests,
         ticker: None,
+        leader: LeaderAnswer::default(),
     };
     let follow = remote.in_turns(task::boxed(watching.follow(arrivals)));
     member.streams.spawn("watch", follow);
@@ -99,6 +100,7 @@ struct Watching {
     call: Call,
     requests: Requests,
     ticker: Option<Interval>,
+    leader: LeaderAnswer,
 }
 
 impl Watching {
@@ -131,10 +133,13 @@ impl Watching {
                 if request.progress_notify && self.ticker.is_none() {
                     self.ticker = Some(jittered(self.call.member.config.progress_interval));
                 }
+                let mut leader = std::mem::take(&mut self.leader);
                 let prepared = async {
                     let now = match request.start_revision {
                         // Box the future that finds the start revision, so that the future of a stream stays small.
-                        0 => Box::pin(self.call.member.node.watch_start(arrival)).await,
+                        0 => {
+                            Box::pin(self.call.member.node.watch_start(arrival, &mut leader)).await
+                        }
                         _ => arrival.revision(),
                     };
                     (now, self.identify(&request).await)
@@ -146,6 +151,7 @@ impl Watching {
                     () = self.requests.ended() => return Ok(()),
                     prepared = prepared => prepared,
                 };
+                self.leader = leader;
                 let who = match identified {
                     Ok(who) => Ok(who),
                     Err(Error::Api(error)) => Err(error),
@@ -392,6 +398,7 @@ mod tests {
                 call: call(&server),
                 requests,
                 ticker: None,
+                leader: LeaderAnswer::default(),
             };
             drop(responses);
             let create = WatchCreateRequest {

@@ -66,9 +66,8 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Returns the current term if this member is the leader and has a quorum. The quorum matters because a leader that was
 /// paused may have been replaced. Lease commands are applied only in this term, because a new leader extends all leases.
 fn term(member: &Member) -> Option<u64> {
-    let leadership = *member.node.leadership().borrow();
-    let leads = leadership.leader && member.node.has_leader();
-    (leads && member.node.rejects_changes().is_none()).then_some(leadership.term)
+    let view = member.node.view();
+    (view.is_established && member.node.rejects_changes().is_none()).then_some(view.term)
 }
 
 fn is_large(deletion_bytes: usize) -> bool {
