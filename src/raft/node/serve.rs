@@ -448,7 +448,6 @@ impl Connection {
     }
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
-        let is_heartbeat = append.heartbeat && append.entries.is_empty();
         let mut request = message::read_append(append).map_err(damaged)?;
         // While this member cannot apply entries, hide the leader's commit index from openraft. openraft queues a
         // command for each new commit index, and stops all work once that queue is full.
@@ -473,27 +472,9 @@ impl Connection {
         if !request.entries.is_empty() && self.node.0.free_space.is_full() {
             return Ok(refuse("the disk of this member is full"));
         }
-        let (vote, previous) = (request.vote, request.prev_log_id);
-        let response = tokio::select! {
-            biased;
-            response = self.node.raft().append_entries(request) => response.map_err(stopped)?,
-            true = self.has_accepted(vote), if is_heartbeat => Ok(previous),
-        };
+        let response = self.node.raft().append_entries(request).await;
+        let response = response.map_err(stopped)?;
         Ok(Answer::Appended(message::appended(&response)))
-    }
-
-    /// Returns true after a short wait if openraft has accepted a heartbeat with `vote`. Its own response waits until all
-    /// earlier entries are synced. So a slow disk would cost the leader its quorum, which restarts all leases.
-    async fn has_accepted(&self, vote: entry::Vote) -> bool {
-        let node = &self.node;
-        tokio::time::sleep(node.timing().election / 10).await;
-        // openraft handles requests in order, so it has seen the heartbeat when this runs.
-        let follows = node
-            .raft()
-            .with_raft_state(move |state| *state.vote_ref() == vote);
-        follows.await.unwrap_or(false)
-            && node.log().saved_term() == vote.leader_id().term()
-            && node.stall().is_none()
     }
 
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {

@@ -41,7 +41,6 @@ pub(crate) fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
         }
     });
     kvpb::Append {
-        heartbeat: false,
         vote: Some(entry::vote_record(&request.vote)),
         previous: record(&request.prev_log_id),
         committed: record(&request.leader_commit),

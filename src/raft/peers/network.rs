@@ -149,9 +149,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Appended {
-        InFlight::send(&self.link, &self.log, &request, self.heartbeats)
-            .answer
-            .await
+        InFlight::send(&self.link, &self.log, &request).answer.await
     }
 
     fn stream_append<'s, S>(
@@ -235,20 +233,12 @@ struct InFlight {
 }
 
 impl InFlight {
-    fn send(
-        link: &Link,
-        log: &Log,
-        request: &AppendEntriesRequest<Types>,
-        heartbeat: bool,
-    ) -> InFlight {
+    fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> InFlight {
         // Raise the commit index before it is sent. The receiver may acknowledge these writes to clients before
         // openraft reports the commit here, and a read on another thread would miss them: see `Node::read_index`.
         let commit = request.leader_commit;
         log.raise_committed(commit.map_or(0, |id| id.index()));
-        let append = Append {
-            heartbeat,
-            ..message::append(request)
-        };
+        let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         // Count the decoded size too: the follower keeps the decoded entries in memory until they are durable.
         let bytes = bytes(&append) + request.entries.iter().map(decoded_bytes).sum::<usize>();
@@ -324,8 +314,7 @@ where
         {
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let heartbeat = self.retention.is_none();
-                    let sent = InFlight::send(&self.link, &self.log, &request, heartbeat);
+                    let sent = InFlight::send(&self.link, &self.log, &request);
                     self.bytes += sent.bytes;
                     self.in_flight.push_back(sent);
                 }
