@@ -9,16 +9,14 @@ use std::time::Duration;
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{LogId, MemberChange};
-use kv_base::Uptime;
 use kv_state::cluster::Cluster;
-use kv_state::machine::Command;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
 use tracing::{info, warn};
 
-use super::{Node, pings};
+use super::Node;
 use crate::log::entry::{Membership, Payload, Peer, Types};
 use crate::log::{entry, retention};
 use crate::peers::link::{Answer, Ask};
@@ -29,9 +27,6 @@ use crate::role::Route;
 /// conditions end within a few round trips.
 const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The timeout of [`Node::check_commit`]. A joining member waits a second longer for its response.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
-
 /// Why a membership change was not appended to the log, or why its outcome is unknown.
 enum Failure {
     Refused(Error),
@@ -39,29 +34,6 @@ enum Failure {
     Later,
     /// The change may or may not have been appended to the log.
     Unknown,
-}
-
-/// A joining member that lacks at most this many entries needs no catch-up round. Each entry can have megabytes.
-const CLOSE_ENTRIES: u64 = 16;
-
-/// The current catch-up round of each joining member: the leader's last index at the start of the round, and the start
-/// time. A round ends when the member has reached that index. Under load, a member may never have the whole log, so it
-/// counts as caught up once a round takes little more than an election timeout.
-#[derive(Debug, Default)]
-struct Rounds(BTreeMap<u64, (u64, Uptime)>);
-
-impl Rounds {
-    /// Returns true if the member has completed its catch-up round within `limit`. A completed round starts the next
-    /// one, however long it took.
-    fn ended_within(&mut self, limit: Duration, member: u64, log: (u64, u64), now: Uptime) -> bool {
-        let (matched, last) = log;
-        let round = self.0.get(&member).copied();
-        if round.is_some_and(|(end, _)| matched < end) {
-            return false;
-        }
-        self.0.insert(member, (last, now));
-        round.is_some_and(|(_, since)| now.saturating_sub(since) <= limit)
-    }
 }
 
 type Effective = (Option<entry::LogId>, Membership);
@@ -199,27 +171,7 @@ impl Node {
         }
     }
 
-    /// Commits an entry that changes nothing. Pings do not prove that a majority can commit: a member with a full or
-    /// hanging disk answers them too.
-    async fn check_commit(&self) -> Result<(), Failure> {
-        let nothing = Command::LeaseCheckpoint(Default::default());
-        let committed = self.propose_in(self.term(), nothing);
-        match tokio::time::timeout(COMMIT_TIMEOUT, committed).await {
-            Ok(committed) => committed.map_err(|_| Failure::Later),
-            Err(_) => Err(Failure::Refused(ApiError::Unhealthy.into())),
-        }
-    }
-
     async fn change_here(&self, change: &MemberChange) -> Result<LogId, Failure> {
-        // The replaced member may return with its data, so keep its vote unless the others can commit without it.
-        // An even number of voters has a smaller quorum afterwards, so fit members are proof enough there.
-        if let Some(Change::Replace(id)) = change.change
-            && self.is_leader()
-            && (self.raft().voter_ids().count() % 2 == 1 || self.is_needed_for_quorum(id))
-        {
-            self.check_change(change).map_err(Failure::Refused)?;
-            self.check_commit().await?;
-        }
         let _one_at_a_time = self.changing().acquire().await.expect("never closed");
         loop {
             if !self.is_leader() {
@@ -360,13 +312,13 @@ impl Node {
         Ok(())
     }
 
-    /// Returns true if the member does not respond, and a majority of the voters does. A member that responds has not
+    /// Returns true if the member does not respond, and a majority of the voters is fit. A member that responds has not
     /// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
     /// must then be committed.
     fn can_replace(&self, id: u64) -> bool {
         let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let responding = voters.iter().filter(|id| self.responds(**id));
-        !self.responds(id) && responding.count() > voters.len() / 2
+        let fit = voters.iter().filter(|id| self.takes_entries(**id));
+        !self.responds(id) && fit.count() > voters.len() / 2
     }
 
     /// Returns true if `id` votes, and no majority of the other Raft voters can take the next entry. etcd's check is
@@ -403,15 +355,6 @@ impl Node {
     fn takes_entries(&self, id: u64) -> bool {
         let (matched, _) = self.progress_of(id);
         id == self.identity().member_id || self.peers().is_fit(id) && self.is_near_log_end(matched)
-    }
-
-    /// Returns true if the member replicates fast enough not to delay a quorum that needs it.
-    fn keeps_up(&self, id: u64, rounds: &mut Rounds) -> bool {
-        let (matched, last) = self.progress_of(id);
-        // Allow extra time: the leader notices that a member has completed a catch-up round only after the next ping.
-        let limit = self.timing().election.max(pings::INTERVAL) + pings::INTERVAL * 3 / 2;
-        let now = self.clock().uptime();
-        last <= matched + CLOSE_ENTRIES || rounds.ended_within(limit, id, (matched, last), now)
     }
 
     /// Returns the member's match index (0 if unknown) and this leader's last index.
@@ -524,14 +467,13 @@ impl Node {
 
     /// While this member leads, promotes added members to voters once they have caught up.
     pub(super) async fn promote_added_members(self) {
-        let mut rounds = Rounds::default();
         loop {
             self.0.pinged.notified().await;
-            self.promote_added_member(&mut rounds).await;
+            self.promote_added_member().await;
         }
     }
 
-    async fn promote_added_member(&self, rounds: &mut Rounds) {
+    async fn promote_added_member(&self) {
         if !self.is_leader() {
             return;
         }
@@ -540,12 +482,9 @@ impl Node {
         };
         let (log_id, effective) = self.effective();
         let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
-        let joining = effective.nodes().find(|(id, peer)| {
-            peer.joins
-                && !voters.contains(id)
-                && self.has_caught_up(**id)
-                && self.keeps_up(**id, rounds)
-        });
+        let joining = effective
+            .nodes()
+            .find(|(id, peer)| peer.joins && !voters.contains(id) && self.has_caught_up(**id));
         let Some(id) = joining.map(|(id, _)| *id) else {
             return;
         };
@@ -553,7 +492,6 @@ impl Node {
         if !self.takes_entries(id) {
             return;
         }
-        rounds.0.remove(&id);
         voters.insert(id);
         let nodes = effective.nodes().map(|(id, peer)| (*id, peer.clone()));
         let nodes = nodes.collect();
@@ -610,28 +548,5 @@ fn read_outcome(written: Written) -> Result<LogId, Failure> {
                 Failure::Refused(ApiError::Unhealthy.into())
             }
         }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn catch_up_round_ends_at_the_last_index_from_its_start() {
-        let mut rounds = Rounds::default();
-        let mut check = |member, log, milliseconds| {
-            let now = Uptime(Duration::from_millis(milliseconds));
-            rounds.ended_within(Duration::from_secs(1), member, log, now)
-        };
-        // The first call only starts a catch-up round.
-        assert!(!check(7, (100, 9000), 0));
-        assert!(!check(7, (8000, 20_000), 500));
-        // The catch-up round is complete, but took too long.
-        assert!(!check(7, (9000, 30_000), 1500));
-        assert!(!check(7, (29_000, 45_000), 2000));
-        assert!(!check(8, (100, 45_000), 2100));
-        assert!(check(7, (31_000, 50_000), 2500));
-        assert!(check(8, (45_000, 50_000), 2500));
     }
 }

@@ -22,7 +22,7 @@ use crate::peers::wire::Lane;
 use crate::state::hashes;
 
 /// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
-pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only

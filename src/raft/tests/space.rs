@@ -345,7 +345,7 @@ async fn member_is_not_replaced_while_the_others_cannot_commit() {
         new_id: 99,
         ..MemberChange::default()
     };
-    until("silence", || first.check_change(&change).is_ok()).await;
+    until("silence", || !first.peers().is_active(id)).await;
 
     let replaced = tokio::time::timeout(2 * first.timing().election, first.lead_change(&change));
     assert!(!matches!(replaced.await, Ok(Ok(_))));
