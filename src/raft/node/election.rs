@@ -65,8 +65,7 @@ impl Node {
         let mut others: Vec<u64> = voters
             .filter(|id| *id != own && progress.contains_key(id) && peers.is_active(*id))
             .collect();
-        let space = |id| (peers.disk_room(id) != Some(0), !peers.is_disk_low(id));
-        others.sort_by_cached_key(|id| Reverse((space(*id), progress[id], *id)));
+        others.sort_by_key(|id| Reverse((progress[id], *id)));
         others
     }
 
@@ -103,24 +102,14 @@ impl Node {
         Ok(())
     }
 
-    /// Returns true if the member responds, makes progress, and has applied nearly all of this member's log. Its
-    /// disk may be nearly full only if this member is no better as the leader.
+    /// Returns true if the member is fit now, and has nearly all of this member's log.
     pub(crate) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
         let Ok(Answer::Pong(pong)) = asked.await else {
             return false;
         };
-        let is_no_better = self.is_disk_low() || self.unfit_reason().is_some();
-        let has_space = !pong.disk_low || is_no_better && pong.disk_room > 0;
-        // A damaged member would pass the leadership back, and each change restarts all leases.
-        let can_lead = !self.is_slow() && self.free_space().deletion_room() > 0;
-        let is_futile =
-            pong.damaged && can_lead && (self.tables().damage().is_some() || self.is_disk_low());
-        has_space
-            && !pong.slow
-            && !is_futile
-            && self.is_near_log_end(pong.applied.map_or(0, |applied| applied.index))
+        !pong.unfit && self.is_near_log_end(pong.last.unwrap_or_default().index)
     }
 
     /// Returns true if a member that has reached `index` can catch up with this member's log in a moment.

@@ -180,9 +180,8 @@ impl Node {
             last: self.log_end(),
             unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
-            disk_room: self.free_space().deletion_room(),
-            slow: self.is_slow() || self.lags(),
-            damaged: self.tables().damage().is_some(),
+            // A slow member reports it before it counts as stalled, so that a leader with the same delay stays.
+            unfit: self.is_slow() || self.unfit_reason().is_some(),
         }
     }
 

@@ -91,7 +91,13 @@ impl Node {
     /// Returns the [room](FreeSpace::deletion_room) that a majority has, if this member has enough.
     fn majority_room(&self) -> u64 {
         let (running, majority) = self.running_voters();
-        let room = |id| self.peers().disk_room(id).unwrap_or(u64::MAX);
+        let room = |id| {
+            if self.peers().is_disk_low(id) {
+                RESERVE_ROOM
+            } else {
+                u64::MAX
+            }
+        };
         let mut rooms: Vec<u64> = running.into_iter().map(room).collect();
         rooms.sort_unstable();
         rooms.into_iter().nth_back(majority - 1).unwrap_or(u64::MAX)

@@ -6,7 +6,6 @@
 //!
 //! An expensive request can lock the store for many seconds. That is no stall: another leader would need as long.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -249,11 +248,6 @@ impl Node {
         self.0.progress.borrow().is_slow
     }
 
-    /// See [`Progress::lags`].
-    pub(super) fn lags(&self) -> bool {
-        self.0.progress.borrow().lags
-    }
-
     /// Returns the time that delayed renewals get after a pause of the leader. It is longer after an expensive entry,
     /// because a slower follower forwards no renewal until it has applied that entry too.
     pub(super) fn renewal_grace(&self) -> Duration {
@@ -291,33 +285,23 @@ impl Node {
         self.stall() == Some(Stall::Log) && self.log().is_writing()
     }
 
-    /// Returns the reason why this member, as the leader, would block writes. `None` if it is fit to lead.
+    /// Returns why this member would delay writes as the leader. `None` if it is fit.
     pub(super) fn unfit_reason(&self) -> Option<&'static str> {
-        let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
-        if self.peers().is_unreachable_for_majority(voters.into_iter()) {
-            return Some("most members cannot reach this leader");
-        }
-        if self.is_disk_low() && (!self.lacks_space() || self.free_space().deletion_room() == 0) {
-            return Some("the disk of this leader is nearly full");
-        }
-        // Such a leader cannot send a snapshot.
-        if self.tables().damage().is_some() {
-            return Some("this leader's data is damaged");
-        }
-        // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
-        if self.lags() || self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
-            return Some("this leader has many entries left to apply");
-        }
-        match self.stall()? {
-            // A member that cannot write to disk cannot vote, so the other voters must form a quorum without it.
-            Stall::Log => self
-                .other_voters_are_majority(|id| self.peers().is_active(id))
-                .then_some("disk writes of this leader hang"),
-            Stall::Thread | Stall::Engine | Stall::Apply => Some("this leader is stalled"),
+        let progress = *self.0.progress.borrow();
+        if self.is_disk_low() {
+            Some("the disk of this leader is nearly full")
+        } else if self.tables().damage().is_some() {
+            // Such a leader cannot send a snapshot.
+            Some("this leader's data is damaged")
+        } else if progress.lags || self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
+            // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
+            Some("this leader has many entries left to apply")
+        } else {
+            progress.stall.map(|_| "this leader is stalled")
         }
     }
 
-    /// Transfers the leadership whenever this member is unfit to lead, and another member is ready to lead.
+    /// Transfers the leadership to a fit voter whenever this member is unfit, or cut off.
     pub(super) async fn transfer_when_unfit(self) {
         let mut transferred: Option<Uptime> = None;
         let mut silence = Wait::default();
@@ -333,9 +317,12 @@ impl Node {
             if pauses || !view.leads {
                 continue;
             }
-            // Such a leader accepts no writes, but the followers that still get its heartbeats elect no other.
-            let is_cut_off = silence >= CUT_OFF_ELECTIONS * self.timing().election;
-            let cut_off = is_cut_off.then_some("no majority answers this leader in time");
+            // Followers that still get the heartbeats of such a leader elect no other.
+            let is_cut_off = silence >= CUT_OFF_ELECTIONS * self.timing().election
+                || self
+                    .peers()
+                    .is_unreachable_for_majority(self.raft().voter_ids().collect());
+            let cut_off = is_cut_off.then_some("most members cannot reach this leader");
             let Some(reason) = self.unfit_reason().or(cut_off) else {
                 continue;
             };

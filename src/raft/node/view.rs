@@ -117,10 +117,7 @@ impl Node {
             .map(|id| peers.applied(id).index)
             .max();
         let is_near = |id| Some(peers.applied(id).index + MAX_LAG_ENTRIES) >= newest;
-        // Of two damaged members, the one with the lower ID stops first, unless it cannot count on the other.
-        let is_unfit = self.is_slow() || self.is_disk_low();
-        let stays = |id| is_unfit || !peers.is_damaged(id) || id > self.0.identity.member_id;
-        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id) && stays(id))
+        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id))
     }
 
     /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.

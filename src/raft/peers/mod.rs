@@ -72,11 +72,8 @@ struct Peer {
     unanswered: bool,
     /// True if the peer's disk is nearly full.
     is_disk_low: bool,
-    /// The bytes that deletions can still write to the peer's disks.
-    disk_room: Option<u64>,
-    /// True if the peer reports that its disk hangs, or that it is far behind with applying entries.
-    is_slow: bool,
-    is_damaged: bool,
+    /// See [`Pong::unfit`].
+    is_unfit: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
     /// The [start number](crate::start::starts) of the process that last responded at the peer's address; 0 if
@@ -101,9 +98,7 @@ impl Peers {
         peer.last = pong.last;
         peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
-        peer.disk_room = Some(pong.disk_room);
-        peer.is_slow = pong.slow;
-        peer.is_damaged = pong.damaged;
+        peer.is_unfit = pong.unfit;
         peer.has_reported_removal = false;
         peer.process = pong.process;
         peer.applied = pong.applied.unwrap_or_default();
@@ -189,20 +184,9 @@ impl Peers {
         self.is(id, |peer| peer.is_disk_low)
     }
 
-    pub(super) fn is_damaged(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.is_damaged)
-    }
-
-    /// The bytes that deletions can still write to the member's disks. `None` if it has never responded.
-    pub(super) fn disk_room(&self, id: u64) -> Option<u64> {
-        self.known.lock().get(&id)?.disk_room
-    }
-
     /// Returns true if the member responds to pings, and reports nothing that would delay new entries.
     pub(super) fn is_fit(&self, id: u64) -> bool {
-        self.is(id, |peer| {
-            peer.active_since.is_some() && !peer.is_disk_low && !peer.is_slow
-        })
+        self.is(id, |peer| peer.active_since.is_some() && !peer.is_unfit)
     }
 
     /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
@@ -217,12 +201,9 @@ impl Peers {
     }
 
     /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
-    pub(super) fn is_unreachable_for_majority(
-        &self,
-        voters: impl ExactSizeIterator<Item = u64>,
-    ) -> bool {
+    pub(super) fn is_unreachable_for_majority(&self, voters: Vec<u64>) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());
-        let without = voters.filter_map(|id| peers.get(&id));
+        let without = voters.into_iter().filter_map(|id| peers.get(&id));
         let without = without.filter(|peer| peer.active_since.is_some() && peer.unanswered);
         without.count() > count / 2
     }

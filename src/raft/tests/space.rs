@@ -125,7 +125,7 @@ async fn deletions_leave_the_last_space_of_a_majority_to_a_compaction() {
         assert!(nodes[0].has_space_to_delete(1));
         leave_space_only_to_compact(&disks[at], &nodes[at]).await;
         let id = nodes[at].identity().member_id;
-        until("a ping", || nodes[0].peers().disk_room(id) == Some(0)).await;
+        until("a ping", || nodes[0].peers().is_disk_low(id)).await;
     }
     until("deletions are rejected", || {
         !nodes[0].has_space_to_delete(1)
