@@ -139,6 +139,14 @@ impl Log {
         vote.map_or(0, |vote| vote.leader_id().term)
     }
 
+    /// Keeps the saved vote for another member, but forgets that it has won. A restarted follower of openraft would
+    /// otherwise reject all candidates for an election timeout, to protect reads that rely on a leader's lease.
+    pub(crate) fn forget_leader(&self) {
+        if let Some(vote) = &mut self.state.lock().vote {
+            vote.committed &= vote.leader_id().voted_for == self.member_id;
+        }
+    }
+
     /// For the leader of `term`, returns an index that covers all committed entries. `None` if the term has ended.
     pub(crate) fn read_index(&self, term: u64) -> Option<u64> {
         let state = self.state.lock();

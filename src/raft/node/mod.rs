@@ -191,6 +191,7 @@ async fn open_storage(
         opened = forcing.await?;
     }
     opened.found_alone()?;
+    opened.log.forget_leader();
     Ok((options, environment, opened))
 }
 
