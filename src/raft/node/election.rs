@@ -129,9 +129,6 @@ impl Node {
     /// `campaigned` is the time of the last attempt. Attempts are half an election timeout apart, or a whole timeout if
     /// this member is already a candidate.
     pub(crate) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
-        if self.is_given_up() {
-            return;
-        }
         let now = self.clock().uptime();
         let election = self.timing().election;
         // Voters reject candidates for one election timeout after the last heartbeat. Wait a quarter of a timeout
@@ -161,14 +158,8 @@ impl Node {
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
-        // Campaign only after every voter was pinged: a voter may know that `--force-new-cluster` has replaced this
-        // cluster.
-        let are_pinged = voters
-            .iter()
-            .all(|id| *id == own || self.peers().was_pinged(*id));
         if voters.len() > 1
             && voters.contains(&own)
-            && are_pinged
             && first
             && (reachable.len() + 1) * 2 > voters.len()
         {

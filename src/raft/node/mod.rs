@@ -8,7 +8,6 @@ mod calls;
 mod capacity;
 mod components;
 mod election;
-mod given_up;
 mod leaders;
 mod leases;
 mod local_writes;
@@ -43,7 +42,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
 use self::components::{Components, cannot_start};
-use self::given_up::GivenUp;
 use self::leases::LateRenewals;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
@@ -100,7 +98,6 @@ struct Inner {
     is_new: bool,
     /// True with `--force-new-cluster`. A restart would then remove the other members.
     is_forced: bool,
-    given_up: GivenUp,
 
     rules: Rules,
     /// One permit: the leader runs one membership change at a time, in FIFO order.
@@ -202,9 +199,6 @@ impl Node {
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;
         let (node, mut startup) = Node::assemble(config, options, environment, opened).await?;
-        if node.is_given_up() {
-            node.set_given_up(!is_forced);
-        }
         node.run(startup.plan.take(), &startup.placement).await?;
         node.start_tasks(startup);
         if is_forced {
@@ -230,7 +224,6 @@ impl Node {
         environment: Environment,
         opened: Opened,
     ) -> Result<(Node, Startup), Fault> {
-        let given_up = GivenUp::read(environment.disk.clone(), opened.dir.member.clone())?;
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let components = Components::new(&opened, &options, &environment);
         let (identity, timing) = (opened.identity, options.timing);
@@ -269,7 +262,6 @@ impl Node {
             start: opened.start,
             is_new,
             is_forced: options.force_new_cluster,
-            given_up,
             rules: options.rules,
             changing: Semaphore::new(1),
             pinged: Notify::new(),

@@ -137,33 +137,6 @@ impl Node {
         }
     }
 
-    /// Returns true if `--force-new-cluster` on another member has replaced this member's cluster. See
-    /// [`GivenUp`](super::given_up::GivenUp).
-    pub(crate) fn is_given_up(&self) -> bool {
-        self.0.given_up.is_set()
-    }
-
-    pub(super) fn set_given_up(&self, is_given_up: bool) {
-        let given_up = &self.0.given_up;
-        if is_given_up {
-            error!(
-                "this member takes no part in elections, because another member was started with --force-new-cluster, \
-                 which removed this one. To add it to the new cluster, run `kv member add`, stop this member, empty its \
-                 data directory, and start it with --initial-cluster-state=existing. If the new cluster is a mistake, \
-                 stop it, delete {} on all removed members, and restart them",
-                given_up.file().display()
-            );
-        }
-        self.raft().runtime_config().elect(!is_given_up);
-        given_up.set(is_given_up);
-    }
-
-    fn handle_given_up(&self) {
-        if !self.is_given_up() && self.0.role.contact.lock().is_none() && !self.leads() {
-            self.set_given_up(true);
-        }
-    }
-
     /// Records that a member belongs to another cluster.
     pub fn record_foreign(&self, id: u64) {
         self.peers().foreign.note(id, self.clock().uptime());
@@ -234,9 +207,6 @@ impl Node {
         }
         if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.duplicate) {
             self.note_duplicate(id);
-        }
-        if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.given_up) {
-            self.handle_given_up();
         }
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,

@@ -121,14 +121,10 @@ impl Node {
         }
     }
 
-    /// Records that `leader` has just sent entries or a snapshot chunk. A live leader shows that the cluster still
-    /// works, so this also clears the mark that the cluster was given up.
+    /// Records that `leader` has just sent entries or a snapshot chunk.
     fn record_leader_contact(&self, leader: u64) {
         let now = self.0.clock.uptime();
         *self.0.role.contact.lock() = Some((leader, now));
-        if self.is_given_up() {
-            self.set_given_up(false);
-        }
         let appends = &self.0.links.appends;
         appends.received.fetch_add(1, Ordering::Relaxed);
     }
@@ -293,8 +289,7 @@ impl Connection {
             term: node.log().saved_term(),
             start: node.0.start,
             is_new: node.0.is_new,
-            is_alone: node.is_alone_and_never_knew(from)
-                && !node.state().cluster().has_given_up(incarnation),
+            is_alone: node.is_alone_and_never_knew(from),
         };
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
@@ -303,7 +298,6 @@ impl Connection {
                 Some(Refusal {
                     reason: "the two members belong to different clusters with the same ID".into(),
                     foreign: true,
-                    given_up: node.state().cluster().has_given_up(incarnation),
                     ..Refusal::default()
                 })
             }
@@ -478,9 +472,6 @@ impl Connection {
 
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
         let request = message::read_request_vote(request_vote).map_err(damaged)?;
-        if self.node.is_given_up() {
-            return Ok(refuse("this member was removed by --force-new-cluster"));
-        }
         let is_founded = self.node.state().incarnation() != 0;
         // After a change of members that this member has missed, it may not know the candidate's address. A majority
         // may still need its vote.

@@ -174,11 +174,6 @@ impl Peers {
         self.is(id, |peer| peer.active_since.is_some())
     }
 
-    /// Returns true if at least one ping to the member has succeeded or failed.
-    pub(super) fn was_pinged(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.active_since.is_some() || peer.missed > 0)
-    }
-
     /// Returns true if the disk of the member is nearly full.
     pub(super) fn is_disk_low(&self, id: u64) -> bool {
         self.is(id, |peer| peer.is_disk_low)

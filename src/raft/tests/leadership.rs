@@ -583,33 +583,28 @@ async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
     }
 }
 
-/// If the abandoned members elected a leader, there would be two clusters. Clients that know all addresses would use
-/// both.
+/// The former members are a majority, and have the higher term and the longer log.
 #[tokio::test]
-async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
+async fn former_members_do_not_disturb_a_forced_new_cluster() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (last, [forced, one, other]) = leader_without_quorum(&scratch, &net).await;
+    let (last, [number, one, other]) = leader_without_quorum(&scratch, &net).await;
     net.stop(last).await;
-    let forced = restart_founder(&scratch, &net, forced, true).await;
+    let forced = restart_founder(&scratch, &net, number, true).await;
     put_at(&forced, "k", "alone").await;
-    for number in [one, other] {
-        let node = restart_founder(&scratch, &net, number, false).await;
-        until("the member learns that its cluster was given up", || {
-            node.is_given_up()
-        })
-        .await;
-        net.stop(node).await;
-    }
-    // The new cluster is down when the abandoned members restart.
-    net.stop(forced).await;
+    let term = forced.term();
     let one = restart_founder(&scratch, &net, one, false).await;
-    let other = restart_founder(&scratch, &net, other, false).await;
-    let before = one.term();
-    let elected = one.raft().trigger().elect(false).await;
-    elected.expect("openraft is running");
-    until("the member campaigns", || one.term() > before).await;
-    assert!(one.is_given_up() && !one.has_leader() && !other.has_leader());
-    for node in [one, other] {
+    let former = [one, restart_founder(&scratch, &net, other, false).await];
+    let old_leader = &former[leader(&former).await];
+    for _ in 0..5 {
+        put_at(old_leader, "k", "former").await;
+    }
+    let link = old_leader.links().to(id(&forced), Lane::Control);
+    let answer = link.ask(Ask::Ping(kvpb::Ping {})).await;
+    let is_refused = matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.foreign);
+    assert!(is_refused, "{answer:?}");
+    put_at(&forced, "other", "v").await;
+    assert_eq!((forced.term(), get(&forced, "k")), (term, "alone".into()));
+    for node in former.into_iter().chain([forced]) {
         net.stop(node).await;
     }
 }

@@ -22,12 +22,8 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 
-/// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
+/// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnation.
 const CLUSTER: &[u8] = b"cluster";
-
-/// How many former incarnations (random numbers that identify a cluster) are stored. A limit is needed because each
-/// start with `--force-new-cluster` adds one, and that flag may be left in a unit file.
-const MAX_GIVEN_UP: usize = 16;
 
 /// The ID of a member that is part of the first configuration.
 pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
@@ -85,7 +81,7 @@ pub struct Cluster {
     version: String,
     downgrade_target: Option<String>,
     incarnation: u64,
-    given_up: Vec<u64>,
+    is_forced: bool,
     is_imported: bool,
 }
 
@@ -113,7 +109,7 @@ impl Cluster {
             cluster.version = record.version;
             cluster.downgrade_target = record.downgrade_target;
             cluster.incarnation = record.incarnation;
-            cluster.given_up = record.given_up;
+            cluster.is_forced = record.forced;
             cluster.is_imported = record.imported;
         }
         Ok(cluster)
@@ -125,28 +121,18 @@ impl Cluster {
         self.incarnation
     }
 
-    /// Returns true if `--force-new-cluster` created this cluster from a cluster that had the given incarnation.
-    pub fn has_given_up(&self, incarnation: u64) -> bool {
-        self.given_up.contains(&incarnation)
-    }
-
     /// Returns true if `--force-new-cluster` created this cluster.
     pub fn is_forced(&self) -> bool {
-        !self.given_up.is_empty()
+        self.is_forced
     }
 
-    /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set,
-    /// and is then added to the list of former incarnations.
+    /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set.
     pub(crate) fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
         if self.incarnation != 0 && !replaces {
             return;
         }
-        if self.incarnation != 0 {
-            self.given_up.push(self.incarnation);
-            let surplus = self.given_up.len().saturating_sub(MAX_GIVEN_UP);
-            self.given_up.drain(..surplus);
-        }
+        self.is_forced = self.incarnation != 0;
         self.incarnation = number;
         self.put_record(batch);
     }
@@ -154,8 +140,7 @@ impl Cluster {
     /// Clears the random number that identifies the cluster, because the data is being restored into a new cluster.
     pub(crate) fn forget_incarnation(&mut self, batch: &mut Batch) {
         if self.incarnation != 0 || self.is_imported {
-            (self.incarnation, self.is_imported) = (0, false);
-            self.given_up.clear();
+            (self.incarnation, self.is_imported, self.is_forced) = (0, false, false);
             self.put_record(batch);
         }
     }
@@ -495,7 +480,7 @@ impl Cluster {
             version: self.version.clone(),
             downgrade_target: self.downgrade_target.clone(),
             incarnation: self.incarnation,
-            given_up: self.given_up.clone(),
+            forced: self.is_forced,
             imported: self.is_imported,
         };
         batch.put(Table::Meta, CLUSTER, record.encode_to_vec());
