@@ -126,9 +126,7 @@ impl Components {
             retention: self.retention.clone(),
             log: log.clone(),
             placement: placement.clone(),
-            metrics: Arc::default(),
         };
-        let metrics = network.metrics.clone();
         if !log.sole_voter.is_alone() {
             network.isolate();
         }
@@ -147,7 +145,6 @@ impl Components {
         let has_started = adapter.has_started();
         let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
         let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;
-        metrics.get_or_init(|| raft.server_metrics());
         has_started.store(true, Ordering::Release);
         Ok(raft)
     }

@@ -154,13 +154,12 @@ struct Startup {
 
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
 /// also adds what this member knows about the receiver.
-fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
+fn introducer(state: Arc<State>, peers: Arc<Peers>) -> Introducer {
     Arc::new(move |to, followed, request| {
         request.incarnation = state.incarnation();
         request.introduction = followed.map(|followed| {
             let (committed, acknowledged) = followed.acknowledged(to);
             Introduction {
-                process: start,
                 start: state.cluster().last_start(to),
                 committed: Some(committed.highest(peers.applied(to))),
                 acknowledged: Some(acknowledged),
@@ -233,7 +232,7 @@ impl Node {
         let peers = Arc::<Peers>::default();
         let links = Arc::new(Links::new(
             identity,
-            introducer(opened.start, opened.state.clone(), peers.clone()),
+            introducer(opened.state.clone(), peers.clone()),
             environment.connect.clone(),
             timing.election,
             tasks.clone(),

@@ -1,6 +1,6 @@
 //! Pings the other members, even while there are no entries to replicate. The responses show which members are
 //! reachable, and whether this member was removed. Runs on the consensus thread, because this member needs the results
-//! to vote.
+//! to campaign.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kv_api::etcdserverpb::AlarmType;
 use kv_api::kvpb::{Ping, Pong, StateMark};
-use kv_base::{Fault, metrics, text};
+use kv_base::{metrics, text};
 use kv_runtime::telemetry::raw;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -28,9 +28,6 @@ const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a failed ping, as between two of etcd's dials. A first member that has lost its disk waits only
 /// briefly for a ping before it founds a new cluster: see `start/newcomer.rs`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// This process stops if another process has responded at its peer address for this many election timeouts.
-const DUPLICATE_ELECTIONS: u32 = 5;
 
 impl Node {
     /// Pings the other members until this member stops.
@@ -142,22 +139,6 @@ impl Node {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
-    /// Stops this process if another process with the same data responds at its peer address, because both would vote
-    /// as one member. Stops only after a delay, because right after a restart the peers may still report the previous
-    /// process.
-    fn note_duplicate(&self, id: u64) {
-        let now = self.clock().uptime();
-        let since = self.peers().note_duplicate(id, now);
-        if now.saturating_sub(since) >= DUPLICATE_ELECTIONS * self.timing().election {
-            let own = self.identity().member_id;
-            self.end(&Fault::Diverged(format!(
-                "another process runs as member {own:x} and responds at its peer address. The data directory or the \
-                 machine was probably copied. To add this process as another member, run `kv member add`, then start \
-                 it with its own addresses and an empty data directory"
-            )));
-        }
-    }
-
     /// Logs the members of other clusters that this member has rejected or was rejected by, with advice for the
     /// operator.
     fn log_foreign(&self) {
@@ -204,9 +185,6 @@ impl Node {
             if self.peers().reports_removal(id, &voters, now) {
                 return self.mark_removed();
             }
-        }
-        if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.duplicate) {
-            self.note_duplicate(id);
         }
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,

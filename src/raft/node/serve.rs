@@ -11,7 +11,7 @@ use futures_util::{FutureExt, StreamExt};
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, LogEntry, LogId, PeerRequest, PeerResponse,
-    Ping, Pong, Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
+    Pong, Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
@@ -30,7 +30,7 @@ use crate::peers::introduction::{Receiver, Rejection};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
 use crate::peers::metered::Metered;
-use crate::peers::wire::{Frames, Lane, Wire, send, write_frame};
+use crate::peers::wire::{Frames, Wire, send, write_frame};
 use crate::propose::queue;
 use crate::state::snapshot::Content;
 
@@ -166,7 +166,6 @@ impl Node {
         Pong {
             version: self.0.version.clone(),
             marks: self.0.state.hashes.newest(),
-            process: self.0.start,
             applied: Some(LogId { term, index }),
             leader: if self.peers().is_connected(leader) {
                 leader
@@ -332,35 +331,6 @@ impl Connection {
         }
     }
 
-    /// Returns true if a process other than the sender responds at the peer address of the sender's member.
-    fn is_duplicate(&self) -> bool {
-        let introduction = self.introduction.get();
-        let peers = self.node.peers();
-        introduction.is_some_and(|introduction| peers.is_duplicate(self.from, introduction.process))
-    }
-
-    /// Returns true if the sender is the process that last responded at the peer address of its member.
-    fn was_at_address(&self) -> bool {
-        let (introduction, peers) = (self.introduction.get(), self.node.peers());
-        introduction
-            .is_some_and(|introduction| peers.is_at_address(self.from, introduction.process))
-    }
-
-    /// Returns true if the sender is the process at the peer address of its member. Only that process may get votes or
-    /// change anything. Any other process runs with a copy of the data.
-    async fn is_at_address(&self) -> bool {
-        if self.was_at_address() {
-            return true;
-        }
-        let Some(&Introduction { process, .. }) = self.introduction.get() else {
-            return false;
-        };
-        // Ping the sender's address again, because the sender may have restarted since the last ping.
-        let link = self.node.links().to(self.from, Lane::Control);
-        let asked = link.ask_within(Ask::Ping(Ping {}), self.node.timing().election);
-        matches!(asked.await, Ok(Answer::Pong(pong)) if pong.process == process)
-    }
-
     async fn answer(&self, ask: Ask) -> Result<Answer, Error> {
         let node = &self.node;
         Ok(match ask {
@@ -377,27 +347,15 @@ impl Connection {
             }
             Ask::Forward(forward) => self.forward(forward).await?,
             Ask::ReadIndex(request) => {
-                // A process with a copy of the data does not know how the member has voted since.
-                let is_original = self.was_at_address() && node.peers().is_active(self.from);
-                let reader = is_original.then_some((self.from, request.saved_term));
+                let reader = Some((self.from, request.saved_term));
                 let index = async { Ok(node.confirmed_index(reader).await) };
                 let index = self.with_timeout(index).await?;
                 index.map_or_else(refuse, Answer::ReadIndex)
             }
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
-            Ask::Ping(_) if self.is_duplicate() => Answer::Refusal(Refusal {
-                reason: "another process responds at the peer address of this member".into(),
-                duplicate: true,
-                ..Refusal::default()
-            }),
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
-                // Accept a membership change only from the process at the sender's peer address. A member without a log
-                // sends no introduction and is exempt, so that it can ask to join.
-                if self.introduction.get().is_some() && !self.is_at_address().await {
-                    return Err(ApiError::NoLeader.into());
-                }
                 let changed = self.on_main(async move |node| node.lead_change(&change).await);
                 Answer::Changed(changed.await?)
             }
@@ -472,26 +430,6 @@ impl Connection {
 
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
         let request = message::read_request_vote(request_vote).map_err(damaged)?;
-        let is_founded = self.node.state().incarnation() != 0;
-        // After a change of members that this member has missed, it may not know the candidate's address. A majority
-        // may still need its vote.
-        let (membership, _) = self.node.effective();
-        let has_missed =
-            is_founded && request_vote.membership.as_ref().map(entry::log_id_from) > membership;
-        if !has_missed && !self.is_at_address().await {
-            let now = self.node.clock().uptime();
-            // The founders of a cluster ask for votes before they respond to pings.
-            if is_founded && self.node.peers().refused_vote(self.from, now) {
-                warn!(
-                    "peer-id" = format!("{:x}", self.from),
-                    "refusing to vote: the candidate does not respond at the peer address of its member. It may be a copy. \
-                     If the member has a new address, make the old one lead there, then run `kv member update`"
-                );
-            }
-            return Ok(refuse(
-                "the candidate does not respond at the peer address of its member",
-            ));
-        }
         let last = request_vote.last.unwrap_or_default();
         if last.lacks(self.node.peers().applied(self.from)) {
             return Ok(refuse(
@@ -511,11 +449,6 @@ impl Connection {
     /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
     /// here, or when their append has failed.
     async fn forward(&self, forward: Forward) -> Result<Answer, Error> {
-        // Reject proposals from a process with a copy of a member's data. It would publish its own start number, and
-        // the original process would then consider itself outdated.
-        if !self.is_at_address().await {
-            return Ok(Answer::Forwarded(Forwarded { taken: false }));
-        }
         let read = LogEntry::decode(forward.entry.clone());
         let read = read.map_err(|error| damaged(error.into()))?;
         // Every member must be able to apply every log entry, so unknown commands are rejected.

@@ -100,11 +100,7 @@ pub(crate) fn read_appended(
     })
 }
 
-pub(crate) fn request_vote(
-    request: &VoteRequest<Types>,
-    pre: bool,
-    membership: Option<LogId>,
-) -> kvpb::RequestVote {
+pub(crate) fn request_vote(request: &VoteRequest<Types>, pre: bool) -> kvpb::RequestVote {
     kvpb::RequestVote {
         vote: Some(entry::vote_record(&request.vote)),
         last: record(&request.last_log_id),
@@ -113,7 +109,6 @@ pub(crate) fn request_vote(
             .leadership_transfer_from
             .as_ref()
             .map(entry::vote_record),
-        membership: record(&membership),
     }
 }
 
@@ -188,8 +183,7 @@ mod tests {
         }
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer_from = Some(vote);
-        let read =
-            read_request_vote(&request_vote(&request, false, None)).expect("our own message");
+        let read = read_request_vote(&request_vote(&request, false)).expect("our own message");
         assert_eq!(read, request);
         let response = VoteResponse::new(vote, last, true);
         let read = read_vote_reply(&vote_reply(&response)).expect("our own message");

@@ -31,9 +31,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 /// The interval between log lines about a member that does not respond, as in etcd.
 const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
 
-/// The shortest interval between two log lines about a candidate that gets no vote.
-const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
-
 /// When a peer reports that this member was removed, how long to wait for a voter that has never responded and might
 /// contradict the report. The time is short, because such a voter most likely stopped long ago.
 const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,15 +73,8 @@ struct Peer {
     is_unfit: bool,
     /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
-    /// The [start number](crate::start::starts) of the process that last responded at the peer's address; 0 if
-    /// none has.
-    process: u64,
     /// The last entry that the peer has reported as applied and synced.
     applied: LogId,
-    /// When a refusal to vote for the peer was last logged.
-    refused_vote_logged: Option<Uptime>,
-    /// The time since which the peer reports that another process responds at the address of this member.
-    duplicate_since: Option<Uptime>,
     trips: RoundTrips,
 }
 
@@ -100,9 +90,7 @@ impl Peers {
         peer.is_disk_low = pong.disk_low;
         peer.is_unfit = pong.unfit;
         peer.has_reported_removal = false;
-        peer.process = pong.process;
         peer.applied = pong.applied.unwrap_or_default();
-        peer.duplicate_since = None;
         peer.missed = 0;
         peer.silent_since = None;
         peer.silence_logged = None;
@@ -207,37 +195,6 @@ impl Peers {
     pub(super) fn applied(&self, id: u64) -> LogId {
         let peers = self.known.lock();
         peers.get(&id).map_or(LogId::default(), |peer| peer.applied)
-    }
-
-    /// Returns true if a process other than `process` responds at the address of the member.
-    pub(super) fn is_duplicate(&self, id: u64, process: u64) -> bool {
-        self.is(id, |peer| {
-            peer.active_since.is_some() && ![0, process].contains(&peer.process)
-        })
-    }
-
-    /// Returns true if `process` is the last one that has answered at the address of the member.
-    pub(super) fn is_at_address(&self, id: u64, process: u64) -> bool {
-        self.is(id, |peer| peer.process == process)
-    }
-
-    /// Records a refusal to vote for the member. Returns true if it should be logged.
-    pub(super) fn refused_vote(&self, id: u64, now: Uptime) -> bool {
-        let mut peers = self.known.lock();
-        let logged = &mut peers.entry(id).or_default().refused_vote_logged;
-        let is_due = logged.is_none_or(|at| now.saturating_sub(at) >= LOG_REFUSED_VOTE_EVERY);
-        if is_due {
-            *logged = Some(now);
-        }
-        is_due
-    }
-
-    /// Records that the member reports another process at this member's address. Returns the time of the first such
-    /// report.
-    pub(super) fn note_duplicate(&self, id: u64, now: Uptime) -> Uptime {
-        let mut peers = self.known.lock();
-        let peer = peers.entry(id).or_default();
-        *peer.duplicate_since.get_or_insert(now)
     }
 
     /// Records that member `id` reports this member as removed. Returns true once the voters that might contradict the
@@ -381,27 +338,6 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_of_a_member_is_noticed_while_the_first_one_answers() {
-        let peers = Peers::default();
-        let pong = Pong {
-            process: 7,
-            ..Pong::default()
-        };
-        let now = Uptime::default();
-        assert!(!peers.is_duplicate(1, 8), "nothing is known of it");
-        peers.answered(1, &pong, now);
-        assert!(peers.is_duplicate(1, 8) && !peers.is_duplicate(1, 7));
-        peers.missed(1, now);
-        assert!(!peers.is_duplicate(1, 8), "it may have been restarted");
-
-        let later = now + Duration::from_secs(5);
-        assert_eq!(peers.note_duplicate(1, now), now);
-        assert_eq!(peers.note_duplicate(1, later), now);
-        peers.answered(1, &pong, later);
-        assert_eq!(peers.note_duplicate(1, later), later);
-    }
-
-    #[test]
     fn silent_peer_is_logged_every_five_seconds() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let peers = Peers::default();
@@ -412,13 +348,6 @@ mod tests {
         assert!(!reported(10) && !reported(14) && reported(15) && !reported(16) && reported(20));
         peers.answered(1, &Pong::default(), at(21));
         assert!(!reported(22) && !reported(26) && reported(27));
-    }
-
-    #[test]
-    fn refused_votes_are_logged_once_a_minute() {
-        let peers = Peers::default();
-        let logged = (0..150).filter(|at| peers.refused_vote(1, Uptime(Duration::from_secs(*at))));
-        assert_eq!(logged.collect::<Vec<_>>(), [0, 60, 120]);
     }
 
     #[test]

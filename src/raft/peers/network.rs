@@ -7,21 +7,18 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::{Stream, StreamExt};
 use kv_api::kvpb::Append;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::metrics::RaftServerMetrics;
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
@@ -48,11 +45,7 @@ pub(crate) struct Network {
     pub(crate) retention: Arc<Retention>,
     pub(crate) log: Arc<Log>,
     pub(crate) placement: Arc<Placement>,
-    pub(crate) metrics: Metrics,
 }
-
-/// openraft's view of this member. It is set once openraft runs.
-pub(crate) type Metrics = Arc<OnceLock<WatchReceiverOf<Types, RaftServerMetrics<Types>>>>;
 
 impl Network {
     /// Ends the sole voter's fast path, and moves openraft's tasks to the consensus thread. Called once the cluster has
@@ -72,7 +65,6 @@ impl Network {
             log: self.log.clone(),
             state: self.state.clone(),
             retention: self.retention.clone(),
-            metrics: self.metrics.clone(),
             heartbeats: lane == Lane::Control,
         }
     }
@@ -98,7 +90,6 @@ pub(crate) struct Client {
     log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
-    metrics: Metrics,
     /// True if this client sends only heartbeats. They must succeed even if the follower lags far behind.
     heartbeats: bool,
 }
@@ -127,10 +118,7 @@ impl Client {
         pre: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let metrics = self.metrics.get();
-        let membership =
-            metrics.and_then(|metrics| *metrics.borrow_watched().membership_config.log_id());
-        let ask = Ask::RequestVote(message::request_vote(request, pre, membership));
+        let ask = Ask::RequestVote(message::request_vote(request, pre));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
             Answer::VoteReply(vote_reply) => {

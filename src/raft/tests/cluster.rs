@@ -355,7 +355,6 @@ async fn entries_due_for_purging_are_not_replicated() {
     );
     let retention = Arc::new(Retention::default());
     let mut network = Network {
-        metrics: Arc::default(),
         links: Arc::new(links),
         state: own.state().clone(),
         retention: retention.clone(),

@@ -166,7 +166,6 @@ async fn commit_index_is_raised_before_it_is_sent() {
         Supervisor::new(Threads::current()).group(Group::Node),
     );
     let mut network = Network {
-        metrics: Arc::default(),
         links: Arc::new(links),
         state: node.state().clone(),
         retention: Arc::default(),

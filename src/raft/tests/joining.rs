@@ -616,7 +616,7 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
 
 /// The test network needs no addresses. So the member that moves can no longer be reached at all.
 #[tokio::test]
-async fn voter_that_missed_a_change_of_members_votes_without_the_address_check() {
+async fn voter_votes_for_a_candidate_that_it_cannot_dial() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lenient = |options: &mut Options| {
         options.rules.strict = false;

@@ -1,4 +1,4 @@
-//! Members with outdated or foreign data: restored from a snapshot, reverted to a disk image, or copied.
+//! Members with outdated or foreign data: restored from a snapshot, or reverted to a disk image.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,6 @@ use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 
 use super::*;
-use crate::peers::link::{Answer, Ask};
-use crate::propose::request::Requests;
 use crate::start::restore::Planned;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
@@ -288,103 +286,6 @@ async fn member_with_its_log_and_an_empty_data_directory_is_not_outdated() {
     with_log(&mut options);
     std::fs::remove_dir_all(&options.data_dir).expect("a directory");
     nodes.push(net.start(options).await);
-    publish(&nodes[2]).await;
-    until_equal(&nodes).await;
-    for node in nodes {
-        net.stop(node).await;
-    }
-}
-
-/// The second process reaches the other members, but the member's address leads to the first process.
-#[tokio::test]
-async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found(&scratch, 3).await;
-    until_equal(&nodes).await;
-    net.stop(nodes.remove(0)).await;
-    let options = founder(&scratch, 1, 3);
-    let mut second = options.clone();
-    second.data_dir = scratch.path.join("copy");
-    copy(&options.data_dir, &second.data_dir);
-    nodes.push(net.start(options).await);
-    let id = nodes[2].identity().member_id;
-    let is_active = |node: &Node| node.peers().is_active(id);
-    until("it is back", || nodes[..2].iter().all(is_active)).await;
-
-    let (mut environment, reasons) = environment();
-    environment.connect = Arc::new(net.clone());
-    let second = Node::start(second, environment)
-        .await
-        .expect("the member starts");
-    until("the member stops", || !reasons.lock().is_empty()).await;
-    assert!(
-        reasons.lock()[0].contains("responds at its peer address"),
-        "{reasons:?}"
-    );
-    assert!(!second.leads());
-    put_at(&nodes[2], "k", "v").await;
-    for node in nodes.into_iter().chain([second]) {
-        net.stop(node).await;
-    }
-}
-
-/// The copy reaches the other members, but no process responds at the member's address.
-#[tokio::test]
-async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found(&scratch, 3).await;
-    join_all(nodes.iter().map(publish)).await;
-    until_equal(&nodes).await;
-    net.stop(nodes.remove(0)).await;
-    let original = founder(&scratch, 1, 3);
-    let copied = Options {
-        data_dir: scratch.path.join("copy"),
-        ..original.clone()
-    };
-    copy(&original.data_dir, &copied.data_dir);
-    let (mut environment, _) = environment();
-    environment.connect = Arc::new(net.clone());
-    let copy = Node::start(copied, environment).await;
-    let copy = copy.expect("the member starts");
-    for node in &nodes {
-        let request_vote = Ask::RequestVote(kvpb::RequestVote {
-            vote: Some(entry::vote_record(&copy.vote())),
-            last: copy.log_end(),
-            pre: true,
-            ..Default::default()
-        });
-        let link = copy.links().to(node.identity().member_id, Lane::Control);
-        let answer = link
-            .ask(request_vote)
-            .await
-            .expect("the member is reachable");
-        let refused =
-            matches!(&answer, Answer::Refusal(refusal) if refusal.reason.contains("peer address"));
-        assert!(refused, "{answer:?}");
-    }
-
-    let leader = &nodes[leader(&nodes).await];
-    let link = copy.links().to(leader.identity().member_id, Lane::Control);
-    let requests = Requests::new(&original.timing, copy.clock());
-    let published = requests.proposal(attributes(&copy), Caller::member());
-    let forward = Ask::Forward(kvpb::Forward {
-        term: leader.term(),
-        entry: entry::Batch::new(vec![published]).encoded().clone(),
-    });
-    let answer = link.ask(forward).await.expect("the member is reachable");
-    let refused = matches!(&answer, Answer::Forwarded(forwarded) if !forwarded.taken);
-    assert!(refused, "{answer:?}");
-    let removal = Ask::Change(MemberChange {
-        skip_strict_check: true,
-        ..removal(&copy)
-    });
-    let answer = link.ask(removal).await.expect("the member is reachable");
-    let refused =
-        matches!(&answer, Answer::Refusal(refusal) if refusal.error() == Some(ApiError::NoLeader));
-    assert!(refused, "{answer:?}");
-    net.stop(copy).await;
-
-    nodes.push(net.start(original).await);
     publish(&nodes[2]).await;
     until_equal(&nodes).await;
     for node in nodes {
