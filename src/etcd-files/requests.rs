@@ -81,7 +81,6 @@ impl Request {
                         name: member.name,
                         client_urls: member.client_urls,
                     }),
-                    start: 0,
                 };
                 let command = Command::ClusterMemberAttrSet(request);
                 Request::Command(RequestHeader::default(), command)

@@ -92,8 +92,6 @@ struct Inner {
     role: Arc<Role>,
     links: Arc<Links>,
     peers: Arc<Peers>,
-    /// The [start number](super::start::starts). Distinguishes this process from another process with the same data.
-    start: u64,
     /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
     /// True with `--force-new-cluster`. A restart would then remove the other members.
@@ -154,14 +152,14 @@ struct Startup {
 
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
 /// also adds what this member knows about the receiver.
-fn introducer(state: Arc<State>, peers: Arc<Peers>) -> Introducer {
+fn introducer(state: Arc<State>) -> Introducer {
     Arc::new(move |to, followed, request| {
         request.incarnation = state.incarnation();
         request.introduction = followed.map(|followed| {
             let (committed, acknowledged) = followed.acknowledged(to);
             Introduction {
-                start: state.cluster().last_start(to),
-                committed: Some(committed.highest(peers.applied(to))),
+                started: state.cluster().has_started(to),
+                committed: Some(committed),
                 acknowledged: Some(acknowledged),
             }
         });
@@ -229,10 +227,9 @@ impl Node {
         let threads = environment.threads.clone().unwrap_or_else(Threads::current);
         let tasks = Supervisor::new(threads).group(Group::Node);
         let placement = Placement::new(tasks.threads.clone());
-        let peers = Arc::<Peers>::default();
         let links = Arc::new(Links::new(
             identity,
-            introducer(opened.state.clone(), peers.clone()),
+            introducer(opened.state.clone()),
             environment.connect.clone(),
             timing.election,
             tasks.clone(),
@@ -257,8 +254,7 @@ impl Node {
             checkpoint: opened.checkpoint,
             role,
             links,
-            peers,
-            start: opened.start,
+            peers: Arc::default(),
             is_new,
             is_forced: options.force_new_cluster,
             rules: options.rules,

@@ -209,17 +209,10 @@ impl Node {
         own.cluster_id == cluster_id(&[own.member_id])
             && !cluster.is_imported()
             && !cluster.is_forced()
-            && self.is_alone_and_never_knew(from)
-    }
-
-    /// Returns true if this member knows no other members, and has never known `from`. A sole voter knows every member
-    /// that was ever added to its cluster, because it must commit each addition.
-    fn is_alone_and_never_knew(&self, from: u64) -> bool {
-        if !self.log().is_sole_voter() {
-            return false;
-        }
-        let cluster = self.cluster();
-        cluster.members().len() <= 1 && cluster.member(from).is_none() && !cluster.is_removed(from)
+            && self.log().is_sole_voter()
+            && cluster.members().len() <= 1
+            && cluster.member(from).is_none()
+            && !cluster.is_removed(from)
     }
 }
 
@@ -286,9 +279,7 @@ impl Connection {
             incarnation: node.state().incarnation(),
             last: node.log().reached(),
             term: node.log().saved_term(),
-            start: node.0.start,
             is_new: node.0.is_new,
-            is_alone: node.is_alone_and_never_knew(from),
         };
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
@@ -305,23 +296,11 @@ impl Connection {
             Rejection::Outdated if self.is_removed() => None,
             Rejection::Outdated => {
                 let known = receiver.expected(introduction);
-                let reason = if receiver.is_alone {
-                    format!(
-                        "unknown member {from:x} has connected with the ID of this cluster: the data of \
-                         this member was lost, or replaced by an older copy"
-                    )
-                } else {
-                    format!(
-                        "the data of this member was replaced by an older copy: its log ends at entry {} of term {}, \
-                         and this is start {}, but member {from:x} knows of entry {} of term {} and start {}",
-                        receiver.last.index,
-                        receiver.last.term,
-                        receiver.start >> 32,
-                        known.index,
-                        known.term,
-                        introduction.start >> 32
-                    )
-                };
+                let reason = format!(
+                    "the data of this member was replaced by an older copy: its log ends at entry {} of term {}, but \
+                     it has acknowledged entry {} of term {} to member {from:x}",
+                    receiver.last.index, receiver.last.term, known.index, known.term
+                );
                 node.end(&Fault::Outdated(reason.clone()));
                 Some(Refusal {
                     reason,
@@ -430,12 +409,6 @@ impl Connection {
 
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
         let request = message::read_request_vote(request_vote).map_err(damaged)?;
-        let last = request_vote.last.unwrap_or_default();
-        if last.lacks(self.node.peers().applied(self.from)) {
-            return Ok(refuse(
-                "the log of the candidate lacks entries that it has confirmed before",
-            ));
-        }
         let raft = self.node.raft();
         let response = if request_vote.pre {
             raft.pre_vote(request).await

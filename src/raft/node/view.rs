@@ -212,11 +212,6 @@ impl Node {
         (count(&appends.sent), count(&appends.received))
     }
 
-    /// The start number of this process, which the member must publish: see `start/starts.rs`.
-    pub fn start_number(&self) -> u64 {
-        self.0.start
-    }
-
     /// Returns true if this member knows a leader that is alive.
     pub fn has_leader(&self) -> bool {
         self.view().is_live

@@ -6,16 +6,13 @@
 //! members send with every request.
 //!
 //! A new member does not know the incarnation yet. It accepts any cluster that contacts it, unless that cluster knows
-//! of an earlier start of this member. In that case, this member's data was replaced by older data.
+//! that a member with this ID has started before.
 //!
-//! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. The member has
-//! then lost votes and acknowledged entries. Its peers remember its last [start](starts) and the entries that it
-//! has synced. They send these with the first request of each connection.
-//! A member that founded its cluster alone may even have lost all knowledge of the other members.
+//! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. A leader, also
+//! a former one, remembers the entries that each member has [acknowledged](super::followed). It sends them with the
+//! first request of each connection, because openraft does not stop at a shortened log.
 
 use kv_api::kvpb::{Introduction, LogId};
-
-use crate::start::starts;
 
 /// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,12 +21,8 @@ pub(crate) struct Receiver {
     /// See [`Log::reached`](crate::log::Log::reached).
     pub(crate) last: LogId,
     pub(crate) term: u64,
-    /// The receiver's current [start number](starts).
-    pub(crate) start: u64,
     /// True if the receiver started without a log, and the cluster admitted it.
     pub(crate) is_new: bool,
-    /// True if the receiver is the only member of its cluster, and has never known the sender.
-    pub(crate) is_alone: bool,
 }
 
 /// Why a request is refused.
@@ -63,18 +56,15 @@ impl Receiver {
     ) -> Option<Rejection> {
         let is_foreign = match (self.incarnation, incarnation) {
             (own, theirs) if own == theirs => false,
-            (0, _) => introduction.start != 0,
-            (_, 0) => self.is_alone || has_started(),
+            (0, _) => introduction.started,
+            (_, 0) => has_started(),
             _ => true,
         };
-        let lacks_some = self.is_alone && self.incarnation != 0
-            || self.last.lacks(self.expected(introduction))
-            || starts::is_outdated(self.start, introduction.start);
-        match is_foreign {
-            true => Some(Rejection::Foreign),
-            false if incarnation != 0 && lacks_some && !self.is_new => Some(Rejection::Outdated),
-            false => None,
+        if is_foreign {
+            return Some(Rejection::Foreign);
         }
+        let has_lost_entries = self.last.lacks(self.expected(introduction));
+        (has_lost_entries && incarnation != 0 && !self.is_new).then_some(Rejection::Outdated)
     }
 }
 
@@ -105,45 +95,15 @@ mod tests {
         ];
         for (sender, receiver, started, expected) in cases {
             let introduction = Introduction {
-                start: u64::from(started && sender != 0),
+                started: started && sender != 0,
                 ..Introduction::default()
             };
             let receiver = Receiver {
                 incarnation: receiver,
-                // The receiver has published its current start number.
-                start: introduction.start,
                 ..Receiver::default()
             };
             let objection = receiver.objection(sender, &introduction, || started);
             assert_eq!(objection, expected, "{sender} to {receiver:?}, {started}");
-        }
-    }
-
-    #[test]
-    fn sole_member_is_outdated_if_an_unknown_peer_has_its_incarnation() {
-        let cases = [
-            // Columns: the sender's incarnation, the applied index that it remembers for the receiver, expected
-            // objection.
-            // The sender was added after the receiver's data was copied.
-            (7, 0, Rejection::Outdated),
-            // The sender belongs to an older cluster that had a member with this ID. The receiver must not stop for it.
-            (8, 5, Rejection::Foreign),
-            (8, 0, Rejection::Foreign),
-            (0, 0, Rejection::Foreign),
-        ];
-        for (incarnation, applied, expected) in cases {
-            let receiver = Receiver {
-                incarnation: 7,
-                last: id(1, 10),
-                is_alone: true,
-                ..Receiver::default()
-            };
-            let introduction = Introduction {
-                committed: Some(id(1, applied)),
-                ..Introduction::default()
-            };
-            let objection = receiver.objection(incarnation, &introduction, || false);
-            assert_eq!(objection, Some(expected), "{incarnation} {applied}");
         }
     }
 
@@ -187,31 +147,23 @@ mod tests {
 
     #[test]
     fn a_member_notices_that_its_data_is_older_than_what_others_remember() {
-        let start = |count: u64, random| count << 32 | random;
         let cases = [
-            // Columns: the applied index and the start number that the sender remembers, `is_new`, expected objection.
-            (9, start(2, 7), false, None),
-            (10, start(2, 7), false, None),
-            (11, start(2, 7), false, Some(Rejection::Outdated)),
-            // The receiver has already published its current start number.
-            (10, start(3, 5), false, None),
-            // The receiver runs from a copy, and the original was started at least once after the copy was made.
-            (10, start(3, 9), false, Some(Rejection::Outdated)),
-            (10, start(4, 1), false, Some(Rejection::Outdated)),
+            // Columns: the index that the sender remembers, `is_new`, expected objection.
+            (9, false, None),
+            (10, false, None),
+            (11, false, Some(Rejection::Outdated)),
             // A member that was admitted without a log is not expected to have its former data.
-            (11, start(4, 1), true, None),
+            (11, true, None),
         ];
-        for (applied, published, is_new, expected) in cases {
+        for (applied, is_new, expected) in cases {
             let receiver = Receiver {
                 incarnation: 7,
                 last: id(1, 10),
-                start: start(3, 5),
                 is_new,
                 ..Receiver::default()
             };
             let introduction = Introduction {
                 committed: Some(id(1, applied)),
-                start: published,
                 ..Introduction::default()
             };
             let objection = receiver.objection(7, &introduction, || true);

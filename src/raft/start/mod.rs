@@ -8,5 +8,4 @@ pub(crate) mod newcomer;
 pub(crate) mod open;
 mod pair;
 pub(crate) mod restore;
-pub(crate) mod starts;
 pub(crate) mod stopped;

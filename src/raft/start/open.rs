@@ -17,7 +17,7 @@ use tracing::{info, warn};
 use super::data_dir::DataDir;
 use super::initial::{InitialState, Plan};
 use super::newcomer::Newcomer;
-use super::{data_dir, founders, pair, starts};
+use super::{data_dir, founders, pair};
 use crate::identity::Identity;
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};
@@ -28,8 +28,6 @@ use crate::state::checkpoint::CheckpointConfig;
 /// The storage of a member, opened and checked.
 pub(crate) struct Opened {
     pub(crate) identity: Identity,
-    /// The number that identifies this start of the member: see `starts.rs`.
-    pub(crate) start: u64,
     /// The initial members, if this member must found the cluster.
     pub(crate) plan: Option<Plan>,
     pub(crate) log: Arc<Log>,
@@ -83,7 +81,6 @@ impl Opened {
         let state = State::new(identity.member_id, machine, tables, history, now)?;
         Ok(Opened {
             identity,
-            start: starts::count(&**disk, &dir.wal)?,
             plan,
             log,
             state: Arc::new(state),

@@ -440,7 +440,6 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
             name: "new".into(),
             client_urls: Vec::new(),
         }),
-        start: 1,
     });
     let published = nodes[1].propose(named, Caller::default()).await;
     published.expect("a member can publish its name");

@@ -670,7 +670,6 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
                 name: format!("{:x}", id(node)),
                 client_urls: Vec::new(),
             }),
-            start: node.start_number(),
         });
         let published = leader.propose(named, Caller::default()).await;
         published.expect("there is a quorum");

@@ -92,7 +92,7 @@ async fn members_restored_from_one_snapshot_form_a_cluster() {
     }
 }
 
-/// The command with which a member publishes its client URLs and its start number.
+/// The command with which a member publishes its client URLs.
 fn attributes(node: &Node) -> Command {
     let attributes = Attributes {
         name: "started".into(),
@@ -101,7 +101,6 @@ fn attributes(node: &Node) -> Command {
     Command::ClusterMemberAttrSet(ClusterMemberAttrSetRequest {
         member_id: node.identity().member_id,
         member_attributes: Some(attributes),
-        start: node.start_number(),
     })
 }
 
@@ -183,7 +182,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn member_with_outdated_data_stops_before_it_votes() {
+async fn member_with_outdated_data_stops_when_the_leader_connects() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     put_at(&nodes[0], "k", "v").await;
@@ -193,17 +192,20 @@ async fn member_with_outdated_data_stops_before_it_votes() {
     let options = founder(&scratch, 1, 3);
     copy(&options.data_dir, &image);
 
-    nodes.push(net.start(options.clone()).await);
+    // The member stays a follower, because only a leader records what it acknowledges.
+    leader(&nodes).await;
+    let mut patient = options.clone();
+    long_election_timeout(&mut patient);
+    nodes.push(net.start(patient).await);
     let revision = put_at(&nodes[0], "k", "w").await;
     until_equal(&nodes).await;
     let id = nodes[2].identity().member_id;
     let applied = nodes[2].status().applied;
-    let remember = || {
-        nodes[..2]
-            .iter()
-            .all(|node| node.peers().applied(id).index >= applied)
-    };
-    until("the peers know of the start", remember).await;
+    let remembers = |node: &Node| node.links().followed.acknowledged(id).0.index >= applied;
+    until("the leader has the acknowledgement", || {
+        nodes[..2].iter().any(remembers)
+    })
+    .await;
     net.stop(nodes.remove(2)).await;
 
     let (mut environment, reasons) = environment();
@@ -221,51 +223,8 @@ async fn member_with_outdated_data_stops_before_it_votes() {
     })
     .await;
     assert!(reasons.lock()[0].contains("an older copy"), "{reasons:?}");
-    let elected = node.raft().trigger().elect(false).await;
-    elected.expect("openraft is running");
     assert!(put_at(&nodes[0], "k", "x").await > revision);
     assert_eq!(get(&node, "k"), "v", "it takes no entries");
-    for node in nodes.into_iter().chain([node]) {
-        net.stop(node).await;
-    }
-}
-
-/// After their restart, the other members know only what is stored in their data.
-#[tokio::test]
-async fn member_with_outdated_data_stops_even_if_all_others_restarted() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found(&scratch, 3).await;
-    join_all(nodes.iter().map(publish)).await;
-    until_equal(&nodes).await;
-    net.stop(nodes.remove(0)).await;
-    let options = founder(&scratch, 1, 3);
-    let older = Options {
-        data_dir: scratch.path.join("image"),
-        ..options.clone()
-    };
-    copy(&options.data_dir, &older.data_dir);
-    nodes.push(net.start(options).await);
-    publish(&nodes[2]).await;
-    until_equal(&nodes).await;
-    for node in nodes {
-        net.stop(node).await;
-    }
-
-    let mut nodes = Vec::new();
-    for number in 2..=3 {
-        nodes.push(net.start(founder(&scratch, number, 3)).await);
-    }
-    let (mut environment, reasons) = environment();
-    environment.connect = Arc::new(net.clone());
-    let node = Node::start(older, environment)
-        .await
-        .expect("the member starts");
-    net.0.lock().insert(node.identity().member_id, node.clone());
-    until("the member reports a fatal error", || {
-        !reasons.lock().is_empty()
-    })
-    .await;
-    assert!(reasons.lock()[0].contains("an older copy"), "{reasons:?}");
     for node in nodes.into_iter().chain([node]) {
         net.stop(node).await;
     }

@@ -81,7 +81,6 @@ async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
             name: member.config.name.clone(),
             client_urls: urls.to_vec(),
         }),
-        start: member.node.start_number(),
     };
     member
         .propose(Command::ClusterMemberAttrSet(request))

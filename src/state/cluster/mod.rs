@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - The members are exactly the nodes of the last applied membership.
-//! - An ID is never both a member and removed, and only a member has a start number.
+//! - An ID is never both a member and removed.
 //! - The incarnation is 0 only while it is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,9 +72,8 @@ fn first_eight(hash: digest::Context) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     members: BTreeMap<u64, Member>,
-    /// The last start number that each member has published, by member ID. A start number identifies one run of a
-    /// member's process.
-    starts: BTreeMap<u64, u64>,
+    /// See [`Cluster::has_started`].
+    started: BTreeSet<u64>,
     removed: BTreeSet<u64>,
     /// The member ID and type of each alarm. Types that this version does not know are kept too.
     alarms: BTreeSet<(u64, i32)>,
@@ -91,12 +90,12 @@ impl Cluster {
         for (_, value) in tables::whole_table(view, Table::Members)? {
             let record: MemberRecord = decode("table of members", &value)?;
             let member = record.member.unwrap_or_default();
+            if record.started {
+                cluster.started.insert(member.id);
+            }
             if record.removed {
                 cluster.removed.insert(member.id);
             } else {
-                if record.start != 0 {
-                    cluster.starts.insert(member.id, record.start);
-                }
                 cluster.members.insert(member.id, member);
             }
         }
@@ -169,23 +168,10 @@ impl Cluster {
         self.members.get(&id)
     }
 
-    /// Returns true if the member has ever announced a start of its process through the log. Such a member has durably
-    /// stored the random number that identifies the cluster (its incarnation).
+    /// Returns true if the member has ever published its attributes in this cluster, even if it was removed since. Such a
+    /// member has durably stored the incarnation.
     pub fn has_started(&self, id: u64) -> bool {
-        self.last_start(id) != 0
-    }
-
-    /// Returns the last start number that a member has published, or 0. A start number identifies one run of the
-    /// member's process.
-    pub fn last_start(&self, id: u64) -> u64 {
-        self.starts.get(&id).copied().unwrap_or_default()
-    }
-
-    pub(crate) fn set_start(&mut self, batch: &mut Batch, id: u64, start: u64) {
-        if start != 0 && self.members.contains_key(&id) {
-            self.starts.insert(id, start);
-            self.write_member(batch, id);
-        }
+        self.started.contains(&id)
     }
 
     /// Returns true if `id` belonged to a removed member. Such an ID cannot be added again.
@@ -252,7 +238,12 @@ impl Cluster {
             let mut member = old.clone();
             member.name = name.to_string();
             member.client_ur_ls = client_urls.to_vec();
-            self.put_member(batch, member);
+            // Attributes from before the first incarnation were published to etcd.
+            if self.incarnation != 0 {
+                self.started.insert(id);
+            }
+            self.members.insert(id, member);
+            self.write_member(batch, id);
         }
     }
 
@@ -269,20 +260,15 @@ impl Cluster {
 
     fn remove_member(&mut self, batch: &mut Batch, id: u64) {
         self.members.remove(&id);
-        self.starts.remove(&id);
         self.removed.insert(id);
         self.write_member(batch, id);
     }
 
     fn write_member(&self, batch: &mut Batch, id: u64) {
         let member = self.member(id).cloned();
-        debug_assert!(
-            member.is_some() || !self.has_started(id),
-            "only a current member has a start number"
-        );
         let record = MemberRecord {
             removed: member.is_none(),
-            start: self.last_start(id),
+            started: self.has_started(id),
             member: Some(member.unwrap_or_else(|| Member {
                 id,
                 ..Member::default()

@@ -609,8 +609,6 @@ impl Machine {
             let (name, urls) = (&attributes.name, &attributes.client_urls);
             self.cluster_mut()
                 .set_attributes(batch, request.member_id, name, urls);
-            self.cluster_mut()
-                .set_start(batch, request.member_id, request.start);
         }
     }
 

@@ -38,7 +38,7 @@ use parking_lot::{Condvar, Mutex};
 use self::queue::{Queue, RECORD_BYTES, Request, Shared};
 use self::record::Record;
 use self::segment::{Header, parse_name};
-pub use self::segment::{PAIR, STARTS, is_own};
+pub use self::segment::{PAIR, is_own};
 #[cfg(test)]
 pub(crate) use self::writer::Counters;
 use self::writer::Writer;

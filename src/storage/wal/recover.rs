@@ -31,7 +31,7 @@ use kv_base::tables::Result;
 use super::Options;
 use super::index::{Index, SegmentFile, Slot, State};
 use super::record::{Frames, Location, Record, SECTOR, Sector, body_of, classify, was_written};
-use super::segment::{Active, Header, PAIR, STARTS, damaged, parse_name};
+use super::segment::{Active, Header, PAIR, damaged, parse_name};
 use crate::disk::{Disk, File};
 
 /// The result of recovery.
@@ -61,7 +61,7 @@ impl Listing {
         for path in disk.list(dir)? {
             let name = path.file_name().and_then(|name| name.to_str());
             match name.unwrap_or_default() {
-                "LOCK" | PAIR | STARTS => {}
+                "LOCK" | PAIR => {}
                 "0.tmp" | "1.tmp" => listing.leftovers.push(path),
                 _ if parse_name(&path).is_some() => listing.segments.push(path),
                 name if name.ends_with(".wal") => {

@@ -46,13 +46,10 @@ pub(crate) fn parse_name(path: &Path) -> Option<(u64, u64)> {
 /// A file in both the log's and the engine's directory that shows they belong together. See `raft/start/pair.rs`.
 pub const PAIR: &str = "pair";
 
-/// A file in the log's directory that counts the member's starts. See `raft/start/starts.rs`.
-pub const STARTS: &str = "starts";
-
 /// Returns true if a file with this name belongs to the log.
 pub fn is_own(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
-    name.ends_with(".wal") || matches!(&*name, "0.tmp" | "1.tmp" | PAIR | STARTS)
+    name.ends_with(".wal") || matches!(&*name, "0.tmp" | "1.tmp" | PAIR)
 }
 
 /// The first sector of a segment.

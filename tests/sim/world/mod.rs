@@ -39,8 +39,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// After the fault phase, clients keep running for two periods of this length.
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
-/// The minimum age of a disk image that is restored. Peers learn a member's log position only from its next ping
-/// response.
+/// The minimum age of a disk image that is restored, so that the member has acknowledged further entries.
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(2);
 
 /// Operator errors to simulate: starting a member twice, or with the address of another member.
@@ -505,17 +504,19 @@ impl World {
         }
     }
 
-    /// Rolls a member's disk back to an earlier image. The other members keep running and remember its log position.
+    /// Rolls a follower's disk back to an earlier image. The leader keeps running, and remembers what the follower has
+    /// acknowledged. No other member would detect the image.
     fn restore_image(&mut self) {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
         let Some(image) = self.image.take_if(|image| {
-            let remembers = |node: &Node| {
-                node.identity().member_id == image.id || node.peers().is_active(image.id)
-            };
+            let is_member = |node: &Node| node.identity().member_id == image.id;
+            let has_matched = |(id, index): &(u64, u64)| *id == image.id && *index > 0;
+            let remembers =
+                |node: &Node| node.is_leader() && node.progress().iter().any(has_matched);
             nodes
                 .iter()
-                .any(|node| node.identity().member_id == image.id)
-                && nodes.iter().all(remembers)
+                .any(|node| is_member(node) && !node.is_leader())
+                && nodes.iter().any(remembers)
                 && self.now >= image.taken + MIN_IMAGE_AGE
         }) else {
             return;

@@ -527,7 +527,6 @@ fn parse_command(line: &str) -> Option<Command> {
                 name: words.text(1).to_string(),
                 client_urls: vec![words.text(2).to_string()],
             }),
-            start: 1,
         }),
         "version" => Command::ClusterVersionSet(ClusterVersionSetRequest {
             ver: words.text(0).to_string(),
@@ -1212,7 +1211,6 @@ fn names_and_values_may_be_as_long_as_a_request() {
             name: name.clone(),
             client_urls: vec![name],
         }),
-        start: 1,
     });
     member.skip(Some(&parse_membership(&Words::new("nodes=1 voters=1"))));
     assert!(member.apply(&[proposal(publish)])[0].reply.is_ok());
