@@ -120,10 +120,9 @@ async fn process_with_copied_flags_does_not_replace_a_running_member() {
     let mut copy = Server::prepare(&other, &flags);
     copy.set_advertised_peer_port(servers[1].peer_port());
     copy.add_flag(initial_cluster(&servers));
+    copy.add_flag("--wait-for-disk=0s".into());
     copy.spawn();
-    let status = copy.wait_exit(Duration::from_secs(60));
-    assert!(!status.success());
-    assert!(copy.log().contains("belongs to another process"));
+    copy.logged("cannot join the cluster yet").await;
     eventually("a put", async || put(&servers[1], "key").await.ok()).await;
     assert_eq!(member_id(&servers[1]).await.expect("an id"), before);
 }
@@ -247,22 +246,6 @@ async fn ask(metrics: &str, path: &str) -> Option<(u16, String)> {
         .ok()?;
     let text = String::from_utf8_lossy(&page.body).into_owned();
     Some((page.status.as_u16(), text))
-}
-
-#[tokio::test]
-async fn initial_member_with_copied_flags_exits() {
-    let dir = TempDir::new("copied-founder");
-    let prepared = (0..3).map(|number| Server::prepare_member(dir.path(), number, &[]));
-    let mut servers: Vec<Server> = prepared.collect();
-    let (cluster, second) = (initial_cluster(&servers), servers[1].peer_url());
-    let copy = &mut servers[2];
-    copy.add_flag(cluster);
-    copy.add_flag("--name=m1".into());
-    copy.add_flag(format!("--initial-advertise-peer-urls={second}"));
-    copy.spawn();
-    let status = copy.wait_exit(Duration::from_secs(60));
-    assert!(!status.success());
-    assert!(copy.log().contains("has the same ID as this one"));
 }
 
 /// Without a response to its liveness probe, a supervisor would restart the member repeatedly.

@@ -48,9 +48,6 @@ pub const UNKNOWN: &str = "no member has its addresses";
 /// The number of events that are read at a time.
 const EVENTS_PER_READ: usize = 500;
 
-/// The host number of a duplicate process is that of its original plus this.
-const COPY_HOST_OFFSET: Host = 1000;
-
 /// The data that a member has lost when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
@@ -77,8 +74,6 @@ pub struct Member {
     pub initial: Initial,
     /// Another member's flags, while this member is wrongly started with them.
     pub borrowed: Option<Initial>,
-    /// A duplicate process: it has the flags of a member on another host, so its address does not lead to it.
-    is_copy: bool,
     /// The member's ID when it last ran.
     id: Option<u64>,
     /// IDs that the member must not use again, because it lost its votes and acknowledged entries from that time.
@@ -132,19 +127,10 @@ impl Member {
             is_corrupted: false,
             initial,
             borrowed: None,
-            is_copy: false,
             id: None,
             forgotten: BTreeSet::new(),
             unmounted: None,
             process: Process::default(),
-        }
-    }
-
-    /// Returns a duplicate process with the same flags, on another computer with an empty disk.
-    pub fn copy(&self, seed: u64) -> Member {
-        Member {
-            is_copy: true,
-            ..Member::new(COPY_HOST_OFFSET + self.host, seed, self.initial.clone())
         }
     }
 
@@ -159,11 +145,6 @@ impl Member {
 
     pub fn node(&self) -> Option<Node> {
         self.process.node.lock().clone()
-    }
-
-    /// Returns true if this server has ever run as a member.
-    pub fn has_begun(&self) -> bool {
-        self.id.is_some() || self.node().is_some()
     }
 
     /// Returns the reason for the server's exit, if it has exited.
@@ -209,12 +190,11 @@ impl Member {
         self.has_disk_fault = false;
         self.computer.boot();
         let (initial, address) = (self.flags().clone(), self.address());
-        let arrivals = network.listen(if self.is_copy { self.host } else { address });
+        let arrivals = network.listen(address);
         let arrivals = Arc::new(tokio::sync::Mutex::new(arrivals));
         let server = Server {
             host: self.host,
             address,
-            is_copy: self.is_copy,
             recorder: recorder.clone(),
             process: self.process.clone(),
             running: running.clone(),
@@ -357,7 +337,6 @@ struct Server {
     host: Host,
     /// The host of the peer URL in the server's flags.
     address: Host,
-    is_copy: bool,
     recorder: Recorder,
     process: Process,
     running: Running,
@@ -414,19 +393,10 @@ impl Server {
         arrivals: &Arc<tokio::sync::Mutex<mpsc::UnboundedReceiver<Arrival>>>,
     ) -> Result<InitialState, String> {
         let find = || async { self.find() }.boxed();
-        let is_joining_copy = self.is_copy && initial.state != InitialState::New;
         let receive: &Receive<'_> = &move |newcomer, decision| {
-            let (arrivals, recorder) = (arrivals.clone(), self.recorder.clone());
-            let address = self.address;
-            let decided = async move {
-                let state = receive(&newcomer, &mut *arrivals.lock().await, decision).await;
-                // A joining newcomer keeps its random ID only if it replaces a member.
-                let replaces = state == Ok(InitialState::Existing(Some(newcomer.identity())));
-                if is_joining_copy && replaces {
-                    recorder.report_violation(format!("m{address} was replaced by its duplicate"));
-                }
-                state
-            };
+            let arrivals = arrivals.clone();
+            let decided =
+                async move { receive(&newcomer, &mut *arrivals.lock().await, decision).await };
             decided.boxed()
         };
         let (now, connect) = (environment.clock.wall_ms(), &environment.connect);
@@ -460,10 +430,7 @@ impl Server {
             ));
         }
         *self.process.node.lock() = Some(node.clone());
-        // Requests to the address of a duplicate reach the original.
-        if !self.is_copy {
-            self.running.lock().insert(self.host, node.clone());
-        }
+        self.running.lock().insert(self.host, node.clone());
         let (waiting, mut clients) = mpsc::unbounded_channel();
         tokio::spawn(accept(node.clone(), arrivals, waiting));
         tokio::spawn(record_applied(

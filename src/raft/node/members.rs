@@ -139,15 +139,6 @@ impl Node {
 
     /// Handles a change that another member has sent. Fails unless this member leads.
     pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
-        if change.at_address {
-            if !self.is_leader() {
-                return Err(ApiError::NoLeader.into());
-            }
-            // Validate the membership change first, so that this leader never connects to the address in an invalid
-            // request.
-            self.check_change(change)?;
-            self.check_address(change).await?;
-        }
         self.change_here(change)
             .await
             .map_err(|failure| match failure {
@@ -155,20 +146,6 @@ impl Node {
                 Failure::Later => ApiError::NoLeader.into(),
                 Failure::Unknown => ApiError::LeaderChanged.into(),
             })
-    }
-
-    /// Fails unless the leader reaches the new member at the address of the member that it replaces. The new member
-    /// cannot check this itself: the host name may resolve differently there, for example on a cloned machine.
-    async fn check_address(&self, change: &MemberChange) -> Result<(), Error> {
-        let Some(Change::Replace(id)) = change.change else {
-            return Ok(());
-        };
-        let found = self.links().member_at_address(id, change.new_id).await;
-        if found == Some(change.new_id) {
-            Ok(())
-        } else {
-            Err(ApiError::Unhealthy.into())
-        }
     }
 
     async fn change_here(&self, change: &MemberChange) -> Result<LogId, Failure> {

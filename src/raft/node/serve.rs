@@ -198,7 +198,6 @@ impl Node {
             members: cluster.members().cloned().collect(),
             non_founder: false,
             member_id: self.identity().member_id,
-            process: 0,
         }
     }
 

@@ -12,7 +12,7 @@
 //!   The newcomer becomes a voter again when it has caught up, like every added member.
 //! * A member that has never contacted the leader keeps its identity. Any other member needs a new identity, because
 //!   the leader still counts the entries that it had before. The leader replaces it with a new member at the same
-//!   address, after checking that this address leads to the newcomer.
+//!   address.
 //! * The member's disk may just be mounted late. So the newcomer waits before it asks to be replaced. If the data
 //!   appears, the server starts with it.
 //! * If no member knows of an entry from a leader, state `new` founds the cluster: immediately if all founders
@@ -26,9 +26,7 @@
 //! * A founder joins only a cluster that was founded with its `--initial-cluster-token`: see [`Newcomer::has_token_of`].
 //! * A founder that cannot tell whether the cluster exists waits. After a power failure, the members with data may take
 //!   minutes to start.
-//! * Flags are sometimes copied unchanged from one machine to the next. So every response contains the sender's ID and
-//!   counts only if that is the expected one. A founder stops if it finds its own ID at another member's address, or
-//!   another process at its own address: two processes would vote as one member.
+//! * Every response contains the sender's ID, and counts only if that is the expected one.
 //!
 //! One case cannot be detected: founders that no leader ever reached look the same as founders that lost their disks.
 //! Assume that A and B founded a cluster of three. A loses its disk, B is down, and C starts for the first time. Then A
@@ -70,11 +68,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a founder waits for a response when it checks which process runs at its own peer address. The time is long
-/// enough for another process that is just starting. Failed connections are retried only for `SELF_CHECK_RETRY_TIME`.
-const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-const SELF_CHECK_RETRY_TIME: Duration = Duration::from_secs(1);
-
 /// How long a majority of the founders waits for the remaining founders. The wait is longer for a process that accepts
 /// connections but does not respond: that process is still starting, and may have the cluster's data.
 ///
@@ -96,10 +89,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a running cluster may take to admit a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The error text that names the usual cause of two processes with the same identity.
-const COPIED_FLAGS: &str =
-    "Two members probably have the same flags: give each member its own --name and peer URL";
-
 /// The message of a founder that meets a running cluster with another token.
 pub(crate) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was founded with another --initial-cluster-token \
     or --initial-cluster, so this member does not join it. If this member belongs to that cluster, correct these flags, \
@@ -108,8 +97,6 @@ pub(crate) const OTHER_TOKEN: &str = "cluster ID mismatch: a running cluster was
 /// A member without a log.
 pub struct Newcomer {
     own: Identity,
-    /// A random number that distinguishes this process from another one with the same member ID.
-    process: u64,
     /// The IDs of the other known members.
     others: BTreeSet<u64>,
     /// The peer URLs of each member, for messages.
@@ -192,7 +179,6 @@ impl Newcomer {
         others.remove(&own.member_id);
         Newcomer {
             own,
-            process: fastrand::u64(1..),
             others,
             urls: known,
             connect,
@@ -231,8 +217,7 @@ impl Newcomer {
     }
 
     async fn answer(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        // A sender with this member's own ID is not an unknown member: it is this process, or one with the same flags.
-        self.note_non_founder(from != self.own.member_id && !self.others.contains(&from));
+        self.note_non_founder(!self.others.contains(&from));
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read);
         let mut out = BytesMut::new();
@@ -248,7 +233,6 @@ impl Newcomer {
                 Answer::Greeting(Greeting {
                     non_founder: self.met_non_founder.load(Ordering::Relaxed),
                     member_id: self.own.member_id,
-                    process: self.process,
                     ..Greeting::default()
                 })
             } else {
@@ -294,19 +278,7 @@ impl Newcomer {
     ///
     /// Returns `Existing(None)` if the cluster runs and this member needs a new identity: see [`Newcomer::join`].
     pub(crate) async fn found(&self, find: &Find<'_>) -> Result<InitialState, String> {
-        let state = self.decide(find).await;
-        self.decided.cancel();
-        state
-    }
-
-    /// Like [`Newcomer::found`], for a sole founder that only its own machine can reach.
-    pub(crate) async fn found_locally(&self) -> InitialState {
-        let met = tokio::time::timeout(LOCAL_TIMEOUT, self.changed.notified()).await;
-        self.decided.cancel();
-        met.map_or(InitialState::New, |()| InitialState::Existing(None))
-    }
-
-    async fn decide(&self, find: &Find<'_>) -> Result<InitialState, String> {
+        let _decided = self.decided.drop_guard_ref();
         let start = Instant::now();
         let mut log_at = start + LOG_INTERVAL;
         let greetings = self.others.iter().map(|id| self.greet(*id, Duration::ZERO));
@@ -322,81 +294,67 @@ impl Newcomer {
             let is_majority = missing.len() * 2 < self.others.len() + 1;
             let has_doubts = !doubts.is_empty() || !mismatched.is_empty() && !is_unrelated;
             let is_enough = is_majority && missing.is_subset(&absent) && !has_doubts;
-            if let Some(state) = self.conclude(&missing, is_enough, waited).await? {
-                return Ok(state);
+            if self.met_non_founder.load(Ordering::Relaxed) {
+                // Wait for the other founders before giving up this identity. This founder may just be late: an added
+                // member can connect before the other founders have responded.
+                if missing.is_empty() || waited >= STRANGER_TIMEOUT {
+                    return Ok(InitialState::Existing(None));
+                }
+            } else if (missing.is_empty() || is_enough)
+                && (!self.is_alone() || waited >= FOUNDERS_TIMEOUT)
+            {
+                return Ok(InitialState::New);
             }
             tokio::select! {
-                            Some((id, answer)) = greetings.next() => {
-                                self.check_unique(id, &answer)?;
-                                let kind = answer.as_ref().map_err(io::Error::kind).err();
-                                if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
-                                    (log_at, is_unrelated) = (Instant::now(), false);
-                                }
-                                let is_absent = kind != Some(io::ErrorKind::TimedOut)
-                                    && start.elapsed() >= FOUNDERS_TIMEOUT;
-                                if is_absent { absent.insert(id)
-            } else { absent.remove(&id)
-            };
-                                match self.handle_greeting(id, answer).await {
-                                    Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
-                                    Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
-                                    Verdict::Open(why) => reason = why,
-                                    Verdict::Doubt(why) => {
-                                        doubts.insert(id);
-                                        reason = why;
-                                    }
-                                }
-                                greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
-                            }
-                            () = self.changed.notified() => {}
-                            () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
-                            () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
-                            () = sleep_until(log_at) => {
-                                log_at += LOG_INTERVAL;
-                                if mismatched.is_empty() {
-                                    self.log_waiting(&missing, &reason);
-                                    continue;
-                                }
-                                // The flags describe another ID if the cluster was restored, or was founded by other members.
-                                match find().await {
-                                    Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
-                                        return Ok(InitialState::Existing(None));
-                                    }
-                                    Ok(_) => is_unrelated = true,
-                                    Err(why) => reason = why,
-                                }
-                                warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
-                            }
+                Some((id, answer)) = greetings.next() => {
+                    let kind = answer.as_ref().map_err(io::Error::kind).err();
+                    if kind == Some(io::ErrorKind::PermissionDenied) && mismatched.insert(id) {
+                        (log_at, is_unrelated) = (Instant::now(), false);
+                    }
+                    if kind != Some(io::ErrorKind::TimedOut) && start.elapsed() >= FOUNDERS_TIMEOUT {
+                        absent.insert(id);
+                    } else {
+                        absent.remove(&id);
+                    }
+                    match self.handle_greeting(id, answer).await {
+                        Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
+                        Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
+                        Verdict::Open(why) => reason = why,
+                        Verdict::Doubt(why) => {
+                            doubts.insert(id);
+                            reason = why;
                         }
+                    }
+                    greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
+                }
+                () = self.changed.notified() => {}
+                () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
+                () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
+                () = sleep_until(log_at) => {
+                    log_at += LOG_INTERVAL;
+                    if mismatched.is_empty() {
+                        self.log_waiting(&missing, &reason);
+                        continue;
+                    }
+                    // The flags describe another ID if the cluster was restored, or was founded by other members.
+                    match find().await {
+                        Ok(known) if known.own.cluster_id != self.own.cluster_id && self.has_token_of(&known) => {
+                            return Ok(InitialState::Existing(None));
+                        }
+                        Ok(_) => is_unrelated = true,
+                        Err(why) => reason = why,
+                    }
+                    warn!(reason, address = self.urls_of(&mismatched), "{OTHER_TOKEN}");
+                }
+            }
         }
     }
 
-    /// Returns how this founder starts, or `None` if it must keep waiting. `missing` has the founders that are not known
-    /// to wait too. `is_enough` is true if the cluster can be founded without them.
-    async fn conclude(
-        &self,
-        missing: &BTreeSet<u64>,
-        is_enough: bool,
-        waited: Duration,
-    ) -> Result<Option<InitialState>, String> {
-        // If an unknown member has connected, wait for the other founders before giving up this identity. This
-        // founder may just be late: an added member can connect before the other founders have responded.
-        match self.met_non_founder.load(Ordering::Relaxed) {
-            true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
-                return Ok(Some(InitialState::Existing(None)));
-            }
-            true => {}
-            false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
-            false if missing.is_empty() || is_enough => {
-                self.check_own_address().await?;
-                // Check again: an unknown member may have connected while this member checked its own address.
-                if !self.met_non_founder.load(Ordering::Relaxed) {
-                    return Ok(Some(InitialState::New));
-                }
-            }
-            false => {}
-        }
-        Ok(None)
+    /// Like [`Newcomer::found`], for a sole founder that only its own machine can reach.
+    pub(crate) async fn found_locally(&self) -> InitialState {
+        let met = tokio::time::timeout(LOCAL_TIMEOUT, self.changed.notified()).await;
+        self.decided.cancel();
+        met.map_or(InitialState::New, |()| InitialState::Existing(None))
     }
 
     fn urls_of(&self, ids: &BTreeSet<u64>) -> String {
@@ -410,45 +368,6 @@ impl Newcomer {
              whether the cluster already exists",
             self.urls_of(missing)
         );
-    }
-
-    /// Fails if this member's own address leads to another process with the same ID. An unreachable address is no
-    /// error, because the other members may still reach it. A listener that does not respond is given more time,
-    /// because it may be another process that is about to start.
-    async fn check_own_address(&self) -> Result<(), String> {
-        let own = self.own.member_id;
-        let start = Instant::now();
-        let checked = async {
-            let mut pause = Duration::ZERO;
-            loop {
-                let (_, answer) = self.greet(own, pause).await;
-                let is_settled = match &answer {
-                    Ok(_) => true,
-                    Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
-                };
-                if is_settled || start.elapsed() >= SELF_CHECK_RETRY_TIME {
-                    return self.check_unique(own, &answer);
-                }
-                pause = MIN_PAUSE;
-            }
-        };
-        let checked = tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await;
-        checked.unwrap_or(Ok(()))
-    }
-
-    /// Fails if the process at founder `id`'s address has this member's ID, unless that is this process at its own
-    /// address.
-    fn check_unique(&self, id: u64, answer: &io::Result<Answer>) -> Result<(), String> {
-        let own = self.own.member_id;
-        let is_this_process = |there: &Greeting| id == own && there.process == self.process;
-        match answer {
-            Ok(Answer::Greeting(there)) if there.member_id == own && !is_this_process(there) => {
-                Err(format!(
-                    "the process at the address of member {id:x} has the same ID as this one, {own:x}. {COPIED_FLAGS}"
-                ))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Handles another member's response to this founder's greeting.
@@ -522,19 +441,9 @@ impl Newcomer {
         &self,
         known: KnownMember,
         find: &Find<'_>,
-        wait: Duration,
-    ) -> Result<InitialState, String> {
-        let state = self.join_with_retries(known, find, wait).await;
-        self.decided.cancel();
-        state
-    }
-
-    async fn join_with_retries(
-        &self,
-        known: KnownMember,
-        find: &Find<'_>,
         mut wait: Duration,
     ) -> Result<InitialState, String> {
+        let _decided = self.decided.drop_guard_ref();
         let start = Instant::now();
         let until = start + wait + JOIN_TIMEOUT;
         let mut log_at = start + LOG_INTERVAL;
@@ -544,7 +453,8 @@ impl Newcomer {
                 Err(reason) => reason,
                 Ok(KnownMember { own, members, .. }) => {
                     let former = Newcomer::new(own, members, self.connect.clone());
-                    let (identity, verdict) = match self.begin_as(&former).await? {
+                    let begin = Change::Begin(own.member_id);
+                    let (identity, verdict) = match former.request_admission(own, begin).await {
                         Verdict::KnownMember if !wait.is_zero() => {
                             warn!(
                                 "member-id" = format!("{:x}", own.member_id),
@@ -586,60 +496,24 @@ impl Newcomer {
         }
     }
 
-    /// Asks to start as the member that has this member's address. Fails if that address leads to another process.
-    async fn begin_as(&self, former: &Newcomer) -> Result<Verdict, String> {
-        let id = former.own.member_id;
-        let verdict = former
-            .request_admission(former.own, Change::Begin(id))
-            .await;
-        let found = match verdict {
-            // No verdict may mean that the leader itself runs at this member's address, because that address was not
-            // asked. So send a greeting there, with the ID of the member at that address as the sender. A waiting
-            // founder would treat any other ID as a sign of a running cluster.
-            Verdict::Open(_) | Verdict::Doubt(_) => {
-                let (_, answer) = former.greet(id, Duration::ZERO).await;
-                matches!(answer, Ok(Answer::Greeting(there)) if there.member_id == id)
-                    && id != self.own.member_id
-            }
-            Verdict::KnownMember => match self.greet(id, Duration::ZERO).await.1 {
-                Ok(Answer::Greeting(there)) => there.member_id != self.own.member_id,
-                Ok(_) => true,
-                // A failed connection is not an error: this machine may resolve its own name to an address where the
-                // server does not listen.
-                Err(_) => false,
-            },
-            Verdict::Granted | Verdict::Gone => false,
-        };
-        if found {
-            Err(format!(
-                "the address of member {id:x} belongs to another process. {COPIED_FLAGS}"
-            ))
-        } else {
-            Ok(verdict)
-        }
-    }
-
-    /// Asks to replace a member that has run before. The leader checks that the member's address leads to this process.
+    /// Asks to replace a member that has run before.
     async fn replace(&self, former: &Newcomer) -> Verdict {
         let id = former.own.member_id;
         let replace = Change::Replace(id);
         match former.request_admission(self.own, replace).await {
             Verdict::Open(reason) => Verdict::Open(format!(
                 "member {id:x} has run before and cannot be replaced yet: {reason}. The other members must have a \
-                 quorum, the old process must be down, and the leader must reach this process at its peer URL"
+                 quorum, and the old process must be down"
             )),
             verdict => verdict,
         }
     }
 
     /// Asks the leader to admit this member. Sends the request to all other members, because the leader is unknown.
-    /// For a replacement, the leader also checks that this process is at the address of the replaced member.
     async fn request_admission(&self, own: Identity, change: Change) -> Verdict {
-        let at_address = matches!(change, Change::Replace(_));
         let change = MemberChange {
             change: Some(change),
             new_id: own.member_id,
-            at_address,
             ..MemberChange::default()
         };
         let mut answers = self.ask_all(own, Lane::Control, Ask::Change(change));

@@ -30,20 +30,11 @@ impl Net {
         self.start(options).await
     }
 
-    /// The same network, as seen from a machine that cannot reach the existing newcomers.
-    fn without_newcomers(&self) -> Net {
-        Net {
-            2: Arc::default(),
-            ..self.clone()
-        }
-    }
-
-    /// Lets a newcomer join. The other members reach it at the member's address, but it cannot reach that address
-    /// itself.
+    /// Lets a newcomer join. The other members reach it at the member's address.
     async fn join(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let known = find().await.expect("the members respond");
         let id = known.own.member_id;
-        let joiner = Arc::new(Newcomer::joiner(&known, Arc::new(self.without_newcomers())));
+        let joiner = Arc::new(Newcomer::joiner(&known, Arc::new(self.clone())));
         self.2.lock().insert(id, joiner.clone());
         let joined = joiner.join(known, find, Duration::ZERO).await;
         self.2.lock().remove(&id);
@@ -336,55 +327,10 @@ async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
     }
 }
 
-/// The member's flags, or its whole machine, were copied. On a copied machine, the member's host name leads to the
-/// copy.
-#[tokio::test]
-async fn member_is_not_replaced_by_a_process_at_another_address() {
-    for finds_itself in [false, true] {
-        let (scratch, net) = (Scratch::new(), Net::default());
-        let mut nodes = net.found(&scratch, 3).await;
-        let lead = leader(&nodes).await;
-        nodes.swap(0, lead);
-        let meant = nodes.pop().expect("three");
-        let own = meant.identity();
-        let is_active = || nodes[0].peers().is_active(own.member_id);
-        until("the leader sees the member as active", is_active).await;
-
-        let asked = AtomicU64::new(0);
-        let find = || {
-            asked.fetch_add(1, Ordering::Relaxed);
-            async { Ok(known(&nodes[0], own)) }.boxed()
-        };
-        let (found, machine) = (known(&nodes[0], own), net.without_newcomers());
-        let copy = Arc::new(Newcomer::joiner(&found, Arc::new(machine.clone())));
-        if finds_itself {
-            machine.2.lock().insert(own.member_id, copy.clone());
-        } else {
-            let reason = copy.join(found.clone(), &find, Duration::ZERO).await;
-            let reason = reason.expect_err("the original member is healthy");
-            assert!(reason.contains("belongs to another process"), "{reason}");
-        }
-
-        // The real member is down for a moment.
-        net.stop(meant).await;
-        until("the member is inactive", || !is_active()).await;
-        let again = || asked.load(Ordering::Relaxed) > 5;
-        tokio::select! {
-            joined = copy.join(found, &find, Duration::ZERO) => panic!("{joined:?}"),
-            () = until("the newcomer has retried several times", again) => {}
-        }
-        let is_member = |node: &Node| node.machine().cluster.member(own.member_id).is_some();
-        assert!(nodes.iter().all(is_member));
-        for node in nodes {
-            net.stop(node).await;
-        }
-    }
-}
-
-/// If a leader's address check counted as a waiting founder, two of three founders would seem to be waiting. They would
+/// If the address check of a removed member counted as a waiting founder, two of three founders would seem to be waiting. They would
 /// then found a second cluster.
 #[tokio::test(start_paused = true)]
-async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
+async fn address_check_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let plan = founder(&scratch, 1, 3).initial.plan();
     let links = Links::new(
@@ -398,7 +344,7 @@ async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let id = waiting.identity().member_id;
     assert_eq!(links.member_at_address(id, 77).await, Some(id));
     let found = waiting.found(&find_none).await;
-    assert_eq!(found, Ok(InitialState::Existing(None)), "there is a leader");
+    assert_eq!(found, Ok(InitialState::Existing(None)), "a cluster exists");
 }
 
 #[tokio::test(start_paused = true)]
@@ -419,70 +365,15 @@ async fn no_cluster_is_founded_after_an_unlisted_member_connects() {
 
 /// The third machine has the flags of the second.
 #[tokio::test(start_paused = true)]
-async fn no_cluster_is_founded_with_two_processes_that_share_an_id() {
+async fn process_with_another_id_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let third = founder(&scratch, 3, 3).initial.plan();
     let third = third.expect("valid flags").identity.member_id;
     let copy = net.newcomer(&founder(&scratch, 2, 3));
-    *net.2.lock() = HashMap::from([(third, copy.clone())]);
+    *net.2.lock() = HashMap::from([(third, copy)]);
     let first = net.newcomer(&founder(&scratch, 1, 3));
     let found = tokio::time::timeout(Duration::from_secs(3600), first.found(&find_none)).await;
     assert!(found.is_err(), "the third founder is missing: {found:?}");
-
-    let second = net.newcomer(&founder(&scratch, 2, 3));
-    for one in [second, copy] {
-        let reason = one
-            .found(&find_none)
-            .await
-            .expect_err("another process has the same ID");
-        assert!(reason.contains("has the same ID as this one"), "{reason}");
-    }
-}
-
-/// An unlisted machine has the flags of the second founder, and the other founders mistake it for that founder.
-#[tokio::test(start_paused = true)]
-async fn duplicate_of_a_founder_stops_before_founding() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let founders = [1, 2].map(|number| net.newcomer(&founder(&scratch, number, 2)));
-    let copy = Newcomer::founder(&founder(&scratch, 2, 2).initial, Arc::new(net.clone()));
-    let copy = copy.expect("valid flags");
-    let reason = copy
-        .found(&find_none)
-        .await
-        .expect_err("another process has the same ID");
-    assert!(reason.contains("has the same ID as this one"), "{reason}");
-    let found = founders.iter().map(|founder| founder.found(&find_none));
-    for state in join_all(found).await {
-        assert_eq!(state, Ok(InitialState::New));
-    }
-}
-
-/// The second founder has decided to start, and does not respond until it has started.
-#[tokio::test]
-async fn duplicate_of_a_starting_founder_stops_too() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let options = founder(&scratch, 2, 2);
-    let _first = net.newcomer(&founder(&scratch, 1, 2));
-    let second = net.newcomer(&options);
-    assert_eq!(second.found(&find_none).await, Ok(InitialState::New));
-    let copy = Newcomer::founder(&options.initial, Arc::new(net.clone()));
-    let copy = copy.expect("valid flags");
-    // The node is unreachable while the newcomer is still registered at its address.
-    let node = net.start(options).await;
-    let id = second.identity().member_id;
-    net.1.lock().remove(&id);
-    let begins = async {
-        // The test network creates a member's cancellation token on the first connection, so the token shows the check.
-        until("the copy checks its address", || {
-            net.1.lock().contains_key(&id)
-        })
-        .await;
-        net.2.lock().remove(&id);
-    };
-    let (found, ()) = tokio::join!(copy.found(&find_none), begins);
-    let reason = found.expect_err("another process has the same ID");
-    assert!(reason.contains("has the same ID as this one"), "{reason}");
-    net.stop(node).await;
 }
 
 /// A member asks a restored member whether it was removed. It was admitted after the backup was taken, and has no data

@@ -253,10 +253,7 @@ where
     if !is_recipient && !from.is_some_and(is_removed) {
         return error(StatusCode::PRECONDITION_FAILED, "to field mismatch");
     }
-    // A request to `ANY_MEMBER` may reach a member with the sender's own ID. Accept it, so that the sender can detect
-    // the duplicate ID.
-    let is_other = |from: &u64| *from != own.member_id || to == Some(ANY_MEMBER);
-    let Some(from) = from.filter(is_other) else {
+    let Some(from) = from.filter(|from| *from != own.member_id) else {
         return error(
             StatusCode::BAD_REQUEST,
             "missing or invalid X-Server-From header: expected the sender's member ID",

@@ -42,10 +42,6 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// The minimum age of a disk image that is restored, so that the member has acknowledged further entries.
 const MIN_IMAGE_AGE: Duration = Duration::from_secs(2);
 
-/// Operator errors to simulate: starting a member twice, or with the address of another member.
-const STARTED_TWICE: bool = true;
-const WRONG_ADDRESS: bool = true;
-
 /// Exit messages of members that need an operator after losing a disk.
 const NEEDS_OPERATOR: [&str; 2] = ["cannot join the cluster", "is its disk mounted?"];
 
@@ -77,8 +73,6 @@ pub struct World {
     /// The network conditions without faults.
     normal_conditions: Conditions,
     members: BTreeMap<Host, Member>,
-    /// A duplicate process with the flags of one member.
-    copy: Option<Member>,
     running: Running,
     /// Every host that was ever a member.
     known: BTreeSet<Host>,
@@ -138,7 +132,6 @@ impl World {
             normal_conditions,
             known: members.keys().copied().collect(),
             members,
-            copy: None,
             running: Running::default(),
             paused: BTreeSet::new(),
             image: None,
@@ -169,10 +162,6 @@ impl World {
                 0 => self.schedule(0..6000, Recovery::Start(host)),
                 _ => self.start(host),
             }
-        }
-        if STARTED_TWICE && self.rng.u8(..8) == 0 {
-            let host = self.rng.usize(1..=self.members.len());
-            self.start_twice(host);
         }
         if self.has_scenarios {
             self.run_scenarios();
@@ -256,7 +245,6 @@ impl World {
                 self.handle_exit(host);
             }
         }
-        self.run_copy();
         self.clients.run(TICK);
         if self.now.subsec_millis().is_multiple_of(50) {
             self.start_new_members();
@@ -321,65 +309,6 @@ impl World {
         self.network.leave(host);
         self.network.reset(host);
         self.schedule(10..3000, Recovery::Start(host));
-    }
-
-    /// Starts a duplicate process with a member's flags, either unchanged or with the state `existing`. The address
-    /// still leads to the original. A duplicate that takes over the address is the same case as a lost disk.
-    fn start_twice(&mut self, host: Host) {
-        self.end_copy();
-        let mut copy = self.members[&host].copy(self.rng.u64(..));
-        let begun = self.members.values().all(Member::has_begun);
-        if begun && (self.rng.bool() || !self.can_object(host)) {
-            copy.initial.state = InitialState::Existing(None);
-        }
-        let joins = copy.initial.state != InitialState::New;
-        // Start a joining duplicate only after all members have run. Initial members that still wait would conclude
-        // that they lost their data, and exit.
-        if self.members.len() > 1 && (begun || !joins) {
-            self.log(|| format!("m{host} is started twice, to join: {joins}"));
-            copy.start(&self.network, &self.recorder, &self.running);
-            self.copy = Some(copy);
-        }
-    }
-
-    /// Returns true if a member still has the identity in its flags, and no fault keeps it from responding to a
-    /// duplicate.
-    fn can_object(&self, host: Host) -> bool {
-        let member = self.members.get(&host);
-        let mut scheduled = self.scheduled.iter();
-        member.is_some_and(|member| member.forgotten.is_empty() && !member.is_corrupted)
-            && scheduled
-                .all(|(_, recovery)| matches!(recovery, Recovery::Start(other) if *other != host))
-    }
-
-    /// Runs the duplicate process for one tick. It must never become a voter.
-    fn run_copy(&mut self) {
-        let Some(copy) = &self.copy else {
-            return;
-        };
-        let host = copy.address();
-        // A duplicate initial member can detect that it is a duplicate only from the original's response.
-        if copy.initial.state == InitialState::New && !self.can_object(host) {
-            return self.end_copy();
-        }
-        let copy = self.copy.as_mut().expect("it is there");
-        copy.computer.run(TICK);
-        let votes = |node: Node| node.has_vote(node.identity().member_id);
-        let (votes, ended) = (copy.node().is_some_and(votes), copy.ended());
-        if votes {
-            self.recorder
-                .report_violation(format!("m{host} votes twice"));
-        }
-        if votes || ended.is_some() {
-            self.log(|| format!("the second m{host} has ended: {ended:?}"));
-            self.end_copy();
-        }
-    }
-
-    fn end_copy(&mut self) {
-        if let Some(mut copy) = self.copy.take() {
-            copy.crash();
-        }
     }
 
     /// Restarts two members, one of them with the flags of the other. The first to start gets the address.
@@ -629,7 +558,7 @@ impl World {
         if is_up && self.rng.u8(..4) == 0 && self.may_lose(host) {
             return self.lose_disk(host);
         }
-        match self.rng.u8(..22) {
+        match self.rng.u8(..21) {
             0..2 if is_up => {
                 self.log(|| format!("m{host} is killed"));
                 self.kill(host);
@@ -703,8 +632,7 @@ impl World {
                 }
                 member.is_corrupted = true;
             }
-            18 if STARTED_TWICE => self.start_twice(host),
-            19 if WRONG_ADDRESS && has_data && hosts.len() > 1 => {
+            18 if has_data && hosts.len() > 1 => {
                 self.start_with_wrong_flags(host, &hosts);
             }
             _ => {
@@ -759,7 +687,6 @@ impl World {
         // Cancel all scheduled recoveries except mounts: a disk may still be mounted late.
         self.scheduled
             .retain(|(_, recovery)| matches!(recovery, Recovery::Mount(_)));
-        self.end_copy();
         let hosts: Vec<Host> = self.members.keys().copied().collect();
         hosts.iter().for_each(|host| self.restore_flags(*host));
         for host in hosts {

@@ -15,7 +15,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Enough time for every client to send a request.
 const REQUEST_TIME: Duration = Duration::from_millis(200);
 
-/// Enough time for members to notice that a peer has stopped or is reachable again, and to act on it.
+/// Enough time for members to notice that a peer is reachable again, and to act on it.
 const REACTION_TIME: Duration = Duration::from_millis(1500);
 
 /// A lease that expires this soon after its leader is isolated expires before that leader notices its isolation.
@@ -26,13 +26,10 @@ impl World {
         for scenario in [
             World::isolate_leader_before_expiry,
             World::delay_proposals_until_reelection,
-            World::duplicate_stopped_member,
         ] {
             let Some((leader, followers)) = self.run_until(World::roles) else {
                 return;
             };
-            // A duplicate initial member relies on a network without faults.
-            self.end_copy();
             scenario(self, leader, followers);
         }
     }
@@ -74,15 +71,6 @@ impl World {
         self.move_leader(interim, leader);
         self.network.heal();
         self.run_for(REQUEST_TIME);
-    }
-
-    /// Starts a duplicate while the original is down. Only the leader can then detect that the member's address does
-    /// not lead to the duplicate.
-    fn duplicate_stopped_member(&mut self, _: Host, [follower, _]: [Host; 2]) {
-        self.log(|| format!("m{follower} is killed"));
-        self.kill(follower);
-        self.start_twice(follower);
-        self.run_for(REACTION_TIME);
     }
 
     /// Returns the leader and two voters that follow it, once the clients run.
