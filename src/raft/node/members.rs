@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::member_change::Change;
-use kv_api::kvpb::{LogId, MemberChange};
+use kv_api::kvpb::{LogId, MemberChange, Removed};
 use kv_state::cluster::Cluster;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -178,9 +178,25 @@ impl Node {
                     let still = self.check_change(change).map_err(Failure::Refused);
                     return still.map(|()| log_id);
                 }
+                Ok(log_id) if let Some(Change::Remove(request)) = &change.change => {
+                    self.notify_removed(request.id).await;
+                    return Ok(log_id);
+                }
                 done => return done,
             }
         }
+    }
+
+    /// Notifies a member of its removal, because it does not receive that entry. If the request fails, the member learns
+    /// of it from the response to its next ping. A leader that has removed itself stops once it has handed over.
+    async fn notify_removed(&self, id: u64) {
+        if id == self.identity().member_id {
+            return self.peers().changed.notify_one();
+        }
+        let link = self.links().to(id, Lane::Control);
+        let _ = link
+            .ask_within(Ask::Removed(Removed {}), self.timing().heartbeat)
+            .await;
     }
 
     /// Validates a membership change in etcd's order: the checks of `--strict-reconfig-check` come first. As in etcd,

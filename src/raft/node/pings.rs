@@ -61,7 +61,9 @@ impl Node {
                     if !led && before.is_some_and(|before| before < term) {
                         campaigned = Some(self.clock().uptime());
                     }
-                    next = Instant::now() + if led { INTERVAL } else { LEADERLESS_INTERVAL };
+                    let is_removed = self.cluster().is_removed(self.identity().member_id);
+                    let is_steady = led && !is_removed;
+                    next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
                     if !led && !self.is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
@@ -77,7 +79,7 @@ impl Node {
                             answers.push(self.ping(id));
                         }
                     }
-                    if self.cluster().is_removed(self.identity().member_id) && !self.leads() {
+                    if is_removed && !self.leads() {
                         self.mark_removed();
                     }
                     self.0.pinged.notify_one();
@@ -177,14 +179,9 @@ impl Node {
             format!("{id:x}"),
         );
         let active = metrics::ACTIVE_PEERS.with_label_values(&[&own, &peer]);
-        if let Ok(Answer::Refusal(refusal)) = &answer
-            && refusal.removed
-        {
-            let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
-            let now = self.clock().uptime();
-            if self.peers().reports_removal(id, &voters, now) {
-                return self.mark_removed();
-            }
+        // One report is enough: the peer has applied the removal, and belongs to the same cluster.
+        if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.removed) {
+            return self.mark_removed();
         }
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,

@@ -332,6 +332,10 @@ impl Connection {
             }
             Ask::SavedTerm(_) => Answer::SavedTerm(node.log().saved_term()),
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
+            Ask::Removed(_) => {
+                node.mark_removed();
+                Answer::Pong(node.pong(self.from))
+            }
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
                 let changed = self.on_main(async move |node| node.lead_change(&change).await);

@@ -1,7 +1,4 @@
 //! The state of the other members, and the transport between members.
-//!
-//! This member believes a report of its own removal only if the voters that might contradict the report are not a
-//! majority.
 
 pub(crate) mod followed;
 pub(crate) mod foreign;
@@ -30,13 +27,6 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// The interval between log lines about a member that does not respond, as in etcd.
 const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
-
-/// When a peer reports that this member was removed, how long to wait for a voter that has never responded and might
-/// contradict the report. The time is short, because such a voter most likely stopped long ago.
-const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// When a peer reports that this member was removed, a voter that might contradict the report is ignored once it has
-/// not responded for this long.
-const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the other members, mostly from their responses to pings.
 #[derive(Default)]
@@ -71,8 +61,6 @@ struct Peer {
     is_disk_low: bool,
     /// See [`Pong::unfit`].
     is_unfit: bool,
-    /// True if the peer reports that this member was removed from the cluster.
-    has_reported_removal: bool,
     /// The last entry that the peer has reported as applied and synced.
     applied: LogId,
     trips: RoundTrips,
@@ -89,7 +77,6 @@ impl Peers {
         peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
         peer.is_unfit = pong.unfit;
-        peer.has_reported_removal = false;
         peer.applied = pong.applied.unwrap_or_default();
         peer.missed = 0;
         peer.silent_since = None;
@@ -197,31 +184,6 @@ impl Peers {
         peers.get(&id).map_or(LogId::default(), |peer| peer.applied)
     }
 
-    /// Records that member `id` reports this member as removed. Returns true once the voters that might contradict the
-    /// report are not a majority. Voters that have long been silent do not count, because they may have been removed
-    /// too.
-    pub(super) fn reports_removal(&self, id: u64, voters: &BTreeSet<u64>, now: Uptime) -> bool {
-        let mut peers = self.known.lock();
-        peers.entry(id).or_default().has_reported_removal = true;
-        let known = |id: &u64| peers.get(id);
-        let reported = voters
-            .iter()
-            .filter_map(known)
-            .any(|peer| peer.has_reported_removal);
-        let silent = |peer: &Peer| {
-            let timeout = if peer.version.is_empty() {
-                NEVER_SEEN_TIMEOUT
-            } else {
-                SILENT_TIMEOUT
-            };
-            let long = |at| now.saturating_sub(at) >= timeout;
-            peer.silent_since.is_some_and(long)
-        };
-        let lost = |peer: &Peer| peer.has_reported_removal || silent(peer);
-        let others = voters.iter().filter(|id| !known(id).is_some_and(lost));
-        reported && others.count() * 2 <= voters.len()
-    }
-
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
     pub(crate) fn is_settled(&self, id: u64, now: Uptime) -> bool {
         let peers = self.known.lock();
@@ -281,60 +243,6 @@ mod tests {
         assert!(!is_notified() && !peers.disconnected(7) && peers.disconnected(7));
         peers.connected(7);
         assert!(is_notified());
-    }
-
-    #[test]
-    fn removal_is_believed_once_no_majority_can_contradict_it() {
-        let cases: [(&[u64], &[u64]); 6] = [
-            // Columns: the voters, and the members whose reports are needed.
-            (&[1, 2], &[2]),
-            (&[1, 2, 3], &[2, 3]),
-            (&[1, 2, 3, 4], &[2, 3]),
-            (&[1, 2, 3, 4, 5], &[2, 3, 4]),
-            // In this case, this member has already received a membership that does not include it.
-            (&[2, 3], &[2]),
-            (&[2, 3, 4], &[2, 3]),
-        ];
-        for (voters, reporters) in cases {
-            let peers = Peers::default();
-            let voters = voters.iter().copied().collect();
-            let reports_removal = |id| peers.reports_removal(id, &voters, Uptime::default());
-            assert!(!reports_removal(9), "{voters:?}: it is not a voter");
-            let (last, first) = reporters.split_last().expect("at least one member");
-            for id in first {
-                assert!(
-                    !reports_removal(*id) && !reports_removal(*id),
-                    "{voters:?}: {id}"
-                );
-            }
-            assert!(reports_removal(*last), "{voters:?}: {last}");
-        }
-        let peers = Peers::default();
-        let voters = BTreeSet::from([1, 2, 3]);
-        let reports_removal = |id| peers.reports_removal(id, &voters, Uptime(NEVER_SEEN_TIMEOUT));
-        assert!(!reports_removal(2));
-        peers.answered(2, &Pong::default(), Uptime::default());
-        assert!(
-            !reports_removal(3),
-            "the other member has withdrawn its report"
-        );
-
-        let pong = Pong {
-            version: "3.7.0".into(),
-            ..Pong::default()
-        };
-        for (answered, timeout) in [(false, NEVER_SEEN_TIMEOUT), (true, SILENT_TIMEOUT)] {
-            let peers = Peers::default();
-            if answered {
-                peers.answered(2, &pong, Uptime::default());
-            }
-            peers.missed(2, Uptime::default());
-            let early = peers.reports_removal(3, &voters, Uptime::default());
-            assert!(!early, "the other one may only be starting");
-            let moment = Duration::from_millis(1);
-            assert!(!peers.reports_removal(3, &voters, Uptime(timeout - moment)));
-            assert!(peers.reports_removal(3, &voters, Uptime(timeout)));
-        }
     }
 
     #[test]

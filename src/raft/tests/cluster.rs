@@ -575,7 +575,7 @@ async fn member_removed_before_its_first_entry_learns_of_its_removal() {
     let removed = nodes[leads].change_members(removal(&last)).await;
     removed.expect("two members remain");
     let ends = tokio::time::timeout(Duration::from_secs(10), last.removed());
-    ends.await.expect("both peers report the removal");
+    ends.await.expect("a peer reports the removal");
     assert_eq!(
         last.status().applied,
         0,

@@ -1,9 +1,7 @@
 //! Leadership transfer, slow and full disks, removed members, `--force-new-cluster`, and leases without a quorum.
 
 use kv_api::etcdserverpb::LeaseTimeToLiveRequest;
-use kv_api::kvpb::membership::{Config, Node as Place};
-use kv_api::kvpb::{LeaseExpireRequest, Membership};
-use kv_base::tables::Batch;
+use kv_api::kvpb::LeaseExpireRequest;
 use kv_runtime::blocking::SimScheduler;
 use kv_state::machine::command::Quota;
 use tonic::{Code, Status};
@@ -482,48 +480,19 @@ async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
     }
 }
 
-/// Makes `node` wrongly believe that `gone` was removed, as after a mistaken `--force-new-cluster`.
-fn pretend_removed(node: &Node, gone: u64) {
-    let mut machine = node.machine_mut();
-    let members = machine.cluster.members().filter(|member| member.id != gone);
-    let nodes: Vec<Place> = members
-        .map(|member| Place {
-            id: member.id,
-            peer_urls: member.peer_ur_ls.clone(),
-            ..Place::default()
-        })
-        .collect();
-    let voters = nodes.iter().map(|place| place.id).collect();
-    let membership = Membership {
-        configs: vec![Config { voters }],
-        nodes,
-    };
-    let mut batch = Batch::default();
-    Arc::make_mut(&mut machine.cluster).set_membership(&mut batch, &membership);
-    node.state().publish(&machine, |_| ());
-}
-
 #[tokio::test]
-async fn false_removal_report_from_one_member_does_not_stop_another() {
+async fn removed_member_is_notified_before_the_removal_returns() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (leader, others) = three_members(&scratch, &net, long_election_timeout).await;
-    let (one, mistaken) = (&others[0], &others[1]);
-    until("it knows the members", || get(mistaken, "k") == "v").await;
-    until("the member responds", || {
-        one.peers().is_active(id(mistaken))
+    let (leader, others) = three_members(&scratch, &net, |options| {
+        options.rules.strict = false;
+        // The leader waits for the removed member for one heartbeat interval.
+        options.timing.heartbeat = Duration::from_millis(500);
+        options.timing.election = Duration::from_secs(5);
     })
     .await;
-    pretend_removed(mistaken, id(one));
-    until("the peer reports the removal", || {
-        !one.peers().is_active(id(mistaken))
-    })
-    .await;
-    assert!(one.removed().now_or_never().is_none());
-    put_at(one, "k", "w").await;
-
-    pretend_removed(&leader, id(one));
-    let ends = tokio::time::timeout(Duration::from_secs(10), one.removed());
-    ends.await.expect("both peers report the removal");
+    let removed = leader.change_members(removal(&others[0])).await;
+    removed.expect("two members remain");
+    assert!(others[0].removed().now_or_never().is_some());
     for node in others.into_iter().chain([leader]) {
         net.stop(node).await;
     }
