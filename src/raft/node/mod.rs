@@ -178,7 +178,8 @@ async fn open_storage(
         Ok::<_, Fault>((options, environment, opened))
     });
     let (options, environment, mut opened) = opening.await?;
-    if options.force_new_cluster {
+    // As in etcd, the flag has no effect on a member without a log.
+    if options.force_new_cluster && opened.dir.has_log {
         let timeout = 2 * options.timing.election;
         opened.check_others(&environment.connect, timeout).await?;
         let forcing = blocking(move || opened.force_sole_member().map(|()| opened));

@@ -103,7 +103,11 @@ impl Opened {
     }
 
     /// Returns the applied members. Just after this member has founded or joined its cluster, only the log lists them.
+    /// Before the first entry of a founder, only the flags do.
     fn members(&self) -> Result<BTreeMap<u64, entry::Peer>, Fault> {
+        if let Some(plan) = &self.plan {
+            return Ok(plan.members.clone());
+        }
         let cluster = self.state.cluster().clone();
         if cluster.member(self.identity.member_id).is_none() {
             let applied = self
@@ -152,7 +156,7 @@ impl Opened {
     ///
     /// This entry reuses the last term, so another member may have a different entry with the same term and index. The
     /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
-    pub(crate) fn force_sole_member(&self) -> Result<(), Fault> {
+    pub(crate) fn force_sole_member(&mut self) -> Result<(), Fault> {
         let own = self.identity.member_id;
         let mut peer = self.members()?.remove(&own).ok_or_else(|| {
             Fault::WrongFiles(
@@ -162,6 +166,7 @@ impl Opened {
             )
         })?;
         peer.joins = false;
+        self.plan = None;
         info!(
             "cluster-id" = format!("{:x}", self.identity.cluster_id),
             "local-member-id" = format!("{own:x}"),

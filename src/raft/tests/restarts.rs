@@ -80,6 +80,31 @@ async fn discovered_founders_survive_a_crash_before_the_first_entry() {
 }
 
 #[tokio::test]
+async fn force_new_cluster_accepts_a_founder_that_stopped_before_it_applied_an_entry() {
+    // Columns: the founders, whether the log was created, and whether it has the first entry.
+    for (members, has_log, has_entry) in [
+        (1, false, false),
+        (1, true, false),
+        (3, true, false),
+        (3, true, true),
+    ] {
+        let scratch = Scratch::new();
+        let mut options = founder(&scratch, 1, members);
+        if has_entry {
+            start(options.clone()).await.shutdown().await;
+        } else if has_log {
+            let opened = Opened::open(&options, &environment().0).expect("a new directory");
+            opened.log.close().expect("closed");
+        }
+        options.force_new_cluster = true;
+        let node = start(options).await;
+        assert_eq!(put_at(&node, "k", "v").await, 2);
+        assert_eq!(node.cluster().members().len(), 1);
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test]
 async fn member_that_has_voted_ignores_the_initial_flags() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Memory);
