@@ -1,7 +1,7 @@
 //! Faults: errors that stop a member, or a command that works on a member's files.
 //!
 //! The kind of a fault says what must happen next. A member handles some cases itself (`server/startup/repair.rs`): it repairs
-//! [`Fault::Damaged`] and [`Fault::Outdated`], and restarts after [`Fault::NeedsRestart`], or [`Fault::Io`] on a full disk.
+//! [`Fault::Damaged`] and [`Fault::Outdated`], and restarts after [`Fault::Io`] on a full disk.
 //! It also waits for a data directory that is [`Fault::InUse`]. All other faults end the process, and the operator must act.
 
 use std::path::PathBuf;
@@ -55,9 +55,6 @@ pub enum Fault {
     /// resource, or raises its limit.
     #[error("{0}")]
     NoResource(String),
-    /// The data is valid, but only a new process can load it. The member restarts itself.
-    #[error("{0}")]
-    NeedsRestart(String),
     /// The log, the storage engine or a task has stopped, usually after another fault. The operator looks for that
     /// fault in the server's log, and restarts the member.
     #[error("{0}")]
@@ -132,7 +129,6 @@ mod tests {
             Fault::CannotJoin,
             Fault::CannotImport,
             Fault::NoResource,
-            Fault::NeedsRestart,
             Fault::Stopped,
         ];
         for fault in others.map(|kind| kind(String::new())) {

@@ -38,9 +38,6 @@ pub struct Options {
     pub checkpoint_records: u64,
     /// True if the start must ignore the checkpoint. It is deleted once all records were found valid.
     pub reads_all_records: bool,
-    /// If the process exceeds this size while it builds the state of a received snapshot, the member installs the
-    /// snapshot by a restart: it stops with `Fault::NeedsRestart`. With `None`, it never does.
-    pub install_memory_bytes: Option<usize>,
     /// The size limit of an encoded request.
     pub max_request_bytes: usize,
     pub machine: machine::Options,
@@ -74,7 +71,6 @@ impl Default for Options {
             // At startup, reading this many records takes about 0.1 s.
             checkpoint_records: 50_000,
             reads_all_records: false,
-            install_memory_bytes: None,
             max_request_bytes: 1_572_864,
             machine: machine::Options::default(),
             tables: buffer::Options::default(),

@@ -73,8 +73,6 @@ impl Components {
             space: Arc::new(space),
             lock: Arc::downgrade(&opened.dir.lock),
             machine: options.machine.clone(),
-            // An in-memory engine would lose the snapshot in a restart.
-            memory_bytes: opened.checkpoint.as_ref().and(options.install_memory_bytes),
             incoming: Incoming::default(),
             ahead_of_log: opened.ahead_of_log.into(),
         };

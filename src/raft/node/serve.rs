@@ -525,17 +525,12 @@ impl Connection {
         let Some((meta, received)) = taken.await? else {
             return Ok(Answer::Snapshot(entry::vote_record(&vote)));
         };
-        let committed = received.committed.clone();
         let snapshot = Snapshot {
             meta,
             snapshot: Content(Some(Box::new(received))),
         };
         let install = self.node.raft().install_full_snapshot(vote, snapshot);
-        let vote = match committed.run_until_cancelled(install).await {
-            Some(installed) => installed.map_err(stopped)?.vote,
-            // This member restarts to load the snapshot. Confirm it now, or the leader would send one after another.
-            None => vote,
-        };
+        let vote = install.await.map_err(stopped)?.vote;
         let from = format!("{:x}", self.from);
         metrics::SNAPSHOT_RECEIVE_SUCCESS
             .with_label_values(&[&from])

@@ -39,9 +39,6 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 /// The retry interval for a flush that failed because the disk is full, or the engine is read-only.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The time for the leader to receive the response to a snapshot, before this member restarts to load that snapshot.
-const RESTART_DELAY: Duration = Duration::from_millis(500);
-
 fn weight((entry, _): &Item) -> usize {
     let batch = entry.payload.batch.as_ref();
     let proposals = batch.map_or(1, |batch| batch.proposals().len());
@@ -188,12 +185,7 @@ impl RaftStateMachine<Types> for Adapter {
         self.applier.log.wait_durable().await?;
         self.last = meta.last_log_id;
         let (installer, meta) = (self.installer.clone(), meta.clone());
-        let committed = received.committed.clone();
         let installed = blocking(move || installer.install(&meta, *received)).await;
-        if committed.is_cancelled() {
-            // Meanwhile, openraft neither writes to the log nor votes: its commands wait for this installation.
-            tokio::time::sleep(RESTART_DELAY).await;
-        }
         let old = installed.map_err(|fault| self.stop(fault))?;
         // Votes and appends wait until this function returns.
         discard(old);

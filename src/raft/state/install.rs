@@ -26,8 +26,6 @@ pub(crate) struct Installer {
     /// The lock of the data directory. This weak reference is dead once the member has stopped.
     pub(crate) lock: Weak<DirLock>,
     pub(crate) machine: machine::Options,
-    /// See `Options::install_memory_bytes`.
-    pub(crate) memory_bytes: Option<usize>,
     pub(crate) incoming: Incoming,
     /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0. The lock is held
     /// while the marker file of a snapshot is written or removed.
@@ -39,22 +37,13 @@ impl Installer {
     pub(crate) fn receive(&self, from: &str) -> Result<Receiver, Fault> {
         let lock = self.lock.upgrade();
         let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
-        let receiver = Receiver::begin(
-            &self.space,
-            self.machine.clone(),
-            self.memory_bytes,
-            from,
-            lock,
-        )?;
+        let receiver = Receiver::begin(&self.space, self.machine.clone(), from, lock)?;
         info!("receiving database snapshot");
         Ok(receiver)
     }
 
     /// Replaces the engine and the state machine with the received ones. Blocks. Returns the old data, which can take
     /// seconds to drop.
-    ///
-    /// Without a received state machine, only commits the new engine for the next start, and fails with
-    /// [`Fault::NeedsRestart`]. The old state stays readable until then.
     pub(crate) fn install(
         &self,
         meta: &SnapshotMeta,
@@ -67,17 +56,6 @@ impl Installer {
             clock,
             ..
         } = &*self.applier;
-        let Some(new) = received.machine else {
-            // `follow_log` must not remove the marker of an earlier snapshot: the new engine gets the same name.
-            *self.ahead_of_log.lock() = 0;
-            received.ready.commit()?;
-            received.committed.cancel();
-            return Err(Fault::NeedsRestart(
-                "restarting to load the received snapshot, because --memory-limit is too low for both the old and the new \
-                 index"
-                    .into(),
-            ));
-        };
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
@@ -94,7 +72,7 @@ impl Installer {
             let flushed = state.tables.flushed();
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             *ahead_of_log = flushed;
-            let former = mem::replace(&mut *machine, new);
+            let former = mem::replace(&mut *machine, received.machine);
             // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
             // new ones.
             state.measured.store(0, Ordering::Relaxed);

@@ -1,29 +1,22 @@
 //! Receives a snapshot from the leader.
 //!
 //! The member writes the chunks into a second engine, and restores a state machine from it. Only the final swap blocks
-//! requests. If the second state machine does not fit into memory, the member only verifies the tables, and loads them
-//! by a restart. The sending side is in `peers/sender.rs`.
+//! requests. The sending side is in `peers/sender.rs`.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
-use kv_api::kvpb::{LogId, MembershipRecord};
-use kv_base::tables::{Budget, Pair, Table, View};
 use kv_base::{Fault, metrics, text};
 use kv_runtime::blocking::discard;
-use kv_runtime::process_memory;
 use kv_state::machine;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
-use kv_storage::buffer::Tables;
 use kv_storage::disk::DirLock;
 use kv_storage::prefetch;
 use kv_storage::successor::{Ready, Successor};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
-use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::space::Space;
@@ -99,8 +92,6 @@ pub(crate) struct Receiver {
     successor: Successor,
     space: Arc<Space>,
     options: machine::Options,
-    /// See `Options::install_memory_bytes`.
-    memory_bytes: Option<usize>,
     import: Import,
     offset: u64,
     synced: u64,
@@ -129,43 +120,10 @@ impl Drop for ActiveTransfer {
 
 /// A snapshot that is complete and verified.
 pub(crate) struct Received {
-    /// `None` if the new state does not fit into memory next to the old one.
-    pub(crate) machine: Option<Machine>,
+    pub(crate) machine: Machine,
     pub(crate) ready: Ready,
-    /// Without a `machine`, this is cancelled once it is certain that the next start uses the snapshot.
-    pub(crate) committed: CancellationToken,
     /// The directory lock. Dropped last, as in [`Receiver`].
     pub(crate) lock: Arc<DirLock>,
-}
-
-/// Tables whose scans fail with [`Fault::NoResource`] while the process is larger than `memory_bytes`.
-struct Limited<'a> {
-    tables: &'a Tables,
-    memory_bytes: Option<usize>,
-}
-
-impl View for Limited<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Fault> {
-        self.tables.get(table, key)
-    }
-
-    fn scan_page(
-        &self,
-        table: Table,
-        from: &[u8],
-        to: Option<&[u8]>,
-        budget: Budget,
-    ) -> Result<Vec<Pair>, Fault> {
-        if self
-            .memory_bytes
-            .is_some_and(|most| process_memory::resident() >= most)
-        {
-            return Err(Fault::NoResource(
-                "the memory limit is nearly reached".into(),
-            ));
-        }
-        self.tables.scan_page(table, from, to, budget)
-    }
 }
 
 impl Receiver {
@@ -173,7 +131,6 @@ impl Receiver {
     pub(crate) fn begin(
         space: &Arc<Space>,
         options: machine::Options,
-        memory_bytes: Option<usize>,
         from: &str,
         lock: Arc<DirLock>,
     ) -> Result<Receiver, Fault> {
@@ -181,7 +138,6 @@ impl Receiver {
             successor: space.begin()?,
             space: space.clone(),
             options,
-            memory_bytes,
             import: Import::new(),
             offset: 0,
             synced: 0,
@@ -221,27 +177,12 @@ impl Receiver {
 
     /// Verifies the snapshot, and prepares it for installation. Blocks.
     pub(crate) fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
-        let applied = self.import.header().and_then(|header| header.applied);
         let status = self.import.finish()?;
         let tables = self.successor.tables();
-        let limited = Limited {
-            tables,
-            memory_bytes: self.memory_bytes,
-        };
-        let restored = Machine::restore_from(None, prefetch::loader(&limited), &self.options);
-        let (meta, machine) = match restored {
-            Ok(machine) => {
-                status.check_keys(&machine.store)?;
-                (meta(&machine), Some(machine))
-            }
-            Err(Fault::NoResource(_)) => {
-                status.check_stored_keys(tables)?;
-                let membership = machine::read_membership(tables)?;
-                (meta_at(applied, membership.as_ref()), None)
-            }
-            Err(fault) => return Err(fault),
-        };
-        let meta = meta.map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
+        let machine = Machine::restore_from(None, prefetch::loader(tables), &self.options)?;
+        status.check_keys(&machine.store)?;
+        let meta = meta(&machine)
+            .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
         let successor = self.successor;
         let ready = self.space.writes.track(|| successor.finish());
@@ -260,7 +201,6 @@ impl Receiver {
         let received = Received {
             machine,
             ready,
-            committed: CancellationToken::new(),
             lock: self.lock,
         };
         Ok((meta, received))
@@ -269,15 +209,8 @@ impl Receiver {
 
 /// Returns openraft's snapshot metadata for the state.
 pub(crate) fn meta(machine: &Machine) -> io::Result<SnapshotMeta> {
-    meta_at(machine.applied(), machine.membership())
-}
-
-fn meta_at(
-    applied: Option<LogId>,
-    membership: Option<&MembershipRecord>,
-) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
-        last_log_id: applied.as_ref().map(entry::log_id_from),
-        last_membership: entry::stored_membership(membership)?,
+        last_log_id: machine.applied().as_ref().map(entry::log_id_from),
+        last_membership: entry::stored_membership(machine.membership())?,
     })
 }

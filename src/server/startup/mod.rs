@@ -392,9 +392,6 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
         },
         no_sync: config.unsafe_no_fsync,
         checkpoint_records: config.checkpoint_records,
-        // Above 90 % of the limit, the member would soon reject writes. A restart with `--force-new-cluster` would
-        // remove the members that have joined since.
-        install_memory_bytes: (!config.force_new_cluster).then_some(BUDGET.limit() / 10 * 9),
         ..kv_raft::Options::default()
     }
 }

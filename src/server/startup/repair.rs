@@ -135,12 +135,9 @@ pub(crate) async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     }
 }
 
-/// Restarts the process if `fault` asks for it, if the disk is full, or if the data is damaged or outdated. Bad data is
+/// Restarts the process if the disk is full, or if the data is damaged or outdated. Bad data is
 /// first noted in the data directory. Returns if a restart cannot help.
 pub(crate) fn restart_after(fault: &Fault) {
-    if matches!(fault, Fault::NeedsRestart(_)) {
-        return restart();
-    }
     if fault.is_full() && MEMBER.get().is_some() {
         // Restart after a full disk. No data is lost, but the log and the storage engine cannot continue after a failed
         // write.

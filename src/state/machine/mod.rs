@@ -666,7 +666,7 @@ fn read_mark(mark: &[u8]) -> tables::Result<(Option<LogId>, StateHash)> {
 }
 
 /// Reads the newest applied membership from the tables.
-pub fn read_membership(view: &dyn View) -> tables::Result<Option<MembershipRecord>> {
+fn read_membership(view: &dyn View) -> tables::Result<Option<MembershipRecord>> {
     let record = view.get(Table::Meta, MEMBERSHIP)?;
     record
         .map(MembershipRecord::decode)

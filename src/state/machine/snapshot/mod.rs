@@ -14,18 +14,15 @@ mod export;
 mod import;
 mod small;
 
-use std::collections::HashSet;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 
 pub use export::{Export, Format, Walk};
 pub use import::Import;
-use kv_base::tables::{Batch, Table, View};
+use kv_base::tables::{Batch, Table};
 use kv_base::{Fault, tables};
 pub(super) use small::SmallTables;
 
-use crate::mvcc::record::Pages;
-use crate::mvcc::{Loader, Store};
+use crate::mvcc::Store;
 
 const MAGIC: &[u8; 8] = b"kvsnap\r\n";
 const FORMAT: u32 = 1;
@@ -46,10 +43,6 @@ const _: () = assert!(FRAME_BYTES < LONGEST_FRAME);
 
 /// The approximate number of bytes that one step of a snapshot export reads from the tables.
 const STEP_BYTES: usize = 1 << 20;
-
-/// Without an index, keys are counted in this many passes. Each takes about 5 bytes for each key of the snapshot, a
-/// small part of what the index needs.
-const COUNT_PASSES: u64 = 4;
 
 /// The tables at the start of a snapshot, in order. The leases, the v2 tree and the revisions follow.
 const SMALL_TABLES: [Table; 5] = [
@@ -79,32 +72,7 @@ impl Status {
     /// Checks that `store`, which was restored from the snapshot, has all its keys. Checksums cannot detect records
     /// that were never sent.
     pub fn check_keys(&self, store: &Store) -> tables::Result<()> {
-        self.check_count(store.live_keys() as i64)
-    }
-
-    /// Like [`Status::check_keys`], but reads the snapshot's tables and needs no index. Each pass keeps the hashes of a
-    /// part of the keys. A collision can reject a valid snapshot, but the next attempt uses other hashes.
-    pub fn check_stored_keys(&self, view: &(dyn View + Sync)) -> tables::Result<()> {
-        let (hasher, mut live, mut found) = (RandomState::new(), HashSet::new(), 0);
-        for pass in 0..COUNT_PASSES {
-            Pages::new(0, i64::MAX).each(Loader::inline(view), |page| {
-                for record in page {
-                    let hash = hasher.hash_one(&record.kv.key);
-                    if record.is_tombstone() {
-                        live.remove(&hash);
-                    } else if hash % COUNT_PASSES == pass {
-                        live.insert(hash);
-                    }
-                }
-            })?;
-            found += live.len() as i64;
-            live.clear();
-        }
-        self.check_count(found)
-    }
-
-    fn check_count(&self, found: i64) -> tables::Result<()> {
-        let promised = self.total_keys;
+        let (found, promised) = (store.live_keys() as i64, self.total_keys);
         if found == promised {
             Ok(())
         } else {
