@@ -18,8 +18,8 @@ pub(crate) fn load_values(
     stored: &[Stored<'_>],
 ) -> Result<Values, Error> {
     let mut values = store.values(stored).load(tables);
-    match values.take_refused().pop_first() {
-        Some((_, refusal)) => Err(refusal),
+    match values.take_error() {
+        Some(refusal) => Err(refusal),
         None => Ok(values),
     }
 }

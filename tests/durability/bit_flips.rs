@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::lease_client::LeaseClient;
-use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest,
 };
@@ -25,7 +24,6 @@ use kv_api::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::harness::client::TIMEOUT;
 use crate::harness::files::files_below;
 use crate::harness::{Server, TempDir, block_on, eventually, test_seed};
 
@@ -242,17 +240,8 @@ async fn get(server: &Server, key: u8) -> Result<Vec<u8>, Status> {
     Ok(found.into_inner().kvs[0].value.to_vec())
 }
 
-/// A stream of one empty request that requires a leader.
-fn stream_with_leader<T: Default>() -> tonic::Request<tokio_stream::Once<T>> {
-    let mut request = tonic::Request::new(tokio_stream::once(T::default()));
-    request
-        .metadata_mut()
-        .insert("hasleader", "true".parse().expect("ASCII"));
-    request
-}
-
-/// Writes the keys 0 to 99, stops the member, and flips a bit of key 50 in sled's files.
-async fn damage_leaf(server: &mut Server) {
+/// Writes the keys 0 to 99, stops the member, and flips a bit of key 50's value in its files.
+async fn damage_value(server: &mut Server) {
     for key in 0..100 {
         put(server, key, 4000).await.expect("a put");
     }
@@ -269,19 +258,26 @@ async fn damage_leaf(server: &mut Server) {
 }
 
 #[tokio::test]
-async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
-    let dir = TempDir::new("leaf-alone");
+async fn damaged_record_of_a_sole_member_blocks_no_other_key() {
+    let dir = TempDir::new("damaged-alone");
     let mut server = Server::start(dir.path(), CHECKPOINTS);
-    damage_leaf(&mut server).await;
+    damage_value(&mut server).await;
     for _ in 0..2 {
         server.restart();
-        get(&server, 50).await.expect_err("it is damaged");
-        for key in (0..30).chain(70..100) {
-            let found = get(&server, key).await.expect("another leaf");
+        let failed = get(&server, 50).await.expect_err("it is damaged");
+        assert!(failed.message().contains("member/snap"), "{failed}");
+        let keep_value = PutRequest {
+            key: vec![50],
+            ignore_value: true,
+            ..PutRequest::default()
+        };
+        let kept = KvClient::new(server.channel()).put(keep_value).await;
+        kept.expect_err("it depends on the damaged value");
+        for key in (0..100).filter(|key| *key != 50) {
+            let found = get(&server, key).await.expect("another record");
             assert_eq!(found, value_of(key, 4000));
+            put(&server, key, 4000).await.expect("a put");
         }
-        let refused = put(&server, 0, 1).await.expect_err("it is read-only");
-        assert!(refused.message().contains("crc mismatch"), "{refused}");
         let probe = TcpStream::connect(("127.0.0.1", server.client_port()));
         let mut probe = probe.expect("a connection");
         probe
@@ -294,81 +290,18 @@ async fn sole_member_with_a_damaged_leaf_serves_the_other_keys() {
 }
 
 #[tokio::test]
-async fn member_with_a_damaged_leaf_votes_again_after_a_failed_repair() {
-    let dir = TempDir::new("leaf-unrepaired");
-    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
-    let damaged = &mut servers[1];
-    damage_leaf(damaged).await;
-    // The member has found the damage while the others had a quorum.
-    fs::write(damaged.data_dir().join("damaged"), "suspected").expect("a note");
-    damaged.spawn();
-    damaged
-        .wait_ready_or_end()
-        .expect_err("it cannot be replaced");
-    damaged.restart();
-    eventually("a quorum", async || put(&servers[0], 0, 1).await.is_ok()).await;
-}
-
-/// The replay of the log buffers a put, and then finds the damage, so that this put cannot be flushed.
-#[tokio::test]
-async fn member_whose_log_depends_on_a_damaged_leaf_votes_after_a_restart() {
-    let dir = TempDir::new("leaf-replayed");
-    let mut servers = Server::start_cluster(dir.path(), 2, CHECKPOINTS);
-    let [healthy, damaged] = &mut servers[..] else {
-        panic!("two members");
-    };
-    damage_leaf(damaged).await;
-    damaged.restart();
-    damaged.logged("a stored record is damaged").await;
-    let keep_value = PutRequest {
-        key: vec![50],
-        ignore_value: true,
-        ..PutRequest::default()
-    };
-    let mut kv = KvClient::new(healthy.channel());
-    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
-    eventually("a put", async || kv.put(keep_value.clone()).await.is_ok()).await;
-    damaged.logged("cannot apply a log entry").await;
-    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
-    damaged.kill();
-    damaged.spawn();
-    eventually("a quorum", async || put(healthy, 0, 1).await.is_ok()).await;
-}
-
-#[tokio::test]
-async fn member_with_a_damaged_leaf_votes_until_the_others_can_replace_it() {
-    let dir = TempDir::new("leaf-needed");
+async fn damaged_record_is_repaired_once_the_others_have_a_quorum() {
+    let dir = TempDir::new("damaged-needed");
     let mut servers = Server::start_cluster(dir.path(), 3, CHECKPOINTS);
     let [healthy, damaged, away] = &mut servers[..] else {
         panic!("three members");
     };
     away.stop();
-    damage_leaf(damaged).await;
+    damage_value(damaged).await;
     damaged.restart();
-    damaged.logged("a stored record is damaged").await;
-    let write = async |bytes| put(healthy, 0, bytes).await.is_ok();
-    eventually("the write buffer is full", async || {
-        write(1 << 20).await && damaged.log().contains("cannot apply a log entry")
-    })
-    .await;
-    eventually("the quorum still writes", async || write(1).await).await;
+    get(damaged, 50).await.expect_err("it is damaged");
+    eventually("a put", async || put(healthy, 0, 1).await.is_ok()).await;
     assert!(!damaged.log().contains("restarting this member"));
-    let mut watches = WatchClient::new(damaged.channel());
-    eventually("watches are refused", async || {
-        let refused = watches.watch(stream_with_leader()).await;
-        refused.is_err_and(|error| error.message().contains("no leader"))
-    })
-    .await;
-    let plain = watches.watch(stream_with_leader().into_inner()).await;
-    let mut plain = plain.expect("it needs no leader").into_inner();
-    let ended = tokio::time::timeout(TIMEOUT, plain.message()).await;
-    let ended = ended.expect("in time").expect_err("the stream ends");
-    assert!(ended.message().contains("use another member"), "{ended}");
-    let mut leases = LeaseClient::new(damaged.channel());
-    eventually("renewals are forwarded", async || {
-        leases.lease_keep_alive(stream_with_leader()).await.is_ok()
-    })
-    .await;
 
     away.restart();
     let repaired = eventually("a repair", async || get(damaged, 50).await.ok()).await;

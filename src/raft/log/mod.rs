@@ -167,17 +167,6 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Lowers the commit index to the `applied` entry, so that openraft applies no later entries at startup. The next
-    /// leader raises the commit index again.
-    pub(crate) fn forget_commits_after(&self, applied: Option<LogId>) {
-        self.state.lock().committed = applied;
-    }
-
-    /// Returns true if openraft applies entries after `index`. It does not if their commit was forgotten.
-    pub(crate) fn is_committed_after(&self, index: u64) -> bool {
-        index_of(&self.state.lock().committed) > index
-    }
-
     /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
     /// contain both.
     pub(crate) fn contradicts(&self, id: LogId) -> bool {

@@ -76,10 +76,7 @@ impl Node {
         if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped);
         }
-        // Reject the proposal if a damaged record blocks this member from applying entries: it could never send the
-        // response.
-        let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
-        if is_blocked || self.has_backlog(command) {
+        if self.has_backlog(command) {
             return Err(ApiError::TooManyRequests);
         }
         if self.lacks_space() && command::cost(command) > 0 {
@@ -166,11 +163,6 @@ impl Node {
             memory.set(command.encoded_len());
             // Box the futures that few commands need, so that those of ordinary puts stay small.
             Box::pin(self.read_index()).await?;
-        }
-        if let Some(damage) = self.rejects_changes()
-            && command::changes_data(&command)
-        {
-            return Err(damage.into());
         }
         self.admit(&command, &caller)?;
         let (mut proposal, bytes) = self.build_proposal(command, caller)?;

@@ -12,7 +12,6 @@ use openraft::{Config, LogIdOptionExt, Raft, RaftLogReader};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::log::entry;
 use crate::log::entry::Types;
 use crate::log::retention::Retention;
 use crate::log::store::LogStore;
@@ -54,8 +53,6 @@ impl Components {
             clock: environment.clock.clone(),
             out_of_space,
             warn_apply: options.warn_apply,
-            replayed: log.last_index(),
-            is_forced: options.force_new_cluster,
             fatal: environment.fatal.clone(),
         });
         let space = Space {
@@ -89,8 +86,7 @@ impl Components {
 
     /// Builds openraft on top of the log and the state. It stays idle until `Raft::run` is called.
     ///
-    /// All committed entries are applied first. If one depends on a damaged record, this member starts as if that
-    /// entry were not committed yet. It blocks on the entry again later, but votes by then.
+    /// All committed entries are applied first.
     pub(crate) async fn build(
         &self,
         config: Config,
@@ -99,25 +95,6 @@ impl Components {
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
-        let built = self
-            .build_once(config.clone(), opened.clone(), links, placement)
-            .await;
-        if built.is_ok() || !state.is_blocked.swap(false, Ordering::Relaxed) {
-            return built;
-        }
-        let applied = state.machine.read().applied();
-        log.forget_commits_after(applied.as_ref().map(entry::log_id_from));
-        self.build_once(config, opened, links, placement).await
-    }
-
-    async fn build_once(
-        &self,
-        config: Config,
-        opened: entry::SnapshotMeta,
-        links: &Arc<Links>,
-        placement: &Arc<Placement>,
-    ) -> Result<Raft<Types, Adapter>, Fault> {
-        let Applier { log, state, .. } = &*self.applier;
         let network = Network {
             links: links.clone(),
             state: state.clone(),

@@ -94,8 +94,6 @@ struct Inner {
     peers: Arc<Peers>,
     /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
-    /// True with `--force-new-cluster`. A restart would then remove the other members.
-    is_forced: bool,
 
     rules: Rules,
     /// One permit: the leader runs one membership change at a time, in FIFO order.
@@ -257,7 +255,6 @@ impl Node {
             links,
             peers: Arc::default(),
             is_new,
-            is_forced: options.force_new_cluster,
             rules: options.rules,
             changing: Semaphore::new(1),
             pinged: Notify::new(),

@@ -237,7 +237,7 @@ impl Node {
                 client.next_step().await;
             }
             if let Some(part) = Stored::by_compare(compare) {
-                values.add(&self.machine().store, 0, part);
+                values.add(&self.machine().store, part);
                 values = self.load_values(client, values).await;
             }
             if !self.machine().store.compare(compare, &mut values)? {
@@ -421,8 +421,8 @@ impl Node {
         }
         let values = self.machine().store.preload(&command::stored(command));
         let mut values = self.load_values(client, values).await;
-        match values.take_refused().pop_first() {
-            Some((_, Error::Fault(fault))) => Err(fault.into()),
+        match values.take_error() {
+            Some(Error::Fault(fault)) => Err(fault.into()),
             _ => Ok(values.kept_bytes()),
         }
     }

@@ -23,7 +23,7 @@ use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
 
-use super::{Node, Stall};
+use super::Node;
 use crate::log::entry;
 use crate::log::entry::Snapshot;
 use crate::peers::introduction::{Receiver, Rejection};
@@ -384,9 +384,7 @@ impl Connection {
         let mut request = message::read_append(append).map_err(damaged)?;
         // While this member cannot apply entries, hide the leader's commit index from openraft. openraft queues a
         // command for each new commit index, and stops all work once that queue is full.
-        if self.node.state().is_blocked.load(Ordering::Relaxed)
-            || self.node.log().committed() > self.node.state().index() + MAX_UNAPPLIED
-        {
+        if self.node.log().committed() > self.node.state().index() + MAX_UNAPPLIED {
             request.leader_commit = None;
         }
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
@@ -485,16 +483,7 @@ impl Connection {
         self.node.record_leader_contact(*vote.leader_id().node_id());
         // Begin no transfer during a stall. Each attempt would hang in one more thread, and pause the leader's
         // compaction until it times out. An installation also waits for a running apply, and all votes wait behind it.
-        // A damaged member that has restarted applies nothing, so the snapshot can repair it.
-        let is_applying = self
-            .node
-            .log()
-            .is_committed_after(self.node.state().index());
-        let stall = self
-            .node
-            .stall()
-            .filter(|stall| *stall != Stall::Apply || is_applying);
-        if let Some(stall) = stall.filter(|_| part.offset == 0) {
+        if let Some(stall) = self.node.stall().filter(|_| part.offset == 0) {
             return Ok(refuse(stall));
         }
         let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));

@@ -20,7 +20,6 @@ use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::Node;
-use super::election::MAX_LAG_ENTRIES;
 use crate::config::Timing;
 use crate::identity::Identity;
 use crate::log::entry::{Types, Vote};
@@ -88,36 +87,13 @@ impl Node {
         &self.0.state.tables
     }
 
-    /// Returns the damage if this is the only member, and its engine is read-only. No snapshot could contain a change.
-    pub fn rejects_changes(&self) -> Option<Fault> {
-        self.tables()
-            .read_only()
-            .filter(|_| self.log().sole_voter.is_alone())
-    }
-
-    /// Stops the process if its data is damaged, unless the quorum needs this member. The next start repairs it.
+    /// Stops this member for a repair if a read has found damage, and the other members have a quorum without it.
     pub(super) fn stop_if_damaged(&self) {
         if let Some(damage) = self.tables().damage()
-            && !self.0.is_forced
-            && self.has_quorum_without_self()
+            && self.other_voters_are_majority(|id| self.peers().is_fit(id))
         {
             self.end(damage);
         }
-    }
-
-    /// Returns true if a majority of the voters can commit without this member.
-    pub(crate) fn has_quorum_without_self(&self) -> bool {
-        let peers = &self.0.peers;
-        // A voter that waits for a snapshot is fit, but cannot commit. The last ping may be older than many entries, so
-        // compare the voters with each other.
-        let newest = self
-            .0
-            .raft
-            .voter_ids()
-            .map(|id| peers.applied(id).index)
-            .max();
-        let is_near = |id| Some(peers.applied(id).index + MAX_LAG_ENTRIES) >= newest;
-        self.other_voters_are_majority(|id| peers.is_fit(id) && is_near(id))
     }
 
     /// Returns true if a majority of the voters are other members that are connected, and pass the `test`.
@@ -220,9 +196,7 @@ impl Node {
     /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that
     /// require a leader then change to another member.
     pub fn follows_leader(&self) -> bool {
-        let is_stuck = self.0.state.is_blocked.load(Ordering::Relaxed)
-            || self.misses_entries()
-            || self.stall().is_some();
+        let is_stuck = self.misses_entries() || self.stall().is_some();
         self.has_leader() && (!is_stuck || self.is_leader())
     }
 

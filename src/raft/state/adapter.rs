@@ -33,10 +33,7 @@ const BYTES_PER_PROPOSAL: usize = 16 << 10;
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The retry interval for an entry that depends on a damaged record.
-const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
-
-/// The retry interval for a flush that failed because the disk is full, or the engine is read-only.
+/// The retry interval for a flush that failed because the disk is full.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 fn weight((entry, _): &Item) -> usize {
@@ -135,22 +132,12 @@ impl RaftStateMachine<Types> for Adapter {
                         let state = state.clone();
                         let load = move || {
                             missing.load_with_progress(&*state.tables, || {
-                                // Each attempt on a damaged record loads the values again.
-                                let is_progress = !state.is_blocked.load(Ordering::Relaxed);
-                                state
-                                    .loaded
-                                    .fetch_add(is_progress.into(), Ordering::Relaxed);
+                                state.loaded.fetch_add(1, Ordering::Relaxed);
                             })
                         };
                         values = Some(blocking(load).await);
                     }
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
-                    // Do not wait for the damaged record during startup, which would then never finish: see
-                    // `Components::build`.
-                    Some(Pause::Blocked) if !self.has_started.load(Ordering::Acquire) => {
-                        return Err(io::Error::other("an entry depends on a damaged record"));
-                    }
-                    Some(Pause::Blocked) => tokio::time::sleep(BLOCKED_PAUSE).await,
                     Some(Pause::Yield) => tokio::task::yield_now().await,
                 }
                 if state.tables.has_ended() {
@@ -234,9 +221,6 @@ async fn make_durable(tables: &Arc<Tables>, snapshot: &Snapshot<Content>) -> io:
         match flush().await {
             Err(fault) if fault.is_full() && !tables.has_ended() => {
                 warn!(error = %fault, "cannot delete old log entries; this member waits for free disk space");
-                tokio::time::sleep(SPACE_PAUSE).await;
-            }
-            Err(fault) if fault.is_damage() && !tables.has_ended() => {
                 tokio::time::sleep(SPACE_PAUSE).await;
             }
             flushed => break flushed.map_err(|fault| io::Error::other(fault.to_string()))?,

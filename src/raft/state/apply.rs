@@ -6,22 +6,15 @@
 //! Nothing is read from disk under this lock. If an entry depends on stored values that are not in memory, the run ends
 //! before that entry. The next run begins when the values are loaded.
 //!
-//! A fault stops the process, because a member must not skip an entry. The exception is damage to a record that an
-//! entry depends on:
-//!
-//! - If only the reply needs the record, the entry is applied, and the reply is an error.
-//! - In a cluster of one, the command is rejected. Members that a later log entry removes do not count.
-//! - If the other members have a majority without this member, it stops and is replaced: see `raft/repair/mod.rs`.
-//! - Otherwise the member stops applying entries. It still appends them and votes, so that the cluster keeps its
-//!   quorum.
+//! A fault stops the process, because a member must not skip an entry. That includes damage to a record that an entry
+//! depends on. If only the reply needs the record, the entry is applied, and the reply is an error.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::error::Error;
-use kv_base::tables::{Batch as Writes, View};
+use kv_base::tables::Batch as Writes;
 use kv_base::{Fault, metrics, text};
 use kv_runtime::clock::Clock;
 use kv_runtime::telemetry::raw;
@@ -30,7 +23,7 @@ use kv_state::machine::{Command, Context, Machine, Unfilled};
 use kv_state::mvcc::Values;
 use openraft::storage::{ApplyResponder, EntryResponder};
 use tokio::sync::mpsc;
-use tracing::{error, info, warn};
+use tracing::{info, warn};
 
 use super::State;
 use super::recent_changes::{Change, RecentChanges};
@@ -54,10 +47,6 @@ pub(crate) struct Applier {
     pub(crate) out_of_space: mpsc::UnboundedSender<Option<Answer>>,
     /// A warning is logged for entries that take longer than this to apply.
     pub(crate) warn_apply: Duration,
-    /// The last index at startup. Entries up to it may have been acknowledged by an earlier process.
-    pub(crate) replayed: u64,
-    /// With `--force-new-cluster`, damage may reject even these entries.
-    pub(crate) is_forced: bool,
     pub(crate) fatal: Fatal,
 }
 
@@ -87,8 +76,6 @@ pub(super) enum Pause {
     Load(Box<Values>),
     /// The storage engine has no capacity for more changes.
     Full,
-    /// The next entry depends on a damaged record, or damage prevents the flush of a full buffer.
-    Blocked,
     /// The applier has run for long enough, and yields the thread to other tasks.
     Yield,
 }
@@ -144,10 +131,6 @@ impl Applier {
                 items.is_empty(),
                 "a run leaves entries unapplied if and only if it pauses"
             );
-            if !matches!(pause, Some(Pause::Load(_))) {
-                let is_blocked = matches!(pause, Some(Pause::Blocked));
-                state.is_blocked.store(is_blocked, Ordering::Relaxed);
-            }
             changed = !outcome.changes.is_empty();
             debug_assert!(
                 outcome.applied || !changed,
@@ -177,19 +160,6 @@ impl Applier {
         Ok(pause)
     }
 
-    /// Logs, once for each entry, that a damaged record prevents applying it.
-    fn log_blocked(&self, index: u64, fault: &Fault) {
-        self.state.tables.note_damage(fault);
-        if !self.state.is_blocked.load(Ordering::Relaxed) {
-            error!(
-                index,
-                error = %fault,
-                "cannot apply a log entry because of damaged data. This member still votes, but serves old \
-                 data. The other members replace it when they have a quorum without it; start those that are down"
-            );
-        }
-    }
-
     /// Publishes the state that can be read without the store's lock. See [`State::publish`].
     pub(super) fn publish<T>(
         &self,
@@ -212,11 +182,7 @@ impl Applier {
         outcome: &mut Outcome,
     ) -> Result<Option<Pause>, Fault> {
         if !self.state.tables.has_capacity() {
-            let Some(damage) = self.state.tables.read_only() else {
-                return Ok(Some(Pause::Full));
-            };
-            self.log_blocked(entry.log_id.index(), &damage);
-            return Ok(Some(Pause::Blocked));
+            return Ok(Some(Pause::Full));
         }
         let context = Context {
             index: entry.log_id.index(),
@@ -224,16 +190,6 @@ impl Applier {
             now: self.clock.uptime(),
             size: self.state.size(),
         };
-        // Use the newest membership in the log, even if it follows this entry: after --force-new-cluster, the former
-        // members apply nothing any more. A learner counts as another member, because it applies the same entries.
-        let is_alone = self.log.sole_voter.is_alone();
-        machine.is_alone = is_alone
-            && if context.index <= self.replayed {
-                self.is_forced
-            } else {
-                // A member that was removed after this entry may have acknowledged it.
-                machine.cluster.members().len() <= 1
-            };
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
             (Some(batch), None) => {
@@ -241,20 +197,7 @@ impl Applier {
                 if let Some(values) = values.take_if(|values| values.missing() > 0) {
                     return Ok(Some(Pause::Load(Box::new(values))));
                 }
-                match self.apply_batch(machine, context, batch, values, outcome) {
-                    Err(fault) if fault.is_damage() && is_alone => {
-                        return Err(Fault::Stopped(format!(
-                            "log entry {} may have been acknowledged, and depends on {fault}. Restore a snapshot, or \
-                             start with --force-new-cluster to drop that request. Later writes then get other revisions",
-                            context.index
-                        )));
-                    }
-                    Err(fault) if fault.is_damage() => {
-                        self.log_blocked(context.index, &fault);
-                        return Ok(Some(Pause::Blocked));
-                    }
-                    writes => writes?,
-                }
+                self.apply_batch(machine, context, batch, values, outcome)?
             }
             (None, membership) => {
                 let before = membership.as_ref().map(|_| machine.cluster.clone());
@@ -293,20 +236,6 @@ impl Applier {
             proposals.len(),
             "each proposal has one outcome"
         );
-        for outcome in &effect.outcomes {
-            if let Err(Error::Fault(fault)) = &outcome.reply {
-                self.state.tables.note_damage(fault);
-                error!(
-                    index = context.index,
-                    error = %fault,
-                    "rejected a request: it depends on a damaged record. If it was acknowledged before the last restart, \
-                     its changes are lost"
-                );
-                // Trigger a snapshot, so that the rejected entry is purged from the log. Otherwise a member that joins
-                // later would apply it.
-                self.schedule.due.notify_one();
-            }
-        }
         self.record_duration(batch, self.clock.uptime().saturating_sub(start));
         let mut waiters = batch.take_waiters().into_iter();
         for (proposal, result) in proposals.iter().zip(effect.outcomes) {

@@ -73,9 +73,6 @@ pub(crate) struct State {
     /// The version of the users and roles. It is updated before any later event becomes visible.
     pub(crate) auth: watch::Sender<u64>,
     is_learner: AtomicBool,
-    /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
-    /// it.
-    pub(crate) is_blocked: AtomicBool,
     /// How many stored values were loaded to apply entries. One entry can need millions.
     pub(crate) loaded: AtomicU64,
     /// Bytes of the tables on disk, as last measured.
@@ -131,7 +128,6 @@ impl State {
             auth: watch::Sender::new(machine.auth.epoch()),
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
-            is_blocked: AtomicBool::new(false),
             loaded: AtomicU64::new(0),
             measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),

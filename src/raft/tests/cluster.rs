@@ -30,18 +30,10 @@ async fn three_members_agree_and_one_may_fail() {
         }
     }
     assert_eq!(nodes[0].machine().cluster.members().len(), 3);
-    until("all members are connected", || {
-        nodes.iter().all(Node::has_quorum_without_self)
-    })
-    .await;
 
     let failed = nodes.remove(leader(&nodes).await);
     net.stop(failed).await;
     until("another leader", || nodes.iter().any(Node::is_leader)).await;
-    until("the quorum needs every member", || {
-        !nodes.iter().any(Node::has_quorum_without_self)
-    })
-    .await;
     for node in &nodes {
         put_at(node, "after", "v").await;
     }
@@ -693,7 +685,4 @@ async fn leader_with_a_damaged_record_transfers_its_leadership() {
         .tables()
         .note_damage(&Fault::damaged("k", "a test"));
     until("the other member leads", || nodes[1 - first].is_leader()).await;
-    let (old, new) = (nodes[first].identity().member_id, &nodes[1 - first]);
-    new.tables().note_damage(&Fault::damaged("k", "a test"));
-    assert!(!new.is_prepared(old).await, "it is no better");
 }

@@ -353,76 +353,30 @@ fn damage_record(options: &Options) {
     engine.flush().expect("flushed");
 }
 
-/// A transaction in the log compares a record. After a crash, that record is damaged and the transaction is replayed.
+/// The transaction may have been acknowledged, so a local fault must not change its result.
 #[test]
-fn a_sole_member_runs_with_a_damaged_record() {
-    for engine in [Kind::Sled, Kind::Redb] {
-        let scratch = Scratch::new();
-        let options = scratch.options(engine);
-        until_crash(with_checkpoint(&options));
+fn committed_entry_that_depends_on_a_damaged_record_stops_the_member() {
+    let scratch = Scratch::new();
+    let options = scratch.options(Kind::Sled);
+    until_crash(with_checkpoint(&options));
+    until_crash(async {
+        let mut options = options.clone();
+        options.tables.interval = Duration::from_secs(3600);
+        let node = start(options).await;
+        let done = node.propose(put_if_undamaged("before"), Caller::default());
+        assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
+    });
+    damage_record(&options);
+    for force_new_cluster in [false, true] {
         until_crash(async {
-            let mut options = options.clone();
-            options.tables.interval = Duration::from_secs(3600);
-            let node = start(options).await;
-            let done = node.propose(put_if_undamaged("before"), Caller::default());
-            assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
-        });
-        damage_record(&options);
-        until_crash(async {
+            let options = Options {
+                force_new_cluster,
+                ..options.clone()
+            };
             let (environment, reasons) = environment();
-            let _node = Node::start(options.clone(), environment).await;
+            let _node = Node::start(options, environment).await;
             until("it stops", || !reasons.lock().is_empty()).await;
-            assert!(
-                reasons.lock()[0].contains("--force-new-cluster"),
-                "{reasons:?}"
-            );
-        });
-        let options = Options {
-            force_new_cluster: true,
-            ..options
-        };
-        let (environment, reasons) = environment();
-        until_crash(async {
-            let node = Node::start(options.clone(), environment).await;
-            let node = node.expect("it starts");
-            node.read_index().await.expect("a sole voter elects itself");
-            assert_eq!(
-                get(&node, "before"),
-                "",
-                "{engine}: decided without the value"
-            );
-            let reason = node
-                .tables()
-                .damage()
-                .expect("the start has found the damage")
-                .to_string();
-            assert!(reason.contains("does not match its checksum"), "{reason}");
-
-            let refused = node.propose(put_if_undamaged("after"), Caller::default());
-            let refused = refused.await.expect_err("it depends on the value");
-            assert!(refused.to_string().contains("revision 22.0"), "{refused}");
-            assert_eq!(get(&node, "after"), "");
-            let with_previous = Command::Put(PutRequest {
-                key: DAMAGED_KEY.into(),
-                value: "new".into(),
-                prev_kv: true,
-                ..PutRequest::default()
-            });
-            let lost = node.propose(with_previous, Caller::default()).await;
-            let lost = lost.expect_err("the reply needs the old value").to_string();
-            assert!(lost.contains("was applied"), "{lost}");
-            assert_eq!(get(&node, DAMAGED_KEY), "new");
-
-            put_at(&node, "last", "v").await;
-        });
-        assert!(reasons.lock().is_empty(), "{engine}: {:?}", reasons.lock());
-        until_crash(async {
-            let node = start(options).await;
-            node.read_index().await.expect("a sole voter elects itself");
-            assert_eq!(
-                (get(&node, DAMAGED_KEY), live_keys(&node)),
-                ("new".into(), 41)
-            );
+            assert!(reasons.lock()[0].contains("revision 22.0"), "{reasons:?}");
         });
     }
 }
@@ -437,87 +391,6 @@ async fn the_index_is_saved_when_damage_is_found() {
     assert_eq!(saved(), None, "there are few records");
     node.tables().note_damage(&Fault::damaged("k", "a test"));
     until("a checkpoint", || saved().is_some()).await;
-}
-
-#[tokio::test]
-async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
-    let (scratch, net) = (Scratch::new(), Net::default());
-    let persistent = |options: &mut Options| {
-        options.engine = Kind::Redb;
-        options.checkpoint_records = 10;
-    };
-    let mut nodes = net.found_with(&scratch, 3, persistent).await;
-    for number in 0..40 {
-        put_at(&nodes[0], &number.to_string(), "v").await;
-    }
-    until_equal(&nodes).await;
-    let away = nodes[2].identity().member_id;
-    net.1.lock().entry(away).or_default().cancel();
-    net.stop(nodes.remove(1)).await;
-
-    let mut options = founder(&scratch, 2, 3);
-    persistent(&mut options);
-    damage_record(&options);
-    let start_damaged = async || {
-        let (mut environment, reasons) = environment();
-        environment.connect = Arc::new(net.clone());
-        let started = Node::start(options.clone(), environment);
-        let started = tokio::time::timeout(Duration::from_secs(60), started).await;
-        let node = started.expect("it does not hang").expect("it starts");
-        net.0.lock().insert(node.identity().member_id, node.clone());
-        (node, reasons)
-    };
-    let (node, reasons) = start_damaged().await;
-    until("the audit finds it", || node.tables().damage().is_some()).await;
-    let done = nodes[0].propose(put_if_undamaged("then"), Caller::default());
-    assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
-    until("applying is blocked", || {
-        node.state().is_blocked.load(Ordering::Relaxed)
-    })
-    .await;
-    until("watches leave it", || {
-        node.has_leader() && !node.follows_leader()
-    })
-    .await;
-    let refused = node.propose(put("k", "v"), Caller::default()).await;
-    assert!(matches!(
-        refused,
-        Err(Error::Api(ApiError::TooManyRequests))
-    ));
-    let committed = node.status().committed;
-    for _ in 0..5 {
-        put_at(&nodes[0], "needs both", "v").await;
-    }
-    assert!(node.status().committed <= committed + 1, "entries queue up");
-    assert!(reasons.lock().is_empty(), "{reasons:?}");
-
-    net.stop(node).await;
-    let (node, reasons) = start_damaged().await;
-    until("the undamaged member leads", || nodes[0].is_leader()).await;
-    put_at(&nodes[0], "needs both", "v").await;
-    assert_eq!(get(&node, "then"), "", "decided without the value");
-    assert!(reasons.lock().is_empty(), "{reasons:?}");
-
-    net.1.lock().remove(&away);
-    let is_stopped = || !reasons.lock().is_empty();
-    until("the damaged member stops", is_stopped).await;
-    for node in nodes.into_iter().chain([node]) {
-        net.stop(node).await;
-    }
-
-    // Without the other members, the entry that depends on the damaged record cannot be applied with the right value.
-    let mut options = founder(&scratch, 2, 3);
-    persistent(&mut options);
-    options.force_new_cluster = true;
-    let started = tokio::time::timeout(Duration::from_secs(60), start(options));
-    let node = started.await.expect("it applies its log");
-    node.read_index().await.expect("a sole voter elects itself");
-    assert_eq!(
-        (get(&node, "then"), get(&node, "needs both")),
-        ("".into(), "v".into())
-    );
-    put_at(&node, "alone", "v").await;
-    node.shutdown().await;
 }
 
 #[tokio::test]

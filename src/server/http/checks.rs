@@ -124,15 +124,12 @@ fn check_during_startup(kind: &str, name: &str) -> Result<(), String> {
     }
 }
 
-const READ_ONLY: &str = "the storage engine is damaged and read-only; see the log of this member";
-
 async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
     let is_starting = kind == "readyz" && !member.is_open.load(Ordering::Relaxed);
     match name {
         "serializable_read" | "linearizable_read" if is_starting => {
             Err("this member is starting and does not accept clients yet".to_string())
         }
-        "data_corruption" if member.node.tables().read_only().is_some() => Err(READ_ONLY.into()),
         "data_corruption" => {
             let corrupt = member.node.cluster().has_alarm(AlarmType::Corrupt);
             let raised = "alarm activated: CORRUPT".to_string();
@@ -195,8 +192,8 @@ async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String
     if is_serializable {
         return None;
     }
-    if member.is_some_and(|member| member.node.tables().read_only().is_some()) {
-        return Some(format!("DAMAGED:{READ_ONLY}"));
+    if let Some(damage) = member.and_then(|member| member.node.tables().damage()) {
+        return Some(format!("DAMAGED:{damage}"));
     }
     let Some(member) = member.filter(|member| member.node.has_leader()) else {
         warn!("serving /health false; no leader");

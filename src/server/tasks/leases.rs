@@ -67,7 +67,7 @@ pub(crate) async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// paused may have been replaced. Lease commands are applied only in this term, because a new leader extends all leases.
 fn term(member: &Member) -> Option<u64> {
     let view = member.node.view();
-    (view.is_established && member.node.rejects_changes().is_none()).then_some(view.term)
+    view.is_established.then_some(view.term)
 }
 
 fn is_large(deletion_bytes: usize) -> bool {

@@ -120,9 +120,6 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// True if no other member will ever apply the next entry, not even a member that is added later. A command that
-    /// needs a damaged record in any branch can then be rejected without divergence, so this member need not stop.
-    pub is_alone: bool,
     quota: command::Quota,
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
@@ -164,7 +161,6 @@ impl Machine {
             v2: v2::Store::restore(view)?,
             auth: Auth::restore(view, options.token_ttl)?
                 .within(options.memory_limit.unwrap_or(usize::MAX)),
-            is_alone: false,
             quota: options.quota,
             applied,
             membership,
@@ -182,16 +178,14 @@ impl Machine {
     /// Collects the stored values on which the next entry depends; `None` if there are none. The values cannot change
     /// before that entry is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
-        let commands = proposals.iter().map(command::of).enumerate();
-        let stored = commands.filter_map(|(at, command)| Some((at, command::stored(command?))));
-        let parts = stored.flat_map(|(at, parts)| parts.into_iter().map(move |part| (at, part)));
-        let parts: Vec<_> = parts.collect();
+        let commands = proposals.iter().filter_map(command::of);
+        let parts: Vec<_> = commands.flat_map(command::stored).collect();
         if parts.is_empty() {
             return None;
         }
-        let mut values = Values::new(&self.store, parts.iter().map(|(_, part)| *part));
-        for (at, part) in parts {
-            values.add(&self.store, at, part);
+        let mut values = Values::new(&self.store, parts.iter().copied());
+        for part in parts {
+            values.add(&self.store, part);
         }
         Some(values)
     }
@@ -199,8 +193,7 @@ impl Machine {
     /// Applies the next entry of the log: its proposals in order, each of which sees the ones before it.
     ///
     /// Nothing is read from disk: `values` come from [`Machine::values`], and the caller has loaded the missing ones.
-    /// If a value is damaged, this fails before anything changes, and the entry can be applied again. A cluster of one
-    /// rejects the command instead. After any other fault, this member has to stop.
+    /// If a value is damaged, this fails before anything changes. After any fault, this member has to stop.
     pub fn apply(
         &mut self,
         context: Context,
@@ -212,27 +205,16 @@ impl Machine {
             self.store.events_so_far().is_empty(),
             "no events of an earlier entry remain"
         );
-        let mut refused = values
-            .as_mut()
-            .map(Values::take_refused)
-            .unwrap_or_default();
-        for error in refused.values() {
-            if let Error::Fault(fault) = error
-                && !(self.is_alone && fault.is_damage())
-            {
-                return Err(fault.clone());
-            }
+        match values.as_mut().and_then(Values::take_error) {
+            Some(Error::Fault(fault)) => return Err(fault),
+            Some(error) => return Err(Fault::Stopped(error.to_string())),
+            None => {}
         }
         let mut batch = Batch::default();
         let mut outcomes = Vec::with_capacity(proposals.len());
-        for (at, proposal) in proposals.iter().enumerate() {
-            let values = refused.remove(&at).map_or(Ok(values.as_ref()), Err);
-            outcomes.push(self.apply_one(&mut batch, context, proposal, values)?);
+        for proposal in proposals {
+            outcomes.push(self.apply_one(&mut batch, context, proposal, values.as_ref())?);
         }
-        debug_assert!(
-            refused.is_empty(),
-            "the values were collected for this entry"
-        );
         self.store.end_entry();
         let writes = self.seal(batch, context);
         Ok(Effect { writes, outcomes })
@@ -349,7 +331,7 @@ impl Machine {
         batch: &mut Batch,
         context: Context,
         proposal: &Proposal,
-        values: Result<Option<&Values>, Error>,
+        values: Option<&Values>,
     ) -> Result<Outcome, Fault> {
         let Some(command) = command::of(proposal) else {
             let reason = "contains an unknown command; use a newer version of kv";
@@ -373,7 +355,7 @@ impl Machine {
             allowed = allowed.and(Err(Unlisted::DeletionOvertaken.into()));
         }
         let reply =
-            allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values?));
+            allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values));
         assert!(
             reply.is_ok() || batch.writes.len() == before,
             "a refused command left changes"

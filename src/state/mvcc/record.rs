@@ -124,7 +124,7 @@ fn decode_origin(at: Revision, stored: &[u8]) -> tables::Result<Origin> {
 fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
     let record = view.get(Table::Revisions, &key(at));
     let record = record.map_err(|fault| match fault {
-        Fault::Damaged { reason, .. } => damaged(at, &reason),
+        Fault::Damaged { place, reason } => damaged(at, &format!("{reason} ({place})")),
         fault => fault,
     });
     let Some(record) = record? else {

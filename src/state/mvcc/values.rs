@@ -58,9 +58,9 @@ pub struct Values {
     kept_bytes: usize,
     /// True if the values are only read into the cache, and measured.
     is_preload: bool,
-    /// The versions that each command needs from disk, and whether it writes their values again.
-    missing: BTreeMap<(usize, Revision), bool>,
-    refused: BTreeMap<usize, Error>,
+    /// The versions that are needed from disk, and whether their values are written again.
+    missing: BTreeMap<Revision, bool>,
+    error: Option<Error>,
     reader: Reader,
 }
 
@@ -86,7 +86,7 @@ impl Values {
             kept_bytes: 0,
             is_preload: false,
             missing: BTreeMap::new(),
-            refused: BTreeMap::new(),
+            error: None,
             reader: store.cache.reader(),
         }
     }
@@ -101,13 +101,13 @@ impl Values {
         self.kept_bytes
     }
 
-    /// Takes the errors of the commands that depend on a damaged value.
-    pub fn take_refused(&mut self) -> BTreeMap<usize, Error> {
-        mem::take(&mut self.refused)
+    /// Takes the error of a value that could not be loaded.
+    pub fn take_error(&mut self) -> Option<Error> {
+        self.error.take()
     }
 
     /// Adds the values that a `part` of a command needs, and records those that are not in memory.
-    pub fn add(&mut self, store: &Store, command: usize, part: Stored<'_>) {
+    pub fn add(&mut self, store: &Store, part: Stored<'_>) {
         if self.pin.is_void() {
             return;
         }
@@ -123,7 +123,7 @@ impl Values {
             } else if let Some(kv) = store.cache.loaded(at) {
                 self.insert(at, kv.lease, &kv.value, is_kept);
             } else {
-                *self.missing.entry((command, at)).or_default() |= is_kept;
+                *self.missing.entry(at).or_default() |= is_kept;
             }
             ControlFlow::Continue(())
         };
@@ -151,16 +151,13 @@ impl Values {
 
     /// Like [`Values::load`]. Calls `progress` before each value.
     pub fn load_with_progress(mut self, view: &dyn View, progress: impl Fn()) -> Values {
-        for ((command, at), is_kept) in mem::take(&mut self.missing) {
-            if self.refused.contains_key(&command) || !is_kept && self.known.contains_key(&at) {
-                continue;
-            }
+        for (at, is_kept) in mem::take(&mut self.missing) {
             progress();
             match self.reader.load_kv(view, at) {
                 Ok(kv) => self.insert(at, kv.lease, &kv.value, is_kept),
                 Err(fault) => {
-                    let error = Pin::explain(Some(&self.pin), view, fault);
-                    self.refused.insert(command, error);
+                    self.error = Some(Pin::explain(Some(&self.pin), view, fault));
+                    break;
                 }
             }
         }
@@ -173,7 +170,7 @@ impl Store {
     pub fn preload(&self, parts: &[Stored<'_>]) -> Values {
         let mut values = Values::new(self, []);
         values.is_preload = true;
-        parts.iter().for_each(|part| values.add(self, 0, *part));
+        parts.iter().for_each(|part| values.add(self, *part));
         values
     }
 
@@ -181,7 +178,7 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn values(&self, parts: &[Stored<'_>]) -> Values {
         let mut values = Values::new(self, parts.iter().copied());
-        parts.iter().for_each(|part| values.add(self, 0, *part));
+        parts.iter().for_each(|part| values.add(self, *part));
         values
     }
 
@@ -267,18 +264,5 @@ mod tests {
             assert_eq!(values.kept_bytes(), "old".len());
             assert!(values.known.is_empty() && values.kept.is_empty());
         }
-    }
-
-    #[test]
-    fn a_damaged_value_refuses_only_the_commands_that_need_it() {
-        let bench = Bench::new(2);
-        let mut values = bench.store.values(&[]);
-        for (command, key) in ["000000", "000001", "000000"].iter().enumerate() {
-            let compare = compare(key, "", b"");
-            values.add(&bench.store, command, Stored::Compared(&compare));
-        }
-        bench.damage(2);
-        let refused = values.load(&bench.tables).take_refused();
-        assert_eq!(refused.into_keys().collect::<Vec<_>>(), [0, 2]);
     }
 }

@@ -397,8 +397,8 @@ impl Store {
         if values.pin.is_void() {
             return Err(ApiError::Compacted.into());
         }
-        match values.take_refused().pop_first() {
-            Some((_, refusal)) => Err(refusal),
+        match values.take_error() {
+            Some(refusal) => Err(refusal),
             None => Ok(self.holds(compare, values.revision, Some(values))),
         }
     }

@@ -286,7 +286,7 @@ fn damage_is_found_in_both_branches() {
     ];
     for request in depends {
         let mut values = store.values(&stored(&request)).load(&Memory::new());
-        let damage = values.take_refused().remove(&0);
+        let damage = values.take_error();
         assert!(
             matches!(damage, Some(Error::Fault(fault)) if fault.is_damage()),
             "{request:?}"
