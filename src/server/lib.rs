@@ -128,22 +128,15 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Installs a panic hook, because some storage corruption makes the engine's library panic. The hook reports such a
-/// panic as one line that names the files, and starts a repair.
+/// Installs a panic hook that names the task and flushes the log. A panic is a crash, and never starts a repair.
 fn report_panics() {
     let otherwise = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
-        Some(fault) => {
-            error!("{fault}");
-            startup::repair::restart_after(&fault);
+    std::panic::set_hook(Box::new(move |panic| {
+        if let Some(task) = task::name() {
+            error!(task, "a background task panicked; this is a bug in kv");
         }
-        None => {
-            if let Some(task) = task::name() {
-                error!(task, "a background task panicked; this is a bug in kv");
-            }
-            telemetry::flush();
-            otherwise(panic);
-        }
+        telemetry::flush();
+        otherwise(panic);
     }));
 }
 
