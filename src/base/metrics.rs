@@ -249,7 +249,7 @@ table! {
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member ends", &["file"]);
     KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
-    DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if not in the day before the start");
+    DATA_REPLACED: IntGauge = gauge("kv_damage_repaired_timestamp_seconds", "When damaged data was last replaced by that of the other members; 0 if no saved files show a repair");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client", CLIENT);
     CLIENT_REJECTED: IntCounterVec = counters("kv_client_rejected_total", "Calls and watches that were rejected for lack of memory", CLIENT);

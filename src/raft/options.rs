@@ -36,8 +36,6 @@ pub struct Options {
     pub kept_log_bytes: u64,
     /// An index checkpoint is written only after this many new records. Fewer records are quick to read at startup.
     pub checkpoint_records: u64,
-    /// True if the start must ignore the checkpoint. It is deleted once all records were found valid.
-    pub reads_all_records: bool,
     /// The size limit of an encoded request.
     pub max_request_bytes: usize,
     pub machine: machine::Options,
@@ -70,7 +68,6 @@ impl Default for Options {
             kept_log_bytes: 256 << 20,
             // At startup, reading this many records takes about 0.1 s.
             checkpoint_records: 50_000,
-            reads_all_records: false,
             max_request_bytes: 1_572_864,
             machine: machine::Options::default(),
             tables: buffer::Options::default(),

@@ -143,7 +143,15 @@ async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
     // between the restarts.
     for _ in 0..2 {
         servers[2].kill();
-        damage(&servers[2].data_dir().join("member"));
+        let member = servers[2].data_dir().join("member");
+        // The data that the first repair has saved would forbid a second one within an hour.
+        for entry in fs::read_dir(member.join("snap")).expect("a directory") {
+            let entry = entry.expect("an entry");
+            if entry.file_name().to_string_lossy().starts_with("old.") {
+                fs::remove_dir_all(entry.path()).expect("a directory");
+            }
+        }
+        damage(&member);
         servers[2].restart();
         before.push(member_id(&servers[2]).await.expect("an id"));
     }
@@ -189,10 +197,6 @@ async fn damaged_member_whose_flags_list_no_others_is_replaced() {
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);
     let revision = eventually("a put", async || put(&servers[0], "k").await.ok()).await;
     let member = servers[0].data_dir().join("member");
-    eventually("the peers are saved", async || {
-        member.join("peers").exists()
-    })
-    .await;
     servers[0].stop();
     let alone = initial_cluster(&servers[..1]);
     servers[0].add_flag(alone);

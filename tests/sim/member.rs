@@ -173,6 +173,17 @@ impl Member {
         self.disk.sync_dir(&log).ok();
     }
 
+    /// Deletes the data that repairs have saved, which permits another repair. The server must be down.
+    pub fn delete_saved_data(&self) {
+        let snap = data_dir(self.host).join("member/snap");
+        for path in self.disk.list(&snap).unwrap_or_default() {
+            if path.to_string_lossy().contains("/old.") {
+                self.disk.remove(&path).expect("it has power");
+            }
+        }
+        self.disk.sync_dir(&snap).ok();
+    }
+
     /// Mounts the missing disk over the one in use. The server must be down.
     pub fn mount(&mut self) {
         if let Some((disk, id)) = self.unmounted.take() {
@@ -209,10 +220,10 @@ impl Member {
         let ended = self.process.ended.clone();
         let disk = Arc::new(self.disk.clone());
         let repair = Repair::new(disk.clone(), &options.data_dir, None);
-        let suspected = repair.clone();
+        let (reporter, clock) = (repair.clone(), self.computer.clock());
         let note = move |fault: &Fault| {
             if fault.is_damage() {
-                suspected.report_damage(fault).ok();
+                reporter.report_damage(fault, clock.wall_ms()).ok();
             }
         };
         let noted = note.clone();

@@ -10,7 +10,6 @@ use tracing::{info, warn};
 use super::{Decision, Receive, find_with_retries};
 use crate::peers::wire::Connect;
 use crate::start::initial::{Initial, InitialState};
-use crate::start::newcomer;
 use crate::start::newcomer::{Find, KnownMember, Newcomer, OTHER_TOKEN};
 
 /// How a starting member communicates with the other members. `'a` is the lifetime of a [`Decision`].
@@ -33,13 +32,33 @@ impl<'a> Joining<'a, '_> {
         (self.receive)(joiner, joined.boxed())
     }
 
-    /// Joins as the member that the cluster now has at this member's address.
-    pub(super) async fn join_after_removal(&self) -> Result<InitialState, Fault> {
-        let joined = match find_with_retries(self.find).await {
-            Ok(known) => self.join(known).await,
-            Err(reason) => Err(format!("{}: {reason}", newcomer::removed_message())),
+    /// Joins the cluster in place of this member, whose data must not be used. Never founds a cluster.
+    pub(super) async fn replace(
+        &self,
+        initial: &Initial,
+        is_outdated: bool,
+    ) -> Result<InitialState, String> {
+        let flags = Initial {
+            state: InitialState::New,
+            ..initial.clone()
         };
-        joined.map_err(Fault::CannotJoin)
+        let founder = Newcomer::founder(&flags, self.connect.clone()).ok();
+        // The flags of a cluster's first member list no others, so it waits for them to connect. Outdated data of such
+        // a member may be a cluster of its own with acknowledged writes, so the operator decides.
+        if let Some(founder) = founder.filter(Newcomer::is_alone)
+            && (self.find)().await.is_err()
+            && (is_outdated
+                || self.found(&Arc::new(founder), flags.is_local()).await? == InitialState::New)
+        {
+            return Err("no other member is known. To get the data of other members, start this member with an \
+                --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with \
+                --force-new-cluster".into());
+        }
+        let known = find_with_retries(self.find).await?;
+        if known.has_run && !known.dispensable {
+            return Err("the other members have no quorum without it".into());
+        }
+        self.join(known).await
     }
 
     /// For a member without any files: founds the cluster if the flags describe a new one, or joins the running one.

@@ -11,30 +11,19 @@
 //! In all three cases the member joins as a [`Newcomer`], and receives all data from the other members. Old files are
 //! moved to a subdirectory, but only after the other members have agreed.
 //!
-//! Damage must be found twice before a member gives up its identity. Each finding is recorded in a file in the data
-//! directory, the *note*, and ends the process. After the first finding, the next start reads all data from disk again.
-//! A repair can be interrupted at any point, because the next start acts on the note:
-//!
-//! | note               | the next start                                                                           |
-//! |--------------------|------------------------------------------------------------------------------------------|
-//! | none               | is a normal one                                                                          |
-//! | suspected          | reads all data, and deletes the note if it is valid                                      |
-//! | damaged, outdated, | asks the others for a new identity, moves the old files away, creates an empty log, and  |
-//! | or removed         | deletes the note                                                                         |
+//! The finding ends the process. It is saved in a file, the [`Note`], which is deleted when the last old file has been
+//! moved. So the next start continues an interrupted repair.
 
 mod joining;
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kv_base::{Fault, tables};
-use kv_runtime::blocking::blocking;
 use kv_storage::disk::Disk;
-use kv_storage::wal::Wal;
-use kv_storage::{checkpoint, disk, successor, wal};
+use kv_storage::{disk, successor, wal};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -43,24 +32,25 @@ use super::identity::Identity;
 use super::node::Node;
 use super::options::{Environment, Options};
 use super::peers::wire::Connect;
-use super::start::data_dir::LOST_AND_FOUND;
+use super::start::data_dir::SAVED_PREFIX;
 use super::start::initial::{Initial, InitialState};
 use super::start::newcomer::{Find, KnownMember, Newcomer};
 use super::start::{data_dir, newcomer};
 
-/// File in the data directory with the [`Note`] for the next start.
-const NOTE: &str = "damaged";
+/// The file in the member's directory with the [`Note`].
+const NOTE: &str = "repair";
 
-/// File in the data directory with the times at which damaged data was replaced, in milliseconds, one per line.
-const REPLACED: &str = "replaced";
+/// The least time between two repairs: an hour. More damage shows a failing disk or a bug, and each repair saves files.
+const REPAIR_INTERVAL_MS: u64 = 3_600_000;
 
-/// Damaged data is replaced at most this many times a day. With more damage, the disk itself is probably failing.
-const REPLACEMENTS_PER_DAY: usize = 5;
-const DAY_MS: u64 = 24 * 3600 * 1000;
+/// The causes of a [`Note`].
+const DAMAGED: &str = "damaged";
+const OUTDATED: &str = "outdated";
+const REMOVED: &str = "removed";
 
-/// Prefix of the subdirectories that old files are moved to. The files stay below their own directory, because it may
-/// be a separate file system.
-const OLD_PREFIX: &str = "old.";
+/// What an operator does about damaged or outdated data.
+pub const REMEDY: &str = "If other members have the data, start this member with empty directories. Otherwise restore a \
+    snapshot: see docs/guides/damage.md";
 
 /// How long this member tries to reach another member, to ask for its own identity.
 const FIND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,38 +73,12 @@ fn identity(owner: wal::Owner) -> Identity {
     }
 }
 
-/// The state of the data, saved in a file for the next start.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Note {
-    /// Damage was found once. The next start reads all data again.
-    Suspected(String),
-    /// Damage was found twice. The next start asks the other members to replace this member.
-    Damaged(String),
-    /// The data is lost, or is an older copy. A restart cannot detect this, so this note stays until this member has
-    /// new data from the cluster.
-    Outdated(String),
-    /// The cluster has another member in place of this one.
-    Removed,
-}
-
-impl Note {
-    fn read(text: &str) -> Note {
-        match text.split_once('\n') {
-            Some(("damaged", reason)) => Note::Damaged(reason.into()),
-            Some(("outdated", reason)) => Note::Outdated(reason.into()),
-            Some(("removed", _)) => Note::Removed,
-            _ => Note::Suspected(text.into()),
-        }
-    }
-
-    fn text(&self) -> String {
-        match self {
-            Note::Suspected(reason) => reason.clone(),
-            Note::Damaged(reason) => format!("damaged\n{reason}"),
-            Note::Outdated(reason) => format!("outdated\n{reason}"),
-            Note::Removed => "removed\nthe cluster has another member at this one's address".into(),
-        }
-    }
+/// Tells the next start that the data must not be used.
+struct Note {
+    /// The name of the directories for the old files, such as `old.damaged.1700000000000`: the cause, and the time of
+    /// the finding in milliseconds.
+    name: String,
+    reason: String,
 }
 
 /// Checks and replaces the files of a member.
@@ -130,39 +94,20 @@ pub struct Repair {
 /// Starts a member. The [`InitialState`] in `options` must be the result of [`Repair::identify`].
 ///
 /// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
-pub async fn start(mut options: Options, environment: Environment) -> Result<Node, Fault> {
+pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
     match (repair.note()?, options.initial.state) {
+        (None, _) => {}
         (Some(_), _) if options.force_new_cluster => {
             // `--force-new-cluster` abandons the other members, so this data is the only copy and must be used.
             let node = Node::start(options, environment).await?;
-            repair.clear()?;
-            Ok(node)
+            return repair.clear().map(|()| node);
         }
-        (Some(Note::Suspected(reason)), _) => {
-            let files = repair.clone();
-            blocking(move || files.drop_caches()).await?;
-            options.reads_all_records = true;
-            let node = Node::start(options, environment).await?;
-            let check = repair.clear_suspicion(node.clone(), reason);
-            node.tasks().spawn("check suspicion", check);
-            Ok(node)
-        }
-        (Some(note), InitialState::Existing(Some(identity))) => {
-            let is_damaged = matches!(note, Note::Damaged(_));
-            let now = is_damaged.then(|| environment.clock.wall_ms());
-            repair.begin_as(identity, &options, now)?;
-            Node::start(options, environment).await
-        }
-        // The data is outdated and no other members are known, so the start fails. If other members were known,
-        // `Repair::identify` would already have asked them to replace this member.
-        (Some(Note::Outdated(reason)), _) => Err(Fault::Misconfigured(format!(
-            "{reason}. To get the data of the other members, start this member with an --initial-cluster that lists \
-             them. To keep its own data instead, stop them, and start it once with --force-new-cluster"
-        ))),
-        _ => Node::start(options, environment).await,
+        (Some(note), InitialState::Existing(Some(_))) => repair.save_files(&note)?,
+        (Some(note), _) => return Err(Fault::Outdated(note.reason)),
     }
+    Node::start(options, environment).await
 }
 
 impl Repair {
@@ -188,61 +133,48 @@ impl Repair {
         joining: Joining<'_, '_>,
     ) -> Result<InitialState, Fault> {
         match self.note()? {
-            Some(Note::Damaged(reason)) => {
-                // Do not wait for a mount: the damaged data was just read from the disk.
-                let wait = Duration::ZERO;
-                self.replace_data(reason, Some(now), &Joining { wait, ..joining })
-                    .await
-            }
-            Some(Note::Outdated(reason)) => self.replace_data(reason, None, &joining).await,
-            Some(Note::Removed) => joining.join_after_removal().await,
+            Some(note) => self.replace_data(&note, initial, now, joining).await,
             _ if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? => {
                 joining.found_or_join(initial).await
             }
-            _ => self.resume(initial, &joining).await,
+            _ => self.resume(initial, now, &joining).await,
         }
     }
 
-    /// Asks the other members to replace this member, because its data must not be used. `damaged_at` is the current
-    /// time if the data is damaged, and `None` if it is outdated.
+    /// Asks the other members to replace this member. Their leader does that only with a quorum without this member.
     async fn replace_data(
         &self,
-        reason: String,
-        damaged_at: Option<i64>,
-        joining: &Joining<'_, '_>,
+        note: &Note,
+        initial: &Initial,
+        now: i64,
+        mut joining: Joining<'_, '_>,
     ) -> Result<InitialState, Fault> {
         warn!(
-            error = reason,
+            error = note.reason,
             "the data of this member must not be used; asking the other members to replace it"
         );
-        let joined = async {
-            if let Some(now) = damaged_at {
-                self.check_rate(now)?;
-            }
-            let known = find_with_retries(joining.find).await?;
-            if known.dispensable {
-                joining.join(known).await
-            } else {
-                Err("the other members have no quorum without it".into())
-            }
+        let is_damaged = note.name.contains(DAMAGED);
+        if is_damaged {
+            // Do not wait for a mount: the damaged data was just read from the disk.
+            joining.wait = Duration::ZERO;
+        }
+        let has_begun = self.disk.list(&self.snap.join(&note.name)).is_ok();
+        let is_recent = |last: i64| last.abs_diff(now) < REPAIR_INTERVAL_MS;
+        let is_too_soon =
+            !has_begun && !note.name.contains(REMOVED) && self.last_repair().is_some_and(is_recent);
+        let joined = if is_too_soon {
+            Err("it was repaired less than an hour ago, so its disk may be failing".into())
+        } else {
+            joining.replace(initial, note.name.contains(OUTDATED)).await
         };
-        let joined = joined.await;
-        // If the repair has failed, let the next start read the old data again: it may be the last copy. The
-        // exception is a missing log. The files may then have been moved already, so the next start continues
-        // the repair.
-        let is_damaged = damaged_at.is_some();
-        if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
-            // With its checkpoint, the member can start despite a damaged record, and the quorum may need it.
-            let is_failing = damaged_at.is_some_and(|now| self.check_rate(now).is_err());
-            if !is_failing && checkpoint::exists(&*self.disk, &self.snap)? {
-                self.clear()?;
-            } else {
-                self.write(&Note::Suspected(reason.clone()))?;
-            }
+        // Let the next start read damaged data again: it may be the last copy. A start cannot detect outdated data.
+        if joined.is_err() && is_damaged && !has_begun {
+            self.clear()?;
         }
         joined.map_err(|error| {
             Fault::CannotJoin(format!(
-                "{reason}; and the other members cannot replace it: {error}"
+                "{}; and the other members cannot replace it: {error}. {REMEDY}",
+                note.reason
             ))
         })
     }
@@ -251,6 +183,7 @@ impl Repair {
     async fn resume(
         &self,
         initial: &Initial,
+        now: i64,
         joining: &Joining<'_, '_>,
     ) -> Result<InitialState, Fault> {
         let Some(own) = self.waiting_member(initial) else {
@@ -260,7 +193,7 @@ impl Repair {
         let is_gone = is_gone(own, &known, initial, joining.connect).await;
         match known {
             Ok(known) if is_gone => {
-                self.write(&Note::Removed)?;
+                self.write(REMOVED, now, &newcomer::removed_message())?;
                 joining.join(known).await.map_err(Fault::CannotJoin)
             }
             Ok(_) => Ok(InitialState::Existing(Some(own))),
@@ -290,8 +223,9 @@ impl Repair {
                 // yet. Ask again.
                 Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(known) => {
+                    let (now, reason) = (node.clock().wall_ms(), newcomer::removed_message());
                     return address_is_ours(node, &known).await
-                        && self.write(&Note::Removed).is_ok();
+                        && self.write(REMOVED, now, &reason).is_ok();
                 }
                 Err(_) => return false,
             }
@@ -299,183 +233,68 @@ impl Repair {
         false
     }
 
-    /// The member's files in `dir`. The log's directory may also contain files of other programs.
-    fn files(&self, dir: &Path) -> tables::Result<Vec<PathBuf>> {
-        let is_own = |path: &PathBuf| {
-            let name = path.file_name().unwrap_or_default();
-            let foreign = dir == self.wal && !wal::is_own(name) && !is_old_dir(name);
-            name != LOST_AND_FOUND && !foreign
-        };
-        let mut files = self.disk.list(dir)?;
-        files.retain(is_own);
-        Ok(files)
-    }
-
-    /// Records damage in the note. If damage is found again before all data was verified, the next start asks for a new
-    /// identity. For outdated data, one finding is enough, because reading it again would show no error.
-    pub fn report_damage(&self, fault: &Fault) -> tables::Result<()> {
-        let reason = fault.to_string();
-        let note = match self.note()? {
-            Some(Note::Damaged(_) | Note::Outdated(_) | Note::Removed) => return Ok(()),
-            _ if matches!(fault, Fault::Outdated(_)) => Note::Outdated(reason),
-            Some(Note::Suspected(_)) => Note::Damaged(reason),
-            None => Note::Suspected(reason),
-        };
-        self.write(&note)
+    /// Makes the next start repair the damaged or outdated data. `now` is the wall clock time in milliseconds.
+    pub fn report_damage(&self, fault: &Fault, now: i64) -> tables::Result<()> {
+        let is_outdated = matches!(fault, Fault::Outdated(_));
+        let cause = if is_outdated { OUTDATED } else { DAMAGED };
+        self.write(cause, now, &fault.to_string())
     }
 
     fn note(&self) -> tables::Result<Option<Note>> {
-        Ok(self.read(NOTE)?.as_deref().map(Note::read))
+        let text = disk::read_text(&*self.disk, &self.member.join(NOTE))?;
+        Ok(text.map(|text| {
+            let (name, reason) = text.split_once('\n').unwrap_or_default();
+            let (name, reason) = (format!("{SAVED_PREFIX}{name}"), reason.into());
+            Note { name, reason }
+        }))
     }
 
-    fn write(&self, note: &Note) -> tables::Result<()> {
-        self.replace_file(NOTE, &note.text())
+    fn write(&self, cause: &str, now: i64, reason: &str) -> tables::Result<()> {
+        let text = format!("{cause}.{now}\n{reason}");
+        disk::replace_text(&*self.disk, &self.member, NOTE, &text)
     }
 
-    /// Reads a text file in the data directory, if it exists.
-    fn read(&self, name: &str) -> tables::Result<Option<String>> {
-        disk::read_text(&*self.disk, &self.data_dir.join(name))
+    fn clear(&self) -> tables::Result<()> {
+        self.disk.remove(&self.member.join(NOTE))?;
+        self.disk.sync_dir(&self.member)
     }
 
-    /// Atomically and durably replaces a text file in the data directory.
-    fn replace_file(&self, name: &str, text: &str) -> tables::Result<()> {
-        disk::replace_text(&*self.disk, &self.data_dir, name, text)
-    }
-
-    /// Fails if damaged data was already replaced [`REPLACEMENTS_PER_DAY`] times within a day.
-    fn check_rate(&self, now: i64) -> Result<(), String> {
-        let replaced = self.replaced(now).map_err(|fault| fault.to_string())?;
-        if replaced.len() < REPLACEMENTS_PER_DAY {
-            Ok(())
-        } else {
-            Err(format!(
-                "that was done {} times within a day, so its disk may be failing. To have its data replaced once more, \
-                 delete {}",
-                replaced.len(),
-                self.data_dir.join(REPLACED).display()
-            ))
-        }
-    }
-
-    /// Returns the times within a day of `now` at which damaged data was replaced. Times in the future count too,
-    /// because the clock may have been wrong.
-    pub fn replaced(&self, now: i64) -> tables::Result<Vec<i64>> {
-        let text = self.read(REPLACED)?.unwrap_or_default();
-        let times = text.lines().filter_map(|line| line.parse().ok());
-        Ok(times
-            .filter(|time: &i64| time.abs_diff(now) < DAY_MS)
-            .collect())
-    }
-
-    /// Deletes the file with the [`Note`] for the next start, if there is one.
-    pub(crate) fn clear(&self) -> tables::Result<()> {
-        if self.note()?.is_none() {
-            return Ok(());
-        }
-        self.disk.remove(&self.data_dir.join(NOTE))?;
-        self.disk.sync_dir(&self.data_dir)
-    }
-
-    /// Deletes the "suspected" note once the log has been applied. All other data was already verified at startup.
-    async fn clear_suspicion(self, node: Node, suspicion: String) {
-        let last = node.status().last_index;
-        let mut applied = node.applied();
-        if applied
-            .wait_for(|applied| applied.index >= last)
-            .await
-            .is_err()
-        {
-            return;
-        }
-        // Delete only a "suspected" note. Any other note records a problem that was found since the start, and must
-        // stay.
-        if !matches!(self.note(), Ok(Some(Note::Suspected(_)))) {
-            return;
-        }
-        match self.clear() {
-            Ok(()) => info!(
-                suspicion,
-                "all data was read again and is valid; this member continues"
-            ),
-            Err(fault) => warn!(error = %fault, "a suspicion of damage cannot be taken back"),
-        }
-    }
-
-    /// Forces this start to read from the disk, so that corruption in the page cache is not found again.
-    fn drop_caches(&self) -> tables::Result<()> {
-        self.disk.create_dir(&self.snap)?;
-        let _lock = self.disk.lock(&self.member)?;
-        for dir in [&self.wal, &self.snap] {
-            let files = self.files(dir).unwrap_or_default();
-            files.iter().for_each(|path| self.disk.drop_cached(path));
-        }
-        Ok(())
-    }
-
-    /// Moves all files to a subdirectory and creates an empty log for a new identity. Can be repeated after a crash.
-    /// `damaged_at` is the current time if the files are damaged.
-    fn begin_as(
-        &self,
-        identity: Identity,
-        options: &Options,
-        damaged_at: Option<i64>,
-    ) -> tables::Result<()> {
-        self.disk.create_dir(&self.member)?;
-        let _lock = self.disk.lock(&self.member)?;
-        for dir in [&self.wal, &self.snap] {
-            self.disk.create_dir(dir)?;
-            self.move_old_files(dir, identity.member_id)?;
-        }
-        self.create_log(identity, options)?;
-        if let Some(now) = damaged_at {
-            let mut times = self.replaced(now)?;
-            times.push(now);
-            let times: Vec<String> = times.iter().map(i64::to_string).collect();
-            self.replace_file(REPLACED, &times.join("\n"))?;
-        }
-        // Delete the note for the next start: the repair is complete, because the new log contains the new identity.
-        self.clear()
-    }
-
-    /// Moves the files in `dir` to a directory that is named after member `new_id`.
-    fn move_old_files(&self, dir: &Path, new_id: u64) -> tables::Result<()> {
-        let disk = &*self.disk;
-        let old_dir = old_dir(dir, new_id);
-        disk.create_dir(&old_dir)?;
-        let there = disk.list(&old_dir)?;
-        let mut found = self.files(dir)?;
-        found.retain(|path| *path != old_dir);
-        if !found.is_empty() {
-            info!(path = %old_dir.display(), "moving old files to another directory; you can delete them");
-        }
-        for path in found {
-            let name = path.file_name().unwrap_or_default();
-            let target = old_dir.join(name);
-            // Delete the files of an earlier repair. Also delete a file whose name already exists in `old_dir`: it was
-            // created for the new member before a crash, and that member has not started yet.
-            if is_old_dir(name) || there.contains(&target) {
-                disk.remove(&path)?;
-            } else {
-                disk.rename(&path, &target)?;
-            }
-        }
-        disk.sync_dir(&old_dir)?;
-        disk.sync_dir(dir)
-    }
-
-    /// Creates an empty log with the new identity.
-    fn create_log(&self, identity: Identity, options: &Options) -> tables::Result<()> {
-        let options = wal::Options {
-            segment_bytes: options.segment_bytes,
-            no_sync: options.no_sync,
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
-            ..wal::Options::default()
+    /// Returns when the last damaged or outdated data was found that a repair has saved, in milliseconds.
+    pub fn last_repair(&self) -> Option<i64> {
+        let time = |path: &PathBuf| {
+            let name = path.file_name()?.to_str()?.strip_prefix(SAVED_PREFIX)?;
+            let (cause, time) = name.split_once('.')?;
+            time.parse().ok().filter(|_| cause != REMOVED)
         };
-        // The log's fault callback does nothing, because `close` returns the same fault.
-        let fatal = Box::new(|_: &Fault| {});
-        let (log, _) = Wal::open(self.disk.clone(), &self.wal, options, fatal)?;
-        log.close()
+        self.disk
+            .list(&self.snap)
+            .ok()?
+            .iter()
+            .filter_map(time)
+            .max()
+    }
+
+    /// Moves the data and the log away, and deletes the note. Can be repeated after a crash. The files stay below their
+    /// own directory, because it may be a separate file system.
+    fn save_files(&self, note: &Note) -> tables::Result<()> {
+        let disk = &*self.disk;
+        let _lock = disk.lock(&self.member)?;
+        for dir in [&self.snap, &self.wal] {
+            let saved = dir.join(&note.name);
+            disk.create_dir(&saved)?;
+            info!(path = %saved.display(), "moving old files to another directory; you can delete them");
+            for path in disk.list(dir)? {
+                let name = path.file_name().unwrap_or_default();
+                // The log's directory may also contain files of other programs.
+                let is_data = *dir == self.snap && data_dir::is_data(&name.to_string_lossy());
+                if is_data || wal::is_own(name) {
+                    disk.rename(&path, &saved.join(name))?;
+                }
+            }
+            disk.sync_dir(&saved)?;
+            disk.sync_dir(dir)?;
+        }
+        self.clear()
     }
 }
 
@@ -519,17 +338,6 @@ async fn is_gone(
         Ok(others) => others.is_rejected(own).await,
         Err(_) => false,
     }
-}
-
-/// The directory in `dir` for the old files when member `new_id` starts.
-fn old_dir(dir: &Path, new_id: u64) -> PathBuf {
-    dir.join(format!("{OLD_PREFIX}{new_id:x}"))
-}
-
-/// Returns true for the name of a directory with old files.
-fn is_old_dir(name: &OsStr) -> bool {
-    let id = name.to_str().and_then(|name| name.strip_prefix(OLD_PREFIX));
-    id.is_some_and(|id| u64::from_str_radix(id, 16).is_ok())
 }
 
 /// Waits until another member answers.

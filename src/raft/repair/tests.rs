@@ -5,17 +5,14 @@ use futures_util::FutureExt;
 use kv_api::error::ApiError;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{Greeting, LogId, PeerRequest, PeerResponse, Refusal};
-use kv_runtime::clock::RealClock;
-use kv_runtime::testing::wait::until;
 use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 
 use super::*;
+use crate::InitialCluster;
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::{Frames, Lane, Wire, write_frame};
-use crate::testing::Alone;
-use crate::{Fatal, InitialCluster};
 
 const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;
@@ -169,6 +166,11 @@ const FILES: [&str; 4] = [
 /// A member whose files are all garbage. The log is on its own file system.
 fn damaged() -> SimDisk {
     let disk = SimDisk::new(1);
+    write_garbage(&disk);
+    disk
+}
+
+fn write_garbage(disk: &SimDisk) {
     for path in FILES.map(Path::new) {
         let dir = path.parent().expect("a directory");
         disk.create_dir(dir).expect("made");
@@ -177,19 +179,6 @@ fn damaged() -> SimDisk {
         file.sync().expect("synced");
         disk.sync_dir(dir).expect("synced");
     }
-    disk
-}
-
-/// The member ID in the log.
-fn owner(disk: &SimDisk) -> Option<u64> {
-    let options = wal::Options {
-        segment_bytes: options().segment_bytes,
-        ..wal::Options::default()
-    };
-    let disk = Arc::new(disk.clone());
-    let (log, found) = Wal::open(disk, Path::new("/log"), options, Box::new(|_| {})).ok()?;
-    log.close().ok()?;
-    Some(found.member_id)
 }
 
 const WAIT: Duration = Duration::from_secs(30);
@@ -222,30 +211,27 @@ async fn identify<'a>(
     }
 }
 
-/// Asks the other members to replace damaged data, at wall clock time `now`.
-async fn replace(disk: &SimDisk, others: &Others, now: i64) -> Result<Identity, Fault> {
-    let find = || async { others.find() }.boxed();
-    let existing = InitialState::Existing(None);
-    let identity = identify(disk, others, existing, now, &find).await?;
-    repair(disk).begin_as(identity, &options(), Some(now))?;
-    Ok(identity)
-}
-
-fn damage() -> Note {
-    Note::Damaged("nonsense".into())
-}
-
-/// Simulates one start of the process. Returns true if the member can run afterwards.
-async fn start_once(disk: &SimDisk, others: &Others) -> Result<bool, Fault> {
+/// Notes damage at wall clock time `now`, unless a repair is in progress. Then starts again, up to the new log.
+async fn replace(disk: &SimDisk, others: &Others, now: i64) -> Result<(), Fault> {
     let repair = repair(disk);
-    match repair.note()? {
-        Some(Note::Damaged(_)) => Ok(replace(disk, others, 0).await? == others.identity()),
-        None if owner(disk) == Some(others.identity().member_id) => Ok(true),
-        _ => {
-            repair.report_damage(&Fault::damaged("the log", "nonsense"))?;
-            Ok(false)
-        }
+    if repair.note()?.is_none() {
+        repair.report_damage(&Fault::damaged("the log", "nonsense"), now)?;
     }
+    let find = || async { others.find() }.boxed();
+    identify(disk, others, InitialState::New, now, &find).await?;
+    repair.save_files(&repair.note()?.expect("a note"))
+}
+
+fn is_blank(disk: &SimDisk) -> bool {
+    data_dir::is_blank(disk, Path::new("/data"), Some(Path::new("/log"))).expect("readable")
+}
+
+/// Counts the files of [`write_garbage`] that a repair has saved.
+fn saved(disk: &SimDisk) -> usize {
+    let mut files = disk.files();
+    files.retain(|path| path.to_string_lossy().contains(SAVED_PREFIX));
+    files.retain(|path| disk.contents(path) == Some(vec![7; 600]));
+    files.len()
 }
 
 #[tokio::test(start_paused = true)]
@@ -255,49 +241,37 @@ async fn repair_survives_a_crash_at_any_point() {
         for seed in 0..4 {
             let (disk, others) = (damaged(), Others::new());
             disk.cut_at(cut);
-            while let Ok(false) = start_once(&disk, &others).await {}
-            finished = disk.has_power();
+            finished = replace(&disk, &others, 0).await.is_ok();
             let disk = match seed {
                 0 => disk.after_kill(),
                 _ => disk.after_power_cut(seed),
             };
-            while !start_once(&disk, &others)
-                .await
-                .expect("nothing is in the way")
-            {}
-            let own = others.identity().member_id;
-            assert_eq!(owner(&disk), Some(own), "cut at {cut}, seed {seed}");
+            if repair(&disk).note().expect("readable").is_some() || !is_blank(&disk) {
+                replace(&disk, &others, 1).await.expect("it continues");
+            }
             let times = others.registered.lock().replaced.len();
             assert_eq!(times, 1, "identities for one damage; cut at {cut}");
-            let mut old = disk.files();
-            old.retain(|path| disk.contents(path) == Some(vec![7; 600]));
-            let kept = old.iter().position(|path| path == Path::new(FILES[3]));
-            old.remove(kept.expect("it is not the member's"));
-            let is_old_dir = |path: &PathBuf| path.display().to_string().contains(OLD_PREFIX);
-            assert!(old.len() == 3 && old.iter().all(is_old_dir), "{old:?}");
+            assert!(is_blank(&disk), "cut at {cut}, seed {seed}");
+            assert_eq!(saved(&disk), 3, "cut at {cut}, seed {seed}");
+            assert!(disk.files().contains(&FILES[3].into()), "not the member's");
         }
         cut += 1;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn files_are_kept_if_the_others_cannot_replace_them() {
+async fn data_is_replaced_only_if_the_others_have_a_quorum() {
     let (disk, mut others) = (damaged(), Others::new());
     others.leader = None;
-    let outdated = Note::Outdated("nonsense".into());
-    for (before, after, expected) in [
-        (damage(), Note::Suspected("nonsense".into()), "no quorum"),
-        (damage(), Note::Suspected("nonsense".into()), "addresses"),
-        (
-            damage(),
-            Note::Suspected("nonsense".into()),
-            "do not answer",
-        ),
-        (damage(), Note::Suspected("nonsense".into()), "no leader"),
-        // Reading outdated data again would find no error, so the note that marks the data as outdated stays.
-        (outdated.clone(), outdated, "no leader"),
+    let damage = || Fault::damaged("the log", "nonsense");
+    for (fault, expected) in [
+        (damage(), "no quorum"),
+        (damage(), "addresses"),
+        (damage(), "do not answer"),
+        (damage(), "no leader"),
+        (Fault::Outdated("nonsense".into()), "no leader"),
     ] {
-        repair(&disk).write(&before).expect("noted");
+        repair(&disk).report_damage(&fault, 0).expect("noted");
         let find = || {
             let known = others.find().map(|known| KnownMember {
                 dispensable: expected != "no quorum",
@@ -316,29 +290,17 @@ async fn files_are_kept_if_the_others_cannot_replace_them() {
         let existing = InitialState::Existing(None);
         let replaced = identify(&disk, &others, existing, 0, &find).await;
         let reason = replaced.expect_err(expected).to_string();
-        assert!(reason.contains(expected), "{reason}");
+        assert!(
+            reason.contains(expected) && reason.contains(REMEDY),
+            "{reason}"
+        );
         assert!(start.elapsed() < Duration::from_secs(100), "{expected}");
+        // Reading outdated data again would find no error, so its note stays.
         let note = repair(&disk).note().expect("readable");
-        assert_eq!(note, Some(after));
+        assert_eq!(note.is_some(), matches!(fault, Fault::Outdated(_)));
         assert!(FILES.iter().all(|file| disk.files().contains(&file.into())));
     }
     assert!(others.registered.lock().replaced.is_empty());
-}
-
-/// The power fails after the old files were moved. Then this member starts before the other members.
-#[tokio::test(start_paused = true)]
-async fn an_interrupted_repair_continues_once_the_others_answer() {
-    let (disk, others) = (damaged(), Others::new());
-    repair(&disk).write(&damage()).expect("noted");
-    for dir in ["/log", "/data/member/snap"] {
-        let moved = repair(&disk).move_old_files(Path::new(dir), others.identity().member_id);
-        moved.expect("moved");
-        let unreachable = || async { Err("no member responds".into()) }.boxed();
-        let existing = InitialState::Existing(None);
-        let refused = identify(&disk, &others, existing, 0, &unreachable).await;
-        refused.expect_err("no member responds");
-    }
-    assert_eq!(repair(&disk).note().expect("readable"), Some(damage()));
 }
 
 /// The member waits with either value of `--initial-cluster-state`, because the other members know it.
@@ -363,60 +325,15 @@ async fn member_without_data_waits_for_its_disk_before_it_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn data_is_replaced_only_a_few_times_a_day() {
-    let (disk, others) = (damaged(), Others::new());
-    let hour = DAY_MS as i64 / 24;
-    let replaced = async |at| {
-        repair(&disk).write(&damage()).expect("noted");
+async fn data_is_replaced_at_most_once_an_hour_and_saved_files_are_never_deleted() {
+    let (disk, others) = (SimDisk::new(1), Others::new());
+    for (minute, repairs) in [(0, 1), (59, 1), (60, 2), (61, 2), (120, 3)] {
+        write_garbage(&disk);
         others.registered.lock().has_run = true;
-        let replaced = replace(&disk, &others, at).await;
-        replaced.map_err(|fault| fault.to_string())
-    };
-    for number in 0..REPLACEMENTS_PER_DAY as i64 {
-        replaced(number * hour).await.expect("replaced");
-    }
-    let reason = replaced(23 * hour)
-        .await
-        .expect_err("too many replacements in one day");
-    assert!(reason.contains("its disk may be failing"), "{reason}");
-    replaced(24 * hour).await.expect("the first was a day ago");
-}
-
-#[tokio::test]
-async fn damage_must_be_found_twice_before_data_is_replaced() {
-    let disk = SimDisk::new(1);
-    let environment = Environment {
-        clock: Arc::new(RealClock::new()),
-        disk: Arc::new(disk.clone()),
-        connect: Arc::new(Alone),
-        fatal: Fatal::new(|fault| panic!("{fault}")),
-        threads: None,
-    };
-    let start = || start(options(), environment.clone());
-    let node = start().await.expect("a new member");
-    let identity = node.identity();
-    node.shutdown().await;
-
-    let log = || {
-        let mut files = disk.files().into_iter();
-        files.find(|path| path.starts_with("/log")).expect("a log")
-    };
-    disk.flip_cached(&log(), 99);
-    let fault = start().await.err().expect("damage");
-    assert!(fault.is_damage(), "{fault}");
-    repair(&disk).report_damage(&fault).expect("noted");
-    let node = start().await.expect("sound data");
-    assert_eq!(node.identity(), identity);
-    let is_cleared = || repair(&disk).note().expect("readable").is_none();
-    until("the note is gone", is_cleared).await;
-    node.shutdown().await;
-
-    disk.flip(&log(), 99);
-    for is_confirmed in [false, true] {
-        let fault = start().await.err().expect("damage");
-        assert!(fault.is_damage(), "{fault}");
-        repair(&disk).report_damage(&fault).expect("noted");
-        let note = repair(&disk).note().expect("readable");
-        assert_eq!(matches!(note, Some(Note::Damaged(_))), is_confirmed);
+        if let Err(fault) = replace(&disk, &others, minute * 60_000).await {
+            assert!(fault.to_string().contains("an hour ago"), "{fault}");
+        }
+        assert_eq!(others.registered.lock().replaced.len(), repairs);
+        assert_eq!(saved(&disk), 3 * repairs);
     }
 }

@@ -98,6 +98,9 @@ pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> 
 /// The name of the directory that some file systems create in their root.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 
+/// The prefix of the subdirectories in which a repair saves the old files. kv never deletes them.
+pub(crate) const SAVED_PREFIX: &str = "old.";
+
 /// Returns the member's directory, the log's directory and the engine's directory.
 pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
     let member = path.join("member");
@@ -113,8 +116,13 @@ pub(crate) fn has_log(disk: &dyn Disk, wal: &Path) -> tables::Result<bool> {
 
 fn has_data(disk: &dyn Disk, snap: &Path) -> tables::Result<bool> {
     let names = names(disk, snap)?;
-    // Ignore `lost+found`, because the directory may be the root of a file system.
-    Ok(names.iter().any(|name| name != LOST_AND_FOUND))
+    Ok(names.iter().any(|name| is_data(name)))
+}
+
+/// Returns true if `name` in the engine's directory belongs to the current data. That directory may be the root of a
+/// file system.
+pub(crate) fn is_data(name: &str) -> bool {
+    name != LOST_AND_FOUND && !name.starts_with(SAVED_PREFIX)
 }
 
 /// Returns true if there is neither a log nor an engine. Only the other members can then know whether this member has
@@ -157,14 +165,7 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
         ),
         (false, false) => {}
     }
-    let ours = [
-        "member",
-        "fixtures",
-        LOST_AND_FOUND,
-        "damaged",
-        "replaced",
-        "imported",
-    ];
+    let ours = ["member", "fixtures", LOST_AND_FOUND, "imported"];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
         warn!(
             filename = %name,

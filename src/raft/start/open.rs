@@ -201,7 +201,7 @@ fn restore_machine(
         data_dir::note_owner(&**disk, &dir.snap, identity);
     }
     let machine = match &checkpoint {
-        Some(place) => place.restore(tables, &options.machine, options.reads_all_records)?,
+        Some(place) => place.restore(tables, &options.machine, false)?,
         None => Machine::restore_from(None, prefetch::loader(&**tables), &options.machine)?,
     };
     let applied = machine.applied().as_ref().map(entry::log_id_from);
@@ -249,8 +249,7 @@ fn open_tables(
     let disk = &environment.disk;
     // Skip the engine's own full integrity check if an index checkpoint exists. The checkpoint lists the key-value
     // pairs that must exist, and `CheckpointConfig::restore` and the background audit verify them.
-    let verify_engine =
-        options.reads_all_records || !kv_storage::checkpoint::exists(&**disk, &dir.snap)?;
+    let verify_engine = !kv_storage::checkpoint::exists(&**disk, &dir.snap)?;
     let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
     let tables = Tables::open(

@@ -307,8 +307,8 @@ async fn initial(
         advertise_peer_urls: config.advertise_peer.clone(),
         is_found: config.discovery.is_some(),
     };
-    let others = repair::others(&join::others(config), &config.data_dir);
-    if !blank && (config.force_new_cluster || others.is_empty()) {
+    let others = join::others(config);
+    if !blank && config.force_new_cluster {
         return Ok(initial);
     }
     let members = if blank {
@@ -323,7 +323,7 @@ async fn initial(
         let callers = Vec::from_iter(callers.lock().iter().cloned());
         match blank {
             // The flags of a cluster's first member list no others, so ask those that have connected.
-            true if others.is_empty() && !callers.is_empty() => {
+            _ if others.is_empty() && !callers.is_empty() => {
                 async move { repair::find(config, &tls.dialer, &callers).await }.boxed()
             }
             true => join::find_by_name(config, &tls.dialer, &members).boxed(),

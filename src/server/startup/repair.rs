@@ -4,9 +4,7 @@
 //! of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -14,10 +12,9 @@ use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use kv_base::Fault;
 use kv_net::{Dialer, Url};
-use kv_raft::repair::Repair;
+use kv_raft::repair::{REMEDY, Repair};
 use kv_raft::{KnownMember, Node};
-use kv_runtime::blocking::blocking;
-use kv_storage::disk;
+use kv_runtime::clock::{Clock, RealClock};
 use kv_storage::disk::RealDisk;
 use kv_storage::free_space::FreeSpace;
 use tracing::{error, info, warn};
@@ -32,26 +29,14 @@ const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 /// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
-/// The file in the member's directory with the peer URLs of the other members, one per line.
-const PEERS: &str = "peers";
-
-/// How often that file is compared with the members.
-const PEERS_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The paths and settings that an automatic repair of this member needs. Not set with `--force-new-cluster`: a repair
 /// would restart the process with that flag, and so remove all members that have joined since.
 static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
     files: Repair,
-    /// The peer URLs of the other members in `--initial-cluster`.
-    listed: Vec<Url>,
-    data_dir: PathBuf,
     directories: Directories,
 }
-
-/// True once a thread has reported damaged data, so that other threads do not report it again.
-static DAMAGE_REPORTED: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn of(config: &Config) -> Repair {
     Repair::new(
@@ -66,43 +51,8 @@ pub(crate) fn prepare(config: &Config, directories: &Directories) {
     if !config.force_new_cluster {
         MEMBER.get_or_init(|| Member {
             files: of(config),
-            listed: join::others(config),
-            data_dir: config.data_dir.clone(),
             directories: directories.clone(),
         });
-    }
-}
-
-/// Returns the URLs of the members that could replace this member's data: the `listed` ones, and those of [`save_peers`].
-pub(crate) fn others(listed: &[Url], data_dir: &Path) -> Vec<Url> {
-    let (member, ..) = kv_raft::member_dirs(data_dir, None);
-    let text = std::fs::read_to_string(member.join(PEERS)).unwrap_or_default();
-    let saved = text.lines().flat_map(Url::parse);
-    listed.iter().cloned().chain(saved).collect()
-}
-
-/// Keeps the URLs of the other members in a file. A repair needs them when the data is unreadable, and the flags of the
-/// first member of a cluster, or of a discovered one, do not list them.
-pub(crate) async fn save_peers(node: Node, data_dir: PathBuf) {
-    let (member, ..) = kv_raft::member_dirs(&data_dir, None);
-    let mut saved = None;
-    loop {
-        let (cluster, own) = (node.cluster(), node.identity().member_id);
-        let others = cluster.members().filter(|member| member.id != own);
-        let text = Vec::from_iter(others.flat_map(|member| member.peer_ur_ls.clone())).join("\n");
-        // A member that has just been replaced has no members yet.
-        if saved.as_ref() != Some(&text) && cluster.member(own).is_some() {
-            let member = member.clone();
-            let save = move || {
-                let before = std::fs::read_to_string(member.join(PEERS));
-                if before.unwrap_or_default() != text {
-                    disk::replace_text(&RealDisk, &member, PEERS, &text).ok()?;
-                }
-                Some(text)
-            };
-            saved = blocking(save).await;
-        }
-        tokio::time::sleep(PEERS_INTERVAL).await;
     }
 }
 
@@ -112,6 +62,9 @@ pub(crate) async fn find(
     dialer: &Dialer,
     others: &[Url],
 ) -> Result<KnownMember, String> {
+    if others.is_empty() {
+        return Err("--initial-cluster lists no other member".into());
+    }
     let asks = others
         .iter()
         .map(|url| Box::pin(join::find_by_address(config, dialer, url)));
@@ -124,9 +77,17 @@ pub(crate) async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     let Some(member) = MEMBER.get() else {
         return;
     };
-    let others = others(&member.listed, &member.data_dir);
+    let (cluster, mut others) = (node.cluster(), join::others(config));
+    let peers = cluster
+        .members()
+        .filter(|peer| peer.id != node.identity().member_id);
+    others.extend(
+        peers
+            .flat_map(|peer| &peer.peer_ur_ls)
+            .flat_map(|url| Url::parse(url)),
+    );
     let find = || find(config, dialer, &others).boxed();
-    if !others.is_empty() && member.files.can_rejoin(node, &find).await {
+    if member.files.can_rejoin(node, &find).await {
         warn!(
             "the cluster has replaced this member, probably because it was started without its disk; it moves its old \
              files aside and joins again"
@@ -144,27 +105,24 @@ pub(crate) fn restart_after(fault: &Fault) {
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
         return replace_process(true);
     }
-    let is_outdated = matches!(fault, Fault::Outdated(_));
-    let has_others = |member: &Member| !others(&member.listed, &member.data_dir).is_empty();
-    let helps = |member: &&Member| is_outdated || fault.is_damage() && has_others(member);
-    let Some(member) = MEMBER.get().filter(helps) else {
+    if !fault.is_damage() {
         return;
+    }
+    let Some(member) = MEMBER.get() else {
+        return error!(error = %fault, "there is no repair with --force-new-cluster. {REMEDY}");
     };
     if member.directories.are_covered() {
         // A disk was mounted over the data directory. Restart without recording the damage, which would mark that
         // disk's data as damaged.
         return restart();
     }
-    if DAMAGE_REPORTED.swap(true, Ordering::SeqCst) {
-        // Another thread is already reporting the same damage. It must be recorded only once.
-        loop {
-            std::thread::park();
-        }
+    if let Err(error) = member
+        .files
+        .report_damage(fault, RealClock::new().wall_ms())
+    {
+        return error!(error = %error, "cannot begin a repair. {REMEDY}");
     }
-    if let Err(error) = member.files.report_damage(fault) {
-        return warn!(error = %error, "cannot record the data corruption; this member will not be repaired automatically");
-    }
-    warn!(error = %fault, "restarting this member to have its data checked or replaced");
+    warn!(error = %fault, "restarting this member to have its data replaced");
     restart();
 }
 

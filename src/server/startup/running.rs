@@ -17,7 +17,6 @@ use kv_runtime::telemetry::raw;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::repair;
 use crate::config::Config;
 use crate::grpc::{Grpc, Services};
 use crate::http::{Http, Surface};
@@ -113,8 +112,6 @@ impl Running {
     fn start_background_tasks(&self, hub: HubTask) {
         let (member, stop) = (&self.member, &self.background.stop);
         self.background.spawn_graceful("hub", hub.run(stop.clone()));
-        let peers = repair::save_peers(member.node.clone(), member.config.data_dir.clone());
-        self.background.spawn("save peers", peers);
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());

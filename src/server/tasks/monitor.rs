@@ -97,9 +97,7 @@ pub(crate) fn describe(member: &Member) {
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.quota.reported());
-    let repairs =
-        crate::startup::repair::of(&member.config).replaced(member.node.clock().wall_ms());
-    let last_ms = repairs.unwrap_or_default().into_iter().max();
+    let last_ms = crate::startup::repair::of(&member.config).last_repair();
     metrics::DATA_REPLACED.set(last_ms.unwrap_or_default() / 1000);
     // Export the two metric series of the v2 store from the start. etcd always has them, because it uses its v2 store
     // at startup.

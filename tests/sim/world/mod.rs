@@ -477,6 +477,9 @@ impl World {
         member.crash();
         self.running.lock().remove(&host);
         member.disk = member.disk.after_power_cut(self.rng.u64(..));
+        if reason.contains("less than an hour ago") {
+            member.delete_saved_data();
+        }
         let needs_operator = NEEDS_OPERATOR.iter().any(|phrase| reason.contains(phrase));
         let needs_operator = needs_operator && !member.forgotten.is_empty();
         if needs_operator {
