@@ -1,17 +1,12 @@
-//! When a disk counts as low on space, or as full.
+//! When a disk counts as low on space.
 
-/// A disk with fewer free bytes than this is low on space. They are enough for a few log segments and for one flush of
-/// the storage engine.
+/// A disk with fewer free bytes than this is low on space. They are enough for a few log segments, a flush of the
+/// tables, and the rewrite of one of their segments.
 pub const LOW_BYTES: u64 = 64 << 20;
 
 /// The free bytes below which a disk of `size` bytes counts as low on space.
 pub fn low(size: u64) -> u64 {
     LOW_BYTES.min(size / 8)
-}
-
-/// The free bytes below which a disk of `size` bytes counts as full.
-pub fn full(size: u64) -> u64 {
-    low(size) / 4
 }
 
 /// The error that a member reports in its status while its disk is low on space.

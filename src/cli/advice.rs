@@ -98,11 +98,6 @@ const TABLE: &[Row] = &[
         "No server answered in time. To find out why:  kv doctor\n\
          To wait longer:  --command-timeout=30s",
     ),
-    Row(
-        Unlisted::NotSent.text(),
-        "The member cannot take this request, usually because its disk is full. Pass all members in --endpoints.\n\
-         To check the disks:  kv doctor",
-    ),
     // Cluster-wide errors.
     Row(
         ApiError::NoLeader.text(),

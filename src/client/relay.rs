@@ -96,12 +96,7 @@ impl Client {
         if self.channel.size() == 1 {
             return None;
         }
-        let is_full = matches!(
-            Unlisted::from_status(&status),
-            Some(Unlisted::DiskFull | Unlisted::NotSent)
-        );
         match ApiError::from_status(&status) {
-            _ if is_full && status.code() == Code::Unavailable => Some(RetryReason::NotExecuted),
             Some(ApiError::NotSupportedForLearner | ApiError::NoLeader) => {
                 Some(RetryReason::NotExecuted)
             }
@@ -115,7 +110,7 @@ impl Client {
 
 /// Why a call should be retried on another server.
 enum RetryReason {
-    /// The server did not execute the call: it is a learner, has no leader, or has a full disk.
+    /// The server did not execute the call: it is a learner, or has no leader.
     NotExecuted,
     /// The server accepted a read, but failed with `Unavailable`.
     ReadUnavailable,

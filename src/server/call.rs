@@ -139,11 +139,6 @@ impl Call {
     /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.
     pub(crate) async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
         let node = &self.member.node;
-        if node.misses_entries() {
-            // This member cannot catch up with the log, because its disk is full. The error `NotSent` makes the client
-            // retry on another member.
-            return Err(Unlisted::NotSent.into());
-        }
         let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
         if node.query_local(allowed).is_err() {
             Box::pin(self.member.allow(allowed)).await?;
@@ -371,10 +366,6 @@ impl Member {
         let local = self.node.query_local(&check);
         if local.is_ok() {
             return Ok(());
-        }
-        if self.node.misses_entries() {
-            // Another member may know a permission that this member has missed.
-            return Err(Unlisted::DiskFull.into());
         }
         // If this member cannot catch up with the leader, for example because there is none, return the result of the
         // check on its own data.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::ResponseHeader;
 use kv_base::{Fault, metrics};
 use kv_net::flow::{Account, Workers};
@@ -180,16 +180,6 @@ impl Member {
         }
     }
 
-    /// Returns the error for a call that requires a leader, if [`Member::has_leader_for`] is false. After "no leader",
-    /// etcd's client would give up, although a full disk affects only this member.
-    pub(crate) fn leader_refusal(&self) -> Status {
-        if self.node.has_leader() && self.node.misses_entries() {
-            Unlisted::DiskFull.into()
-        } else {
-            ApiError::NoLeader.into()
-        }
-    }
-
     /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
     pub(crate) fn leader_lost(
         self: &Arc<Member>,
@@ -206,7 +196,7 @@ impl Member {
                     without + 1
                 };
             }
-            member.leader_refusal()
+            ApiError::NoLeader.into()
         }
     }
 

@@ -82,9 +82,9 @@ impl Writer {
     pub fn create(disk: Arc<dyn Disk>, dir: &Path, owner: Owner, applied: u64) -> Result<Writer> {
         // Some network file systems always report 0.
         let free = disk.free(dir).filter(|(free, _)| *free > 0);
-        if free
-            .is_some_and(|(free, size)| free < disk_space::full(size) + SYNC_BYTES.min(size / 64))
-        {
+        if free.is_some_and(|(free, size)| {
+            free < disk_space::low(size) / 4 + SYNC_BYTES.min(size / 64)
+        }) {
             return Err(no_space(dir));
         }
         let file = disk.open(&dir.join(UNFINISHED), true)?;

@@ -1,18 +1,14 @@
 //! Free space on the disks of a member.
 //!
-//! | free space | what happens |
-//! |---|---|
-//! | low: less than 64 MiB, or an eighth of a small disk | another member becomes leader. If there is none with enough space, the cluster rejects writes (alarm NOSPACE) |
-//! | full: less than a quarter of that | the member accepts no log entries from the leader, and does not write to its storage engine |
-//!
-//! Deletions, compactions, defragmentations and restarts need some space before they free any. The *reserve*, the file
-//! `.reserve` in the data directory, holds that space, even if another program fills the disk.
+//! A disk is *low* with less than 64 MiB of free space, or an eighth of a small disk. Data should then stop growing, and
+//! the rest is for deletions and compactions. Another program can take that rest. So the *reserve*, the file `.reserve`
+//! in the data directory, holds some more space, which the next start frees.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_base::disk_space::{LOW_BYTES, full, low};
+use kv_base::disk_space::{LOW_BYTES, low};
 use kv_base::metrics;
 
 use super::disk::{Disk, File};
@@ -23,13 +19,6 @@ const RESERVE: &str = ".reserve";
 /// The name of the temporary file with which [`can_allocate`] tests whether the disk has space. No other program uses
 /// this name.
 const PROBE: &str = ".kv-probe";
-
-/// The [room](FreeSpace::room) on a large disk that has only the reserve left.
-pub const RESERVE_ROOM: u64 = LOW_BYTES / 4;
-
-/// Buffered changes are assumed to need at most this much disk space. Their size in memory can be far larger, for
-/// example after one request has deleted millions of keys.
-const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
 /// Returns the size of the reserve file on a disk of `size` bytes.
 fn reserve(size: u64) -> u64 {
@@ -45,14 +34,7 @@ pub struct FreeSpace {
     is_known: bool,
     /// The reserve file. `None` if it is missing or cannot be opened.
     reserve: Option<Arc<dyn File>>,
-    /// Free bytes on the disk of the data directory, when last measured.
-    free: AtomicU64,
-    /// The bytes that could still be buffered and written, with the reserve, when last measured.
-    room: AtomicU64,
-    /// True if so little space was left that only a compaction may use it.
-    is_nearly_exhausted: AtomicBool,
     is_low: AtomicBool,
-    is_full: AtomicBool,
     /// False until this process has allocated the disk blocks of the reserve file. In a copy of a data directory, that
     /// file may be sparse.
     is_allocated: AtomicBool,
@@ -73,61 +55,58 @@ impl FreeSpace {
             data: data.into(),
             log: log.into(),
             reserve: reserve.flatten(),
-            free: AtomicU64::new(0),
-            room: AtomicU64::new(u64::MAX),
-            is_nearly_exhausted: AtomicBool::new(false),
             is_low: AtomicBool::new(false),
-            is_full: AtomicBool::new(false),
             is_allocated: AtomicBool::new(false),
         }
     }
 
-    /// Measures the free space, and returns the directory whose disk is full. `buffered` is the number of bytes that
-    /// are not yet written. Frees the reserve if the data needs the space, and restores it later. Blocks.
+    /// Measures the free space, and returns a directory whose disk is low. `buffered` is the number of bytes that are
+    /// not yet written. Allocates the reserve if there is space for it. Blocks.
     pub fn measure(&self, buffered: u64) -> Option<&Path> {
-        // A disk that is low on space needs a quarter more than the threshold to count as normal again. Otherwise, the
-        // next few writes would make it low again.
-        let was_low = self.is_low();
-        let needed = |size| low(size) + if was_low { low(size) / 4 } else { 0 };
-        let (mut is_low, mut is_full, mut is_nearly_exhausted) = (false, None, false);
+        let mut low_dir = None;
         let data = self.free_in(&self.data);
         if let Some((free, size)) = data {
-            let before = self.free.swap(free, Ordering::Relaxed);
-            let is_shrinking = free < before;
-            let mut free = free.saturating_sub(buffered.min(MAX_BUFFERED_BYTES));
-            // Free the reserve file only once the free space has stopped shrinking: a program that is filling the disk
-            // would take that space too.
-            if free < full(size) && !is_shrinking {
-                free += self.release();
-            }
-            let reserved = self.reserved();
-            let room = (free + reserved).saturating_sub(full(size));
-            self.room.store(room, Ordering::Relaxed);
-            is_nearly_exhausted = room < full(size) / 4;
-            is_low = free + reserved < needed(size) + reserve(size);
-            is_full = (free < full(size)).then_some(&*self.data);
-            let is_allocated =
-                reserved >= reserve(size) && self.is_allocated.load(Ordering::Relaxed);
-            if !is_low && !is_allocated {
-                self.restore(size);
+            // A deletion of millions of keys takes far more memory than disk space.
+            let needed = low(size) + reserve(size) + buffered.min(LOW_BYTES);
+            if free + self.reserved() < needed {
+                low_dir = Some(&*self.data);
+            } else if !self.is_allocated.load(Ordering::Relaxed) {
+                self.allocate(size);
             }
         }
-        // The log's disk is measured last: freeing the reserve file above may have added space to it.
         let log = self.free_in(&self.log);
+        if log.is_some_and(|(free, size)| free < low(size)) {
+            low_dir = low_dir.or(Some(&*self.log));
+        }
         if let Some((least, _)) = data.into_iter().chain(log).min() {
             metrics::DISK_FREE.set(i64::try_from(least).unwrap_or(i64::MAX));
         }
-        if let Some((free, size)) = log {
-            is_low |= free < needed(size);
-            // A separate disk for the log has no reserve.
-            is_nearly_exhausted |= is_full.is_none() && free < full(size) / 4;
-            is_full = is_full.or((free < full(size)).then_some(&*self.log));
+        self.is_low.store(low_dir.is_some(), Ordering::Relaxed);
+        low_dir
+    }
+
+    /// Returns true if a disk was low at the last measurement.
+    pub fn is_low(&self) -> bool {
+        self.is_low.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the disk of the data directory is low now, without counting buffered bytes. Blocks.
+    pub fn is_data_disk_low(&self) -> bool {
+        let data = self.free_in(&self.data);
+        data.is_some_and(|(free, size)| free < low(size))
+    }
+
+    /// Frees the reserve if a disk is low. Returns a directory whose disk still lacks the space for a start. Blocks.
+    pub fn prepare_start(&self) -> Option<&Path> {
+        self.measure(0)?;
+        if let Some(file) = &self.reserve {
+            // If this fails, the start waits for other space.
+            file.set_len(0).ok();
         }
-        self.is_nearly_exhausted
-            .store(is_nearly_exhausted, Ordering::Relaxed);
-        self.is_low.store(is_low, Ordering::Relaxed);
-        self.is_full.store(is_full.is_some(), Ordering::Relaxed);
-        is_full
+        // Half of the reserve is enough, so that a member that has used some of it can start again.
+        let is_full = |(free, size)| free < reserve(size) / 2;
+        let mut dirs = [&*self.data, &*self.log].into_iter();
+        dirs.find(|dir| self.free_in(dir).is_some_and(is_full))
     }
 
     /// Returns the free bytes and the size of the disk with this directory.
@@ -135,92 +114,20 @@ impl FreeSpace {
         self.disk.free(dir).filter(|_| self.is_known)
     }
 
-    /// Returns the directory whose disk has the least free space, and the free bytes. Blocks.
-    pub fn least(&self) -> Option<(&Path, u64)> {
-        let dirs = [&*self.data, &*self.log].into_iter();
-        let free = dirs.filter_map(|dir| Some((dir, self.free_in(dir)?.0)));
-        free.min_by_key(|(_, free)| *free)
-    }
-
     fn reserved(&self) -> u64 {
         let file = self.reserve.as_ref();
         file.and_then(|file| file.len().ok()).unwrap_or_default()
     }
 
-    fn restore(&self, size: u64) {
-        let Some(file) = &self.reserve else {
-            return;
-        };
-        let allocated = file.allocate(reserve(size));
-        self.is_allocated
-            .store(allocated.is_ok(), Ordering::Relaxed);
-        if let Err(fault) = allocated {
-            tracing::debug!(error = %fault, "cannot reserve disk space");
+    fn allocate(&self, size: u64) {
+        match self
+            .reserve
+            .as_ref()
+            .map(|file| file.allocate(reserve(size)))
+        {
+            Some(Err(fault)) => tracing::debug!(error = %fault, "cannot reserve disk space"),
+            _ => self.is_allocated.store(true, Ordering::Relaxed),
         }
-    }
-
-    /// Frees the disk space that the reserve file holds, and returns the number of freed bytes.
-    fn release(&self) -> u64 {
-        let reserved = self.reserved();
-        let file = self.reserve.as_ref();
-        let is_free = file.is_some_and(|file| file.set_len(0).is_ok());
-        if is_free { reserved } else { 0 }
-    }
-
-    /// Returns false if a file system does not report its free space.
-    pub fn is_known(&self) -> bool {
-        self.is_known
-    }
-
-    /// Returns true while a disk has little free space.
-    pub fn is_low(&self) -> bool {
-        self.is_low.load(Ordering::Relaxed)
-    }
-
-    /// Returns true while this member must not accept log entries from the leader.
-    pub fn is_full(&self) -> bool {
-        self.is_full.load(Ordering::Relaxed)
-    }
-
-    /// Free bytes on the disk of the data directory, when last measured.
-    pub fn free(&self) -> u64 {
-        if self.is_known {
-            self.free.load(Ordering::Relaxed)
-        } else {
-            u64::MAX
-        }
-    }
-
-    /// How many more buffered bytes could be written, when last measured.
-    pub fn room(&self) -> u64 {
-        self.room.load(Ordering::Relaxed)
-    }
-
-    /// Like [`FreeSpace::room`], but 0 if the last space is needed for a compaction.
-    pub fn deletion_room(&self) -> u64 {
-        if self.is_nearly_exhausted.load(Ordering::Relaxed) {
-            0
-        } else {
-            self.room()
-        }
-    }
-
-    /// Returns true if the disk of the data may lack the space that ends an alarm, but has the little that an engine needs
-    /// to free some. Blocks.
-    pub(crate) fn needs_blocks(&self) -> bool {
-        let free = self.free_in(&self.data);
-        free.is_some_and(|(free, size)| (full(size) / 4..2 * low(size)).contains(&free))
-    }
-
-    /// Returns true if the storage engine can write this many bytes. This is checked in advance, because an engine
-    /// cannot continue after a failed write. Frees the reserve if an urgent write needs it. Blocks.
-    pub(crate) fn can_write(&self, bytes: u64, is_urgent: bool) -> bool {
-        let free = self.free_in(&self.data);
-        free.is_none_or(|(free, size)| {
-            let needed = full(size) + bytes.min(MAX_BUFFERED_BYTES);
-            let helps = free + self.reserved() >= needed;
-            free >= needed || is_urgent && helps && free + self.release() >= needed
-        })
     }
 }
 
@@ -273,57 +180,41 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_takes_only_what_fits() {
+    fn disk_is_low_below_the_threshold_with_the_buffered_bytes() {
         let disk = empty_disk();
         let space = space_on(&disk);
-        assert!(space.measure(0).is_none());
-        leave(&disk, LOW_BYTES);
-        assert!(space.measure(LOW_BYTES).is_some());
-        assert!(space.can_write(LOW_BYTES / 2, true));
-        assert!(!space.can_write(LOW_BYTES, false));
-        assert_eq!(space.reserved(), RESERVED, "not needed yet");
-        assert!(space.can_write(LOW_BYTES, true));
-        assert_eq!(space.reserved(), 0);
-        // A deletion of millions of keys takes much more memory than disk space.
-        assert!(space.can_write(10 * LOW_BYTES, false));
-        leave(&disk, LOW_BYTES);
-        assert!(!space.can_write(LOW_BYTES, true));
-    }
-
-    #[test]
-    fn reserve_is_freed_on_a_full_disk_and_restored_later() {
-        let disk = empty_disk();
-        let space = space_on(&disk);
+        space.measure(0);
         let cases = [
-            // Columns: free bytes; then, after measuring: is low, is full, size of the reserve.
-            (LOW_BYTES + RESERVED, false, false, RESERVED),
-            (LOW_BYTES - 1, true, false, RESERVED),
-            (LOW_BYTES / 4 - 1, true, true, RESERVED),
-            // The free space has stopped shrinking, so the space of the reserve file is released.
-            (LOW_BYTES / 4 - 1, true, false, 0),
-            (LOW_BYTES / 4 - 1, true, true, 0),
-            (LOW_BYTES + RESERVED, true, false, 0),
-            (2 * LOW_BYTES, false, false, RESERVED),
+            // Columns: free bytes, buffered bytes, is low.
+            (LOW_BYTES, 0, false),
+            (LOW_BYTES, 1, true),
+            (LOW_BYTES - 1, 0, true),
+            (0, 0, true),
+            (2 * LOW_BYTES, 10 * LOW_BYTES, false),
         ];
-        for (case, (free, is_low, is_full, reserved)) in cases.into_iter().enumerate() {
+        for (free, buffered, is_low) in cases {
             leave(&disk, free);
-            space.measure(0);
-            assert_eq!(space.is_low(), is_low, "case {case}");
-            assert_eq!(space.is_full(), is_full, "case {case}");
-            assert_eq!(space.reserved(), reserved, "case {case}");
+            space.measure(buffered);
+            assert_eq!(space.is_low(), is_low, "{free} {buffered}");
+            assert_eq!(space.reserved(), RESERVED);
         }
     }
 
     #[test]
-    fn room_includes_the_reserve_and_excludes_buffered_bytes() {
+    fn start_on_a_low_disk_frees_the_reserve_until_there_is_space() {
         let disk = empty_disk();
-        let space = space_on(&disk);
-        space.measure(0);
-        leave(&disk, LOW_BYTES);
-        space.measure(LOW_BYTES / 2);
-        assert_eq!(space.room(), RESERVED + LOW_BYTES / 4);
+        assert_eq!(space_on(&disk).prepare_start(), None);
+        assert_eq!(space_on(&disk).reserved(), RESERVED);
         leave(&disk, 0);
-        space.measure(0);
-        assert_eq!(space.room(), RESERVE_ROOM);
+        assert_eq!(space_on(&disk).prepare_start(), None);
+        leave(&disk, 0);
+        assert_eq!(space_on(&disk).prepare_start(), Some(Path::new("/d")));
+
+        let space = space_on(&disk);
+        for (free, reserved) in [(LOW_BYTES, 0), (LOW_BYTES + RESERVED, RESERVED)] {
+            leave(&disk, free);
+            assert_eq!(space.measure(0).is_some(), reserved == 0);
+            assert_eq!(space.reserved(), reserved);
+        }
     }
 }

@@ -11,20 +11,16 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_api::error::Unlisted;
-use kv_api::etcdserverpb::auth_client::AuthClient;
 use kv_api::etcdserverpb::kv_client::KvClient;
 use kv_api::etcdserverpb::maintenance_client::MaintenanceClient;
-use kv_api::etcdserverpb::request_op::Request;
 use kv_api::etcdserverpb::{
-    AuthenticateRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest,
-    DeleteRangeResponse, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    RangeRequest,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::harness::files::{corrupt_files, files_below};
-use crate::harness::shell::{run, text};
-use crate::harness::{Server, TempDir, ask_until, block_on, wait_for_moment, wait_until};
+use crate::harness::{Server, TempDir, ask_until, block_on, wait_until};
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
 
@@ -342,19 +338,6 @@ fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBu
     (disk, filler, server)
 }
 
-/// Waits until the member has noticed that its disk is full. It sends no writes, which would need space.
-fn wait_for_space_alarm(server: &Server) {
-    let errors = async || {
-        let mut maintenance = MaintenanceClient::new(server.channel());
-        let status = maintenance.status(StatusRequest {}).await;
-        status.expect("a status").into_inner().errors
-    };
-    ask_until(
-        || block_on(errors()),
-        |errors| errors.iter().any(|error| error.contains("NOSPACE")),
-    );
-}
-
 /// Repeats a put until it succeeds (`is_accepted`) or fails (otherwise).
 fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
     wait_until("the wanted result of a put", || {
@@ -370,12 +353,13 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         let (_disk, filler, mut server) = on_small_disk(dir.path(), engine, 128);
         server.restart();
         assert_eq!(fill(&server, 0, 98, 10_000).0, 98);
-        // Flush now, so that the next flush is a second away. A disk that fills during one restarts the member.
         block_on(defragment(&server)).expect("flushed");
         assert_eq!(fill(&server, 98, 100, 10_000).0, 2);
         fill_disk(&filler);
-        wait_for_space_alarm(&server);
-        let refusal = put_until(&server, false).expect("a refusal");
+        // The member restarts if it cannot flush the last puts. Until it is back, connections fail.
+        let refusal = wait_until("a refusal", || {
+            put_until(&server, false).filter(|status| status.code() == Code::ResourceExhausted)
+        });
         let is_right = refusal.message().ends_with("database space exceeded");
         assert!(is_right, "{engine}: {refusal}");
 
@@ -394,93 +378,27 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
 }
 
 #[test]
-fn a_full_disk_refuses_a_large_deletion_and_takes_small_ones() {
-    let dir = TempDir::new("full-deletion");
-    let (_disk, filler, mut server) = on_small_disk(dir.path(), "sled", 128);
+fn member_without_any_disk_space_waits_at_its_start() {
+    let dir = TempDir::new("no-space");
+    let (disk, filler, mut server) = on_small_disk(dir.path(), "sled", 64);
     server.restart();
-    let key = |number: usize| format!("key-{number:06}").into_bytes();
-    let put = |number| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: key(number),
-            ..Default::default()
-        })),
-    };
-    block_on(async {
-        let mut kv = KvClient::new(server.channel());
-        for first in (0..70_000).step_by(100) {
-            let txn = TxnRequest {
-                success: (first..first + 100).map(put).collect(),
-                ..Default::default()
-            };
-            kv.txn(txn).await.expect("written");
-        }
-        defragment(&server).await.expect("flushed");
-    });
+    assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
+    server.kill();
+    let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
+    fs::write(reserve, "").expect("an empty reserve");
     fill_disk(&filler);
-    wait_for_space_alarm(&server);
-    block_on(async {
-        let all = DeleteRangeRequest {
-            key: vec![0],
-            range_end: vec![0],
-            ..Default::default()
-        };
-        let refused = KvClient::new(server.channel()).delete_range(all).await;
-        let refusal = refused.expect_err("too many keys");
-        assert!(
-            refusal.message().contains("not enough disk space"),
-            "{refusal}"
-        );
-        let deleted = delete(&server, key(0), key(2000)).await;
-        compact(&server, deleted.header.expect("a header").revision).await;
-    });
-    assert_eq!(count(&server), 68_000);
+
+    server.spawn();
+    ask_until(
+        || server.log(),
+        |log| log.contains("this member waits for free space"),
+    );
+    fs::remove_file(&filler).expect("space again");
+    server.wait_ready_or_end().expect("there is space");
+    assert_eq!(count(&server), 100);
+    put_until(&server, true);
 }
 
-#[test]
-fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
-    for engine in ENGINES {
-        let dir = TempDir::new("no-space");
-        let (disk, filler, mut server) = on_small_disk(dir.path(), engine, 64);
-        server.restart();
-        assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
-        // Flush everything first. If the storage engine ran out of space during a write, the member would restart and
-        // wait instead of serving.
-        block_on(defragment(&server)).expect("all is written");
-        let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
-        let reserved = || fs::metadata(&reserve).expect("a reserve").len();
-        wait_until("the member has a reserve", || reserved() > 0);
-        wait_for_moment("the member frees its reserve", || {
-            let is_freed = reserved() == 0;
-            fill_disk(&filler);
-            is_freed
-        });
-        wait_for_space_alarm(&server);
-        put_until(&server, false);
-        block_on(async {
-            delete(&server, b"key-000000".into(), Vec::new()).await;
-            // Take the space that the member has freed meanwhile.
-            fill_disk(&filler);
-            let refusal = defragment(&server).await.expect_err("no space");
-            let is_right = refusal.message().ends_with("no space left on device");
-            assert!(is_right, "{engine}: {refusal}");
-        });
-        assert_eq!(count(&server), 99, "{engine}");
-
-        server.stop();
-        server.spawn();
-        ask_until(
-            || server.log(),
-            |log| log.contains("this member waits for free space"),
-        );
-        fs::remove_file(&filler).expect("space again");
-        server.wait_ready_or_end().expect("there is space");
-        assert_eq!(count(&server), 99, "{engine}");
-        put_until(&server, true);
-    }
-}
-
-/// A compaction needs free space, because a storage engine writes each changed page to a new location before it frees
-/// the old one.
 #[test]
 fn disk_filled_by_data_has_space_for_a_compaction() {
     for engine in ENGINES {
@@ -520,112 +438,25 @@ fn disk_filled_by_data_has_space_for_a_compaction() {
     }
 }
 
-/// Three members with passwords. The disk of the last one is full, and it has missed a write.
-struct OneFullDisk {
-    servers: Vec<Server>,
-    /// A shell prefix with all endpoints and the password.
-    shell: String,
-    _disk: SmallDisk,
-}
-
-impl OneFullDisk {
-    fn new(dir: &Path) -> OneFullDisk {
-        let (disk, filler, mut small) = on_small_disk(dir, "sled", 200);
-        small.add_flag("--name=m2".into());
-        let [first, second] = [0, 1].map(|number| Server::prepare_member(dir, number, &[]));
-        let servers = Server::found(vec![first, second, small]);
-        let urls = Vec::from_iter(servers.iter().map(Server::client_url));
-        let shell = format!(
-            "export ETCDCTL_ENDPOINTS={} ETCDCTL_USER=root:secret ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s; ",
-            urls.join(",")
-        );
-        let enable = "kv user add root:secret; kv user grant-role root root; kv auth enable";
-        let shown = text(&run(&format!("{shell}{enable}"), false));
-        assert!(shown.contains("Authentication Enabled"), "{shown}");
-        let write = format!(
-            "{shell}export ETCDCTL_ENDPOINTS={}; kv put k v; curl -s {}/health",
-            urls[0], urls[2]
-        );
-        // Fill the disk again, because the member frees its reserve.
-        let fill_and_write = || {
-            fill_disk(&filler);
-            text(&run(&write, false))
-        };
-        ask_until(fill_and_write, |shown| {
-            shown.starts_with("OK") && shown.contains(Unlisted::DiskFull.text())
-        });
-        OneFullDisk {
-            servers,
-            shell,
-            _disk: disk,
-        }
-    }
-
-    /// Runs each command several times, so that the full member gets logins, and tokens that it does not know.
-    fn assert_commands_succeed(&self, program: &str) {
-        let read = "printf '\\nget k\\n\\n\\n' | $ctl txn";
-        // The watch requires a leader. Its command ends it after the first event.
-        let watch = "$ctl watch k --rev=1 -- sh -c 'kill $PPID' | grep -q PUT";
-        for command in ["$ctl put k v", "$ctl get k", read, watch] {
-            // etcdctl starts its timeout before it reads the environment.
-            let line = format!(
-                "{}unset ETCDCTL_COMMAND_TIMEOUT; ctl=\"{program} --command-timeout=60s\"; {command}",
-                self.shell
-            );
-            for _ in 0..4 {
-                let output = run(&line, false);
-                assert!(output.status.success(), "{command}: {}", text(&output));
-            }
-        }
-    }
-}
-
 #[test]
-fn clients_with_passwords_avoid_a_member_with_a_full_disk() {
-    let dir = TempDir::new("full-login");
-    let cluster = OneFullDisk::new(dir.path());
-    // etcd's client repeats a login or a write only after this error.
-    let retried = "there is no connection available";
-    block_on(async {
-        let login = AuthenticateRequest {
-            name: "root".into(),
-            password: "secret".into(),
-        };
-        let [healthy, full] = [0, 2].map(|at| cluster.servers[at].channel());
-        let refused = AuthClient::new(full.clone())
-            .authenticate(login.clone())
-            .await;
-        assert_eq!(refused.expect_err("a full disk").message(), retried);
-        // A watch that requires a leader logs in with this header.
-        let mut strict = tonic::Request::new(login.clone());
-        strict
-            .metadata_mut()
-            .insert("hasleader", "true".parse().expect("a header"));
-        let refused = AuthClient::new(full.clone()).authenticate(strict).await;
-        assert_eq!(refused.expect_err("a full disk").message(), retried);
-        let token = AuthClient::new(healthy).authenticate(login).await;
-        let token = token.expect("a login").into_inner().token;
-        let mut put = tonic::Request::new(PutRequest {
-            key: "k".into(),
-            ..Default::default()
-        });
-        let token = token.parse().expect("a header");
-        put.metadata_mut().insert("token", token);
-        let refused = KvClient::new(full).put(put).await;
-        assert_eq!(refused.expect_err("a full disk").message(), retried);
+fn follower_with_a_full_disk_restarts_and_catches_up() {
+    let dir = TempDir::new("full-follower");
+    let (_disk, filler, mut small) = on_small_disk(dir.path(), "sled", 200);
+    small.add_flag("--name=m2".into());
+    let [first, second] = [0, 1].map(|number| Server::prepare_member(dir.path(), number, &[]));
+    let servers = Server::found(vec![first, second, small]);
+    assert_eq!(fill(&servers[0], 0, 10, 100).0, 10);
+    wait_until("the member restarts", || {
+        fill_disk(&filler);
+        fill(&servers[0], 0, 10, 100_000);
+        servers[2].log().contains("because its disk is full")
     });
-    cluster.assert_commands_succeed("kv");
-    let doctor = || text(&run(&format!("{}kv doctor", cluster.shell), false));
-    ask_until(doctor, |output| {
-        output.contains("broken: The disk of m2 is nearly full")
-    });
-}
+    put_until(&servers[0], true);
+    assert_eq!(fill(&servers[0], 10, 20, 100).0, 10);
 
-#[test]
-#[ignore = "needs the real etcd: make test-compat SUITE=migration"]
-fn real_etcdctl_with_a_password_avoids_a_member_with_a_full_disk() {
-    let dir = TempDir::new("full-etcdctl");
-    OneFullDisk::new(dir.path()).assert_commands_succeed("$KV_REAL_ETCD/3.7/etcdctl");
+    fs::remove_file(&filler).expect("space again");
+    put_until(&servers[2], true);
+    assert_eq!(count(&servers[2]), 20);
 }
 
 /// The WAL directory is a mount point, so it cannot be renamed.

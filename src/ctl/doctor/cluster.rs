@@ -140,7 +140,7 @@ impl Node {
             && self.refusal != Some(ApiError::InvalidAuthToken)
     }
 
-    /// Reads `/health`. A login needs a quorum and space on the member's disk, so it fails when they are missing.
+    /// Reads `/health`. A login needs a quorum, so it fails without one.
     async fn read_health(&mut self, config: &Config) -> Option<()> {
         let timeout = with_short_timeout(config).request_timeout? / 2;
         let endpoint = config.only(&self.endpoint).endpoint(&self.endpoint);

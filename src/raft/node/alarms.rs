@@ -2,7 +2,7 @@
 
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
-use kv_api::etcdserverpb::{AlarmRequest, AlarmType};
+use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use kv_state::auth::Caller;
 use kv_state::machine::Command;
 use tokio::sync::mpsc;
@@ -22,6 +22,11 @@ impl Node {
         if let Err(error) = self.propose(alarm, Caller::member()).await {
             warn!(error = %error, "failed to raise alarm");
         }
+    }
+
+    /// Returns the active alarms of all members.
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        self.cluster().alarms(AlarmType::None as i32)
     }
 
     /// Returns true while the alarm is active for the member.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kv_api::error::{ApiError, Detailed, Error, Succeeded, Unlisted};
+use kv_api::error::{ApiError, Detailed, Error, Succeeded};
 use kv_api::etcdserverpb::DeleteRangeRequest;
 use kv_api::kvpb::Proposal;
 use kv_base::metrics;
@@ -29,9 +29,6 @@ const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
 
 /// Comparing a key of a range takes about as long as copying this many bytes.
 const COMPARED_KEY_BYTES: usize = 64;
-
-/// The largest request that is accepted while the disks are nearly full. Transactions of many deletions still fit.
-const MAX_BYTES_WITHOUT_SPACE: usize = 64 << 10;
 
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
@@ -82,14 +79,6 @@ impl Node {
         if self.lacks_space() && command::cost(command) > 0 {
             return Err(ApiError::NoSpace);
         }
-        // Every request takes space in the log, and a compaction needs only the login of root.
-        if self.has_space_only_to_compact()
-            && (command::is_about_users(command)
-                || matches!(command, Command::Authenticate(_))
-                    && self.machine().auth.check_root(&caller.who).is_err())
-        {
-            return Err(ApiError::NoSpace);
-        }
         self.admit_growth(command, caller)
     }
 
@@ -114,10 +103,6 @@ impl Node {
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
         if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge);
-        }
-        // A request that adds no data still takes space in the log.
-        if length > MAX_BYTES_WITHOUT_SPACE && self.lacks_space() {
-            return Err(ApiError::NoSpace);
         }
         Ok((proposal, length + decoded))
     }
@@ -172,7 +157,6 @@ impl Node {
         if !command::stored(command).is_empty() {
             stored += Box::pin(self.admit_values(command, client)).await?;
         }
-        self.check_size(command)?;
         let deletion = self.deletion_bytes(command);
         let min_keys = self.admit_deletion(deletion)?;
         let request = proposal.request.as_mut();
@@ -219,9 +203,6 @@ impl Node {
         let inner = &self.0;
         if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped.into());
-        }
-        if self.misses_entries() {
-            return Err(Unlisted::DiskFull.into());
         }
         if self
             .index_if_alone()

@@ -1,4 +1,4 @@
-//! Decides whether this member has the memory and the disk space for a command.
+//! Decides whether this member has the memory for a command.
 //!
 //! Data has no totals by kind: one rule stops its growth, at 95 % of `--memory-limit`. A deletion is rejected only if it
 //! does not fit, because it would then kill every member, and again at each replay of the log. An expiry cannot be
@@ -6,9 +6,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kv_api::error::{ApiError, Detailed, Error, Unlisted};
+use kv_api::error::{ApiError, Detailed, Error};
 use kv_api::etcdserverpb::PutRequest;
-use kv_api::kvpb::V2Action;
 use kv_net::flow::BUDGET;
 use kv_runtime::process_memory;
 use kv_state::auth::Caller;
@@ -90,27 +89,6 @@ impl Node {
             && self.0.compaction_key_second.swap(second, Ordering::Relaxed) != second
     }
 
-    /// Fails if a command deletes more v2 keys than the disk can take, or would take the last space from a compaction.
-    pub(super) fn check_size(&self, command: &Command) -> Result<(), Error> {
-        // Even a deletion that finds no key takes space in the log.
-        if command::changes_data(command)
-            && !matches!(command, Command::Compaction(_))
-            && self.has_space_only_to_compact()
-        {
-            return Err(Unlisted::DeletionLacksSpace.into());
-        }
-        // A v2 directory can expire, so the memory for its deletion is reserved.
-        let has_space = |bytes| self.has_space_to_delete(bytes);
-        if let Command::V2(request) = command
-            && request.action() == V2Action::Delete
-            && request.recursive
-            && !self.machine().v2.can_delete(&request.path, has_space)
-        {
-            return Err(Unlisted::DeletionLacksSpace.into());
-        }
-        Ok(())
-    }
-
     /// Returns the memory in bytes that a command needs to delete keys now. It may visit each of them.
     pub(super) fn deletion_bytes(&self, command: &Command) -> usize {
         match command::class(command) {
@@ -124,12 +102,9 @@ impl Node {
         }
     }
 
-    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory or on the disk. Returns how many keys
+    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory. Returns how many keys
     /// must be left when it is applied: other members may accept deletions for the same memory.
     pub(super) fn admit_deletion(&self, bytes: usize) -> Result<u64, Error> {
-        if !self.has_space_to_delete(bytes) {
-            return Err(Unlisted::DeletionLacksSpace.into());
-        }
         let limit = process_memory::limit();
         // A full member must be able to delete keys.
         if bytes <= limit / 16 {

@@ -9,7 +9,6 @@ use futures_util::TryStreamExt;
 use kv_base::Fault;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{Config, LogIdOptionExt, Raft, RaftLogReader};
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::log::entry::Types;
@@ -32,7 +31,6 @@ pub(crate) struct Components {
     pub(crate) applier: Arc<Applier>,
     pub(crate) installer: Arc<Installer>,
     pub(crate) retention: Arc<Retention>,
-    is_disk_low: bool,
     /// Receives a message each time that an applied proposal finds this member over its quota.
     pub(crate) full: mpsc::UnboundedReceiver<Option<Answer>>,
 }
@@ -59,10 +57,7 @@ impl Components {
             engine: options.engine,
             disk: environment.disk.clone(),
             dir: opened.dir.snap.clone(),
-            is_space_known: opened.free_space.is_known(),
-            clock: environment.clock.clone(),
-            fatal: environment.fatal.clone(),
-            failures: Mutex::default(),
+            free_space: opened.free_space.clone(),
             writes: Writes::default(),
         };
         let installer = Installer {
@@ -79,7 +74,6 @@ impl Components {
             applier,
             installer: Arc::new(installer),
             retention: Arc::new(Retention::new(options.kept_log_bytes, max_log_bytes)),
-            is_disk_low: opened.free_space.is_low(),
             full,
         }
     }
@@ -113,10 +107,6 @@ impl Components {
         let mut adapter = Adapter::new(self.applier.clone(), self.installer.clone(), opened);
         let replayed = replay(&mut store, &mut adapter).await;
         replayed.map_err(|error| cannot_start(&error))?;
-        // Replayed entries are purged only after a snapshot, and a low disk may get no further entries.
-        if self.is_disk_low {
-            self.applier.schedule.due.notify_one();
-        }
         let has_started = adapter.has_started();
         let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
         let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;

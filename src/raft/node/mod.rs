@@ -36,7 +36,7 @@ use kv_storage::free_space::FreeSpace;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{Config, Raft};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -106,10 +106,6 @@ struct Inner {
     free_space: Arc<FreeSpace>,
     /// True if the log of another member was far longer at the last round of pings.
     is_far_behind: AtomicBool,
-    /// The IDs of the members that have an alarm for a full disk. [`Node::watch_free_space`] updates them.
-    disk_alarms: RwLock<Vec<u64>>,
-    /// The bytes that deletions can still write on a majority. The same task updates it.
-    majority_room: AtomicU64,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
     /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
@@ -262,8 +258,6 @@ impl Node {
             progress: watch::Sender::default(),
             free_space: opened.free_space,
             is_far_behind: AtomicBool::new(false),
-            disk_alarms: RwLock::default(),
-            majority_room: AtomicU64::new(u64::MAX),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
             compaction_key_second: AtomicU64::new(u64::MAX),
@@ -345,8 +339,6 @@ impl Node {
             state: inner.state.clone(),
             schedule: components.applier.schedule.clone(),
             retention: components.retention,
-            peers: inner.peers.clone(),
-            free_space: inner.free_space.clone(),
             clock: inner.clock.clone(),
         };
         let tasks = &inner.tasks;
@@ -365,7 +357,8 @@ impl Node {
         }
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);
-        tasks.spawn("free space", self.clone().watch_free_space());
+        let schedule = components.applier.schedule.clone();
+        tasks.spawn("free space", self.clone().watch_free_space(schedule));
     }
 
     /// Returns the task that maintains the index checkpoint, if the engine is persistent.

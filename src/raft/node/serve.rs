@@ -400,9 +400,6 @@ impl Connection {
         if !request.entries.is_empty() && self.node.disk_hangs() {
             return Ok(refuse("disk writes of this member hang"));
         }
-        if !request.entries.is_empty() && self.node.0.free_space.is_full() {
-            return Ok(refuse("the disk of this member is full"));
-        }
         let response = self.node.raft().append_entries(request).await;
         let response = response.map_err(stopped)?;
         Ok(Answer::Appended(message::appended(&response)))
@@ -449,17 +446,25 @@ impl Connection {
             // Values that are still missing are loaded when the entry is applied.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
+        let (mut proposals, no_space) = (read.proposals, self.node.lacks_space());
+        if no_space {
+            proposals.retain(|proposal| !command::needs_space(proposal));
+        }
+        if proposals.is_empty() {
+            let taken = true;
+            return Ok(Answer::Forwarded(Forwarded { taken, no_space }));
+        }
         let (taken, result) = oneshot::channel();
         let forwarded = queue::Forwarded {
             term: forward.term,
-            proposals: read.proposals,
+            proposals,
             bytes: forward.entry.len(),
             taken,
         };
         // During a shutdown the proposals are dropped, which fails the request.
         let _ = self.node.0.queues.forwarded.send(forwarded).await;
         let taken = result.await.map_err(stopped)?;
-        Ok(Answer::Forwarded(Forwarded { taken }))
+        Ok(Answer::Forwarded(Forwarded { taken, no_space }))
     }
 
     async fn snapshot(&self, part: SnapshotPart) -> Result<Answer, Error> {

@@ -196,7 +196,7 @@ impl Node {
     /// Like [`Node::has_leader`], but false if the cluster can commit writes that this member does not apply. Clients that
     /// require a leader then change to another member.
     pub fn follows_leader(&self) -> bool {
-        let is_stuck = self.misses_entries() || self.stall().is_some();
+        let is_stuck = self.stall().is_some();
         self.has_leader() && (!is_stuck || self.is_leader())
     }
 

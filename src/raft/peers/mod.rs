@@ -164,12 +164,6 @@ impl Peers {
         self.is(id, |peer| peer.missed > 1)
     }
 
-    /// Returns true if all pings to the member have failed for at least `time`.
-    pub(super) fn is_silent_for(&self, id: u64, time: Duration, now: Uptime) -> bool {
-        let is_long = |since| now.saturating_sub(since) >= time;
-        self.is(id, |peer| peer.silent_since.is_some_and(is_long))
-    }
-
     /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
     pub(super) fn is_unreachable_for_majority(&self, voters: Vec<u64>) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());

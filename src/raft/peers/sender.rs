@@ -26,7 +26,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// The timeout of the ping that precedes a transfer.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a leader waits after the member has reported a full disk: the member rejects all snapshots for a while.
+/// How long a leader waits after the member has reported a full disk, so that the next attempt does not fill it at once.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that compaction.

@@ -21,6 +21,7 @@ use futures_util::{FutureExt, StreamExt};
 use kv_api::error::ApiError;
 use kv_api::kvpb;
 use kv_runtime::clock::Clock;
+use kv_state::machine::command;
 use kv_storage::buffer::Tables;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
@@ -263,6 +264,13 @@ impl Proposer {
                 // applied.
                 _ = leadership.wait_for(|now| now.term > term) => return Submission::Sent,
             };
+            if matches!(&answer, Ok(Answer::Forwarded(done)) if done.no_space) {
+                let proposals = batch.proposals().iter();
+                let rejected = proposals.filter(|proposal| command::needs_space(proposal));
+                for waiter in rejected.filter_map(|proposal| waiters.take_refused(proposal, term)) {
+                    waiter.send(Err(ApiError::NoSpace.into())).ok();
+                }
+            }
             match answer {
                 Ok(Answer::Forwarded(done)) if !done.taken => {
                     Submission::Refused(refused(&waiters, &batch, term))

@@ -14,7 +14,6 @@ use kv_runtime::blocking::{blocking, discard};
 use kv_storage::buffer::Tables;
 use openraft::storage::RaftStateMachine;
 use openraft::{OptionalSend, RaftSnapshotBuilder};
-use tracing::warn;
 
 use super::apply::{Applier, Item, Pause};
 use super::install::Installer;
@@ -33,8 +32,6 @@ const BYTES_PER_PROPOSAL: usize = 16 << 10;
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The retry interval for a flush that failed because the disk is full.
-const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 fn weight((entry, _): &Item) -> usize {
     let batch = entry.payload.batch.as_ref();
@@ -210,22 +207,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
 /// Returns once the engine has durably stored all entries that `snapshot` covers.
 async fn make_durable(tables: &Arc<Tables>, snapshot: &Snapshot<Content>) -> io::Result<()> {
-    let flush = || {
-        let tables = tables.clone();
-        blocking(move || {
-            tables.flush()?;
-            Ok::<u64, Fault>(tables.flushed())
-        })
-    };
-    let flushed = loop {
-        match flush().await {
-            Err(fault) if fault.is_full() && !tables.has_ended() => {
-                warn!(error = %fault, "cannot delete old log entries; this member waits for free disk space");
-                tokio::time::sleep(SPACE_PAUSE).await;
-            }
-            flushed => break flushed.map_err(|fault| io::Error::other(fault.to_string()))?,
-        }
-    };
+    let tables = tables.clone();
+    let flushed = blocking(move || tables.flush().map(|()| tables.flushed())).await;
+    let flushed = flushed.map_err(|fault| io::Error::other(fault.to_string()))?;
     let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index());
     assert!(
         upto <= flushed,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_runtime::clock::Clock;
-use kv_storage::free_space::{FreeSpace, RESERVE_ROOM};
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal as Ended;
@@ -16,7 +15,6 @@ use super::schedule::SnapshotSchedule;
 use crate::log::entry::Types;
 use crate::log::retention::Retention;
 use crate::log::{Log, retention};
-use crate::peers::Peers;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,8 +28,6 @@ pub(crate) struct Purger {
     pub(crate) state: Arc<State>,
     pub(crate) schedule: Arc<SnapshotSchedule>,
     pub(crate) retention: Arc<Retention>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) free_space: Arc<FreeSpace>,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
@@ -43,7 +39,7 @@ impl Purger {
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
         // Repeat the purge, because openraft delays it while sending those entries, and forgets it when taking a
-        // snapshot. The disk may also have become low.
+        // snapshot.
         self.purge().await?;
         let due = self.schedule.due.notified();
         if tokio::time::timeout(PURGE_AGAIN_AFTER, due).await.is_err() {
@@ -64,8 +60,6 @@ impl Purger {
         // openraft builds one snapshot at a time, and ignores triggers meanwhile.
         while self.snapshot() < Some(applied) {
             self.raft.trigger().snapshot().await?;
-            // The snapshot may wait for the space that this frees.
-            self.purge().await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         info!("snapshot-index" = self.snapshot(), "saved snapshot to disk");
@@ -78,7 +72,7 @@ impl Purger {
     /// until the log fits its size limit. Entries after the last snapshot always stay.
     async fn purge(&self) -> Result<(), Ended<Types>> {
         let snapshot = self.snapshot();
-        let upto = self.surplus().max(self.unneeded()).min(snapshot);
+        let upto = self.surplus().min(snapshot);
         let (_, purged) = self.log.bounds();
         match upto.filter(|upto| *upto > purged.map_or(0, |id| id.index())) {
             // openraft ignores a repeated index, even if it postponed that purge as the leader and leads no more. It
@@ -87,27 +81,6 @@ impl Purger {
             Some(upto) => self.raft.trigger().purge_log(upto).await,
             None => Ok(()),
         }
-    }
-
-    /// On a disk that is low on space, returns the last index that the other members have applied. A stopped member
-    /// counts until only the reserve is left, because it may have no space for a snapshot either. On a full disk, no
-    /// member counts.
-    fn unneeded(&self) -> Option<u64> {
-        if !self.free_space.is_low() {
-            return None;
-        }
-        // A full disk takes no entries, so it cannot wait for a member that lags either.
-        if self.free_space.is_full() {
-            return Some(u64::MAX);
-        }
-        let is_urgent = self.free_space.room() <= RESERVE_ROOM;
-        let metrics = self.raft.server_metrics();
-        let members = metrics.borrow_watched().membership_config.clone();
-        let counts =
-            |id: &u64| *id != self.log.member_id() && (!is_urgent || self.peers.is_active(*id));
-        let others = members.nodes().map(|(id, _)| *id).filter(counts);
-        let applied = others.map(|id| self.peers.applied(id).index);
-        Some(applied.min().unwrap_or(u64::MAX))
     }
 
     /// Returns the index up to which the log is purged regardless of openraft's settings. In a cluster of one, that is

@@ -164,11 +164,8 @@ impl Receiver {
         tables.write(batch, index);
         if self.offset - self.synced >= SYNC_BYTES {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
-            let flushed = self.space.writes.track(|| tables.flush());
-            flushed.map_err(|fault| self.space.lose(fault))?;
+            self.space.writes.track(|| tables.flush())?;
             timer.observe_duration();
-            // Check the free disk space only after the flush. If a write has already failed, the flush must report it
-            // first, so that `Space::lose` counts the failed engine.
             self.space.check(self.offset)?;
             self.synced = self.offset;
         }
@@ -185,9 +182,7 @@ impl Receiver {
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
         let successor = self.successor;
-        let ready = self.space.writes.track(|| successor.finish());
-        let ready = ready.map_err(|fault| self.space.lose(fault))?;
-        self.space.reset_delay();
+        let ready = self.space.writes.track(|| successor.finish())?;
         timer.observe_duration();
         let took = self.start.elapsed().as_secs_f64();
         metrics::SNAP_DB_SAVE.observe(took);

@@ -1,16 +1,15 @@
 //! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
-use kv_runtime::testing::manual_clock::ManualClock;
 use kv_state::machine::command::Quota;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};
-use kv_storage::testing::sim_disk::SimDisk;
 use openraft::storage::RaftStateMachine;
 use tonic::{Code, Status};
 
 use super::restore::export;
+use super::space::{LOW, large_disk, leave_free};
 use super::*;
 use crate::log::retention::Retention;
 use crate::peers::link::{Answer, Ask, Link, Links};
@@ -201,11 +200,10 @@ async fn directory_stays_locked_while_a_snapshot_is_written() {
 
 /// If the snapshot filled the disk, the member itself could not continue.
 #[tokio::test]
-async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
-    let (disk, clock) = (SimDisk::new(1), Arc::new(ManualClock::default()));
+async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
+    let disk = large_disk();
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
-    environment.clock = clock.clone();
     let scratch = Scratch::new();
     let node = Node::start(scratch.options(Kind::Sled), environment).await;
     let node = node.expect("the member starts");
@@ -214,25 +212,16 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
         fill(&node, value).await;
     }
     let receive = || node.installer().receive("2");
-    disk.set_others(1 << 30);
-    let full = Some((1 << 30) + (50 << 20));
 
     let mut receiver = receive().expect("space for both engines");
-    disk.set_capacity(full);
+    leave_free(&disk, LOW);
     let given_up = receiver.push(0, &export(&node)).expect_err("it is full");
     let given_up = given_up.to_string();
     assert!(given_up.contains("not enough disk space"), "{given_up}");
     drop(receiver);
 
-    disk.set_capacity(None);
-    assert!(receive().is_err(), "too early");
-    clock.advance(Duration::from_secs(1));
-    disk.set_capacity(full);
-    assert!(receive().is_err(), "full again");
-    disk.set_capacity(None);
-    clock.advance(Duration::from_secs(1));
-    assert!(receive().is_err(), "the delay doubles");
-    clock.advance(Duration::from_secs(1));
+    assert!(receive().is_err(), "it is still full");
+    disk.set_others(0);
     assert!(receive().is_ok());
     node.shutdown().await;
 }
@@ -350,15 +339,14 @@ async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
 
 #[tokio::test]
 async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
-    let disk = SimDisk::new(1);
+    let disk = large_disk();
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     let scratch = Scratch::new();
     let node = Node::start(scratch.options(Kind::Sled), environment).await;
     let node = node.expect("the member starts");
     put_at(&node, "k", "v").await;
-    disk.set_others(1 << 30);
-    disk.set_capacity(Some((1 << 30) + (50 << 20)));
+    leave_free(&disk, LOW);
 
     // The member sends the snapshot to itself.
     let (sender, link, far) = transfer(&node);

@@ -40,8 +40,6 @@ pub(crate) async fn wait_for_engine(
 
 /// Waits until the records that the compaction at `revision` removes are deleted from the storage engine.
 pub(crate) async fn wait_for_compaction(call: &Call, revision: i64) -> Result<(), Error> {
-    // Flush first. On a full disk the flush returns an error, but the wait would never end.
-    wait_for_engine(call, Tables::flush).await?;
     let mut reclaimed = call.member.reclaimed.clone();
     let done = reclaimed.wait_for(|finished| *finished >= revision);
     done.await.map_err(|_| ApiError::Stopped)?;
@@ -49,39 +47,22 @@ pub(crate) async fn wait_for_compaction(call: &Call, revision: i64) -> Result<()
 }
 
 pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<AlarmResponse> {
-    let Ok(action) = AlarmAction::try_from(request.action) else {
+    if AlarmAction::try_from(request.action).is_err() {
         call.member
             .allow(|machine| machine.auth.check_root(&call.who))
             .await?;
         let action = request.action;
         return Err(Detailed::AlarmActionOutOfRange { action }.into());
-    };
-    let kind = request.alarm();
-    let (command, member) = (Command::Alarm(request), &call.member);
-    let is_short = member.node.lacks_space() && !member.node.misses_entries();
-    let mut response = if action == AlarmAction::Get && is_short {
-        // A monitor that polls the alarms must not fill the log of a nearly full disk.
-        let found = member.node.query(|machine| {
-            machine.check_access(&call.who, &command)?;
-            Ok::<_, ApiError>(machine.cluster.alarms(request.alarm))
-        });
-        let (alarms, header) = (found.await??, Some(member.header()));
-        AlarmResponse { header, alarms }
-    } else {
-        expect_reply!(call.submit(command).await?, Alarm)
-    };
-    if action == AlarmAction::Get && matches!(kind, AlarmType::None | AlarmType::Nospace) {
-        call.member.node.add_disk_alarms(&mut response.alarms);
     }
-    Ok(response)
+    let reply = call.submit(Command::Alarm(request)).await?;
+    Ok(expect_reply!(reply, Alarm))
 }
 
 pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
     let node = &call.member.node;
     let status = node.status();
     let (db_size, live) = call.member.sizes(call.account()).await?;
-    let mut response =
-        node.query_local(|machine| machine.status(status.id, status.leader, &node.alarms()));
+    let mut response = node.query_local(|machine| machine.status(status.id, status.leader));
     response
         .errors
         .extend(node.tables().damage().map(ToString::to_string));

@@ -31,7 +31,7 @@ use kv_api::encoded::Encoded;
 use kv_api::error::{ApiError, Detailed, Unlisted};
 use kv_net::flow::{Charge, Kind, SMALL_BYTES, Workers, call_bytes, convert};
 use kv_net::rpc::head::{needs_leader, until};
-use kv_net::rpc::{Encoding, Method, RetryPolicy, Shape, head, message};
+use kv_net::rpc::{Encoding, Method, Shape, head, message};
 use kv_net::{Remote, RequestBody, stream_methods};
 use kv_raft::Node;
 use kv_state::machine::follow;
@@ -138,8 +138,7 @@ impl Grpc {
             call_metrics::note_received(method, message.len());
             let held = call.credentials.bytes() + message.len();
             charge.set(call_bytes(held));
-            let response = run(&mut call, method, message, &mut charge).await;
-            let response = response.map_err(|status| for_other_member(method, status))?;
+            let response = run(&mut call, method, message, &mut charge).await?;
             let bytes = response.message().len();
             if bytes >= SMALL_BYTES {
                 charge = call.memory.take();
@@ -181,7 +180,7 @@ impl Grpc {
             }
             call_metrics::note_version(headers, method.shape() == Shape::Unary)?;
             if needs_leader(headers) && !member.has_leader_for(method) {
-                return Err(for_other_member(method, member.leader_refusal()));
+                return Err(ApiError::NoLeader.into());
             }
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
@@ -190,20 +189,6 @@ impl Grpc {
         };
         let charge = admit().inspect_err(|status| metrics.end(status.code()))?;
         Ok((metrics, call, charge))
-    }
-}
-
-/// Replaces the error `DiskFull` with `NotSent`, if etcd's client retries the method on another member only after that
-/// error. These methods check the disk before they change anything. Defragment is meant for this very member.
-fn for_other_member(method: Method, status: Status) -> Status {
-    let is_write =
-        method.repeats() == RetryPolicy::Once && method.service().starts_with("etcdserverpb.");
-    let is_sent_once = is_write && method != Method::Defragment
-        || matches!(method, Method::Authenticate | Method::AuthStatus);
-    if is_sent_once && Unlisted::from_status(&status) == Some(Unlisted::DiskFull) {
-        Unlisted::NotSent.into()
-    } else {
-        status
     }
 }
 

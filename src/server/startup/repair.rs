@@ -126,7 +126,7 @@ pub(crate) fn restart_after(fault: &Fault) {
     restart();
 }
 
-/// Waits while a disk of this member is full: startup needs space to apply log entries again.
+/// Frees the reserve on a low disk, and waits while a disk is full: startup needs space to apply log entries again.
 pub(crate) async fn wait_for_space(config: &Config) {
     if std::env::var_os(WAIT_FOR_SPACE).is_some() {
         // Limit the restart rate. Startup can fail again despite free space, for lack of inodes or because of a quota.
@@ -135,11 +135,11 @@ pub(crate) async fn wait_for_space(config: &Config) {
     let (member, wal, _) = kv_raft::member_dirs(&config.data_dir, config.wal_dir.as_deref());
     let space = FreeSpace::new(Arc::new(RealDisk), &member, &wal, false);
     let mut waits = false;
-    while let Some(path) = space.measure(0) {
+    while let Some(path) = space.prepare_start() {
         if !waits {
             // Delete the unfinished files of the previous process, because they may be what fills the disk.
             if kv_raft::remove_unfinished(&RealDisk, &config.data_dir).is_ok()
-                && space.measure(0).is_none()
+                && space.prepare_start().is_none()
             {
                 return;
             }

@@ -29,12 +29,6 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HELD_RETRY: Duration = Duration::from_millis(50);
 /// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
-/// Bytes of disk space needed to delete one record: the storage engine copies the record's page before it frees the old
-/// page.
-const PAGE_BYTES: u64 = 16 << 10;
-/// Minimum bytes that the deletion of one record takes in the write buffer. Used to estimate the number of buffered
-/// deletions.
-const DROPPED_BYTES: u64 = 100;
 /// Interval between attempts to flush the write buffer while the disk is full.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
 
@@ -279,8 +273,7 @@ async fn reclaim_all(
         let finished = loop {
             wait_for_engine(node).await;
             let slice = Instant::now();
-            let (progress, finished) =
-                node.reclaim_slice(limits.records.min(writable_records(node)));
+            let (progress, finished) = node.reclaim_slice(limits.records);
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
             match progress {
@@ -313,21 +306,12 @@ async fn reclaim_all(
 async fn release_all(node: &Node) {
     while node.query_local(|machine| machine.store.is_releasing()) {
         wait_for_engine(node).await;
-        if node.release_tombstones(writable_records(node)) {
+        if node.release_tombstones(usize::MAX) {
             tokio::task::yield_now().await;
         } else {
             tokio::time::sleep(HELD_RETRY).await;
         }
     }
-}
-
-fn writable_records(node: &Node) -> usize {
-    (writable_bytes(node) / 2 / PAGE_BYTES).max(1) as usize
-}
-
-/// The disk space for the next flush. One half is for the buffered deletions, the other for the next slice.
-fn writable_bytes(node: &Node) -> u64 {
-    node.free_space().free().min(node.free_space().room())
 }
 
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
@@ -340,14 +324,6 @@ async fn wait_for_engine(node: &Node) {
     if node.take_flush() {
         let tables = node.tables().clone();
         blocking(move || tables.wait_idle()).await;
-    }
-    let flush = || {
-        let tables = node.tables().clone();
-        blocking(move || tables.flush())
-    };
-    let needed = || node.tables().buffered() / DROPPED_BYTES * PAGE_BYTES;
-    while needed() > writable_bytes(node) / 2 && flush().await.is_err_and(|fault| fault.is_full()) {
-        tokio::time::sleep(SPACE_RETRY).await;
     }
     // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a
     // full buffer.

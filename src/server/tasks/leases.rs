@@ -75,7 +75,7 @@ fn is_large(deletion_bytes: usize) -> bool {
 }
 
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
-/// command. A lease with many keys waits until the disks have space for their deletion, and until `large_from`.
+/// command. A lease with many keys waits until `large_from`.
 fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
     node.query_local(|machine| {
         if machine.cluster.has_alarm(AlarmType::Corrupt) {
@@ -85,11 +85,10 @@ fn expired(node: &Node, now: Uptime, large_from: Uptime) -> LeaseExpireRequest {
             now >= large_from + MEMORY_WAIT
                 || now >= large_from && bytes <= process_memory::spare_for_deletion()
         };
-        let has_space =
-            |bytes| node.has_space_to_delete(bytes) && (!is_large(bytes) || is_due(bytes));
+        let may_expire = |bytes| !is_large(bytes) || is_due(bytes);
         let ids = machine
             .lessor
-            .expired_if(now, LEASES_PER_ENTRY, has_space)
+            .expired_if(now, LEASES_PER_ENTRY, may_expire)
             .into_iter();
         let found = ids.filter_map(|id| Some((id.0, machine.lessor.generation(id)?)));
         let (leases, generations) = found.unzip();
@@ -139,16 +138,12 @@ async fn revoke(member: &Member, term: u64, large_from: &mut Uptime) -> bool {
 }
 
 /// Deletes as many expired v2 keys as fit into one entry. Returns true if more have expired. As with leases, nothing
-/// expires during a CORRUPT alarm, and a large directory waits for disk space.
+/// expires during a CORRUPT alarm.
 async fn expire_v2(node: &Node, term: u64) -> bool {
     let now = node.clock().wall_ms();
     let is_due = || {
         node.query_local(|machine| {
-            machine.v2.has_expired(now)
-                && !machine.cluster.has_alarm(AlarmType::Corrupt)
-                && machine
-                    .v2
-                    .can_expire(now, |bytes| node.has_space_to_delete(bytes))
+            machine.v2.has_expired(now) && !machine.cluster.has_alarm(AlarmType::Corrupt)
         })
     };
     if !is_due() {

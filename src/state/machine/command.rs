@@ -81,11 +81,6 @@ pub fn class(command: &Command) -> Class<'_> {
     }
 }
 
-/// Returns true if a command changes users or roles.
-pub fn is_about_users(command: &Command) -> bool {
-    matches!(command, changes_users!())
-}
-
 /// The result of a command. Only the revision is set in the headers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
@@ -169,6 +164,11 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
+/// Returns true if a proposal may add data, so that a leader rejects it for lack of disk space.
+pub fn needs_space(proposal: &Proposal) -> bool {
+    of(proposal).is_some_and(|command| cost(command) > 0)
+}
+
 /// Sums `each` over the puts that a command may run.
 pub fn sum_puts(command: &Command, each: impl Fn(&PutRequest) -> u64 + Copy) -> u64 {
     match class(command) {
@@ -195,7 +195,7 @@ pub fn weight(proposal: &Proposal) -> usize {
         Class::Put(request) => mvcc::txn::put_weight(request),
         Class::Txn(request) => mvcc::txn::weight(request),
         Class::V2(request) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
-        Class::Other if is_about_users(command) => AUTH_WEIGHT,
+        Class::Other if matches!(command, changes_users!()) => AUTH_WEIGHT,
         Class::Delete(_) | Class::Revoke(_) | Class::V2(_) | Class::Other => 0,
     }
 }

@@ -72,13 +72,14 @@ impl Machine {
     }
 
     /// The part of `Status` that the machine knows. `leader` is 0 if there is none.
-    pub fn status(&self, member_id: u64, leader: u64, alarms: &[AlarmMember]) -> StatusResponse {
+    pub fn status(&self, member_id: u64, leader: u64) -> StatusResponse {
+        let alarms = self.cluster.alarms(AlarmType::None as i32);
         let member = self.cluster.member(member_id);
         StatusResponse {
             header: self.header(),
             leader,
             raft_applied_index: self.applied().map_or(0, |applied| applied.index),
-            errors: errors(leader, alarms),
+            errors: errors(leader, &alarms),
             is_learner: member.is_some_and(|member| member.is_learner),
             storage_version: self.storage_version(),
             db_size_quota: self.quota.reported(),

@@ -169,28 +169,6 @@ impl Store {
         self.deletion_bytes
     }
 
-    /// Returns true if `fits` accepts the bytes that the deletion of a node needs, with everything below it.
-    pub fn can_delete(&self, path: &str, fits: impl Fn(usize) -> bool) -> bool {
-        self.can_remove(&NodePath::new(path), fits)
-    }
-
-    /// Like [`Store::can_delete`], for each node that the next [`Store::expire`] can remove.
-    pub fn can_expire(&self, now_ms: i64, fits: impl Fn(usize) -> bool) -> bool {
-        let due = self.deadlines.iter().take_while(|(at, _)| *at <= now_ms);
-        due.take(EXPIRE_BATCH)
-            .all(|(_, path)| self.can_remove(path, &fits))
-    }
-
-    fn can_remove(&self, node_path: &NodePath, fits: impl Fn(usize) -> bool) -> bool {
-        // Count the nodes only if the whole tree does not fit.
-        let mut bytes = 0;
-        fits(self.deletion_bytes())
-            || self.all_below(node_path).all(|path| {
-                bytes += deletion_bytes(path);
-                fits(bytes)
-            })
-    }
-
     /// Returns the value of a file, for server code that keeps its own data in the store.
     pub fn read(&self, path: &str) -> Option<&str> {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()

@@ -463,18 +463,3 @@ fn listings_skip_hidden_nodes_but_not_their_neighbours() {
     let keys = page.split('"').filter(|part| part.starts_with('/'));
     assert!(keys.eq(["/d", "/d/^", "/d/`", "/d/a", "/d/a/c"]), "{page}");
 }
-
-#[test]
-fn only_a_large_directory_lacks_space_for_its_deletion() {
-    let mut world = World::new();
-    world.run("set /small/k value=v ttl=1");
-    world.run("set /large dir ttl=2");
-    for number in 0..100 {
-        world.run(&format!("set /large/{number} value=v"));
-    }
-    let (store, fits) = (&world.store, |bytes| bytes < 10_000);
-    assert!(store.can_delete(&format!("{KEYS}/small"), fits));
-    assert!(!store.can_delete(&format!("{KEYS}/large"), fits));
-    assert!(store.can_expire(world.now_ms + 1000, fits));
-    assert!(!store.can_expire(world.now_ms + 2000, fits));
-}

@@ -17,7 +17,6 @@ use kv_base::tables::{Engine, Result, Table};
 use kv_base::{Fault, metrics};
 use kv_runtime::blocking::SimScheduler;
 use kv_runtime::process_memory;
-use rustix::io::Errno;
 use tracing::warn;
 
 use super::generation::Generation;
@@ -37,7 +36,6 @@ const LOG_NO_SPACE_EVERY: Duration = Duration::from_secs(60);
 
 /// The requests that the engine thread handles in one step.
 struct Step {
-    is_awaited: bool,
     stop: Option<Stop>,
     replacement: Option<(Ready, mpsc::SyncSender<Result<Replaced>>)>,
     compactions: Vec<mpsc::SyncSender<Result<()>>>,
@@ -58,7 +56,6 @@ impl Control {
         self.full = false;
         self.waiting_since = None;
         Step {
-            is_awaited: self.is_awaited(),
             stop: self.stop,
             replacement: self.replacement.take(),
             compactions: std::mem::take(&mut self.compactions),
@@ -239,11 +236,7 @@ impl Shared {
     }
 
     fn check_low_disk(&self) {
-        if self
-            .free_space
-            .get()
-            .is_some_and(|space| space.needs_blocks())
-        {
+        if self.free_space.get().is_some_and(|space| space.is_low()) {
             self.engine.note_low_disk();
         }
     }
@@ -269,8 +262,7 @@ impl Shared {
     pub(super) fn with_larger_backlog(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         // A flush holds about three copies of its bytes in memory, and they must fit on the disk. Most of the free memory
         // stays for clients.
-        let disk = self.free_space.get().map_or(u64::MAX, |space| space.free());
-        let free = (process_memory::spare() / 2).min(usize::try_from(disk).unwrap_or(usize::MAX));
+        let free = process_memory::spare() / 2;
         let bytes = (free / 4).clamp(min_backlog_bytes(), MAX_BACKLOG_BYTES);
         self.backlog_bytes.fetch_max(bytes, Ordering::Relaxed);
         drop(self.control.lock());
@@ -315,18 +307,6 @@ impl Shared {
 
     /// Flushes the buffer, and then runs the defragmentations and the upkeep.
     fn write(&self, step: &mut Step) -> Result<ControlFlow<()>> {
-        let buffered = self.buffer.read().bytes();
-        let is_urgent = step.is_awaited || !self.has_capacity();
-        if let Some(space) = self.free_space.get()
-            && !space.can_write(buffered, is_urgent)
-        {
-            // Even on a full disk, let the engine free the memory that scans have used. This needs a little disk space.
-            if space.can_write(0, false) {
-                self.engine.refresh()?;
-            }
-            let full = Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
-            return Ok(self.refuse(step, full));
-        }
         self.persist()?;
         let mut compacted = None;
         for reply in step.compactions.drain(..) {

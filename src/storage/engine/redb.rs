@@ -285,7 +285,7 @@ impl Engine for Redb {
 fn check_space(copy: &Path) -> std::io::Result<()> {
     match RealDisk.free(copy) {
         // Some network file systems always report 0.
-        Some((free @ 1.., size)) if free < 2 * disk_space::full(size) => {
+        Some((free @ 1.., size)) if free < disk_space::low(size) / 2 => {
             Err(std::io::ErrorKind::StorageFull.into())
         }
         _ => Ok(()),

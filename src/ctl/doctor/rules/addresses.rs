@@ -94,7 +94,7 @@ fn fix_of_silence(node: &Node) -> String {
     }
 }
 
-/// Reports the members that answer only at `/health`. Other rules name a full disk or a lost quorum as the cause.
+/// Reports the members that answer only at `/health`. Other rules name a lost quorum as the cause.
 pub(crate) fn unhealthy(cluster: &Cluster) -> Vec<Finding> {
     let report = |node: &Node| {
         finding(

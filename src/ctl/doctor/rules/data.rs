@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use kv_api::etcdserverpb::{AlarmType, HashKvResponse};
 use kv_api::fence::{Fence, Stage};
-use kv_base::disk_space;
 use kv_base::text::human_size;
 
 use super::addresses::NAME_ALL_MEMBERS;
@@ -51,12 +50,7 @@ fn replacement(cluster: &Cluster) -> String {
 }
 
 pub(crate) fn no_space(cluster: &Cluster) -> Vec<Finding> {
-    let mut names = alarm(cluster, AlarmType::Nospace);
-    // Skip members whose disk is full: the quota did not cause their NOSPACE alarm, and the rule `disk_full` reports
-    // them.
-    for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
-        names.retain(|name| *name != cluster.name_of(node));
-    }
+    let names = alarm(cluster, AlarmType::Nospace);
     if names.is_empty() {
         return Vec::new();
     }
@@ -301,27 +295,17 @@ pub(crate) fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
 
 pub(crate) fn disk_full(cluster: &Cluster) -> Vec<Finding> {
     const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
-    let fails = !alarm(cluster, AlarmType::Nospace).is_empty();
     let report = |node: &Node| {
         let (name, free) = (
             cluster.name_of(node),
             node.metrics.get("kv_disk_free_bytes")?,
         );
-        let is_full = match &node.status {
-            Some(status) => has_full_disk(status),
-            None => free < disk_space::low(u64::MAX) as f64,
-        };
+        let is_full = node.status.as_ref().is_some_and(has_full_disk);
         let level = if is_full { Level::Broken } else { Level::Risk };
-        let consequence =
-            if is_full && (fails || node.unhealthy.as_deref() == Some("ALARM NOSPACE")) {
-                ", and writes fail"
-            } else {
-                ""
-            };
         (is_full || free < FREE_BYTES_LOW).then(|| {
             finding(
                 level,
-                format!("The disk of {name} is nearly full{consequence}"),
+                format!("The disk of {name} is nearly full"),
                 format!("{} are free for its data or its log", human_size(free as u64)),
                 "Delete or move other files, or enlarge the disk:  df -h\n\
                  If that is impossible, delete keys and history:  docs/guides/monitoring.md#a-disk-is-full",

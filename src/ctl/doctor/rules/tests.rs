@@ -340,7 +340,6 @@ fn each_rule_detects_its_condition() {
         }),
         (&["disk-full"], |c| show(c, "", "kv_disk_free_bytes 9000\n")),
         (&["disk-full"], |c| {
-            alarm(c, AlarmType::Nospace);
             show(c, "", "kv_disk_free_bytes 9000\n");
             status(c, 0).errors.push(disk_space::WARNING.into());
         }),

@@ -423,9 +423,8 @@ impl Session {
                 members.iter().map(line).collect()
             }
             "status" => {
-                let alarms = member.machine.cluster.alarms(0);
                 let leader = words.named("leader") as u64;
-                let status = member.machine.status(1, leader, &alarms);
+                let status = member.machine.status(1, leader);
                 let downgrade = status.downgrade_info.unwrap_or_default();
                 format!(
                     "applied={} errors={:?} learner={} storage={} quota={} downgrade={}{}\n",
