@@ -104,6 +104,8 @@ struct Inner {
     removed: CancellationToken,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
+    /// True if the voters with enough disk space were no quorum at the last check.
+    is_quorum_low: AtomicBool,
     /// True if the log of another member was far longer at the last round of pings.
     is_far_behind: AtomicBool,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
@@ -257,6 +259,7 @@ impl Node {
             removed: CancellationToken::new(),
             progress: watch::Sender::default(),
             free_space: opened.free_space,
+            is_quorum_low: AtomicBool::new(false),
             is_far_behind: AtomicBool::new(false),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),

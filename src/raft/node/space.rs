@@ -1,9 +1,10 @@
 //! Watches the free disk space.
 //!
-//! A member whose disk is low is unfit to lead. While it leads anyway, it rejects the commands that add data. It raises no
-//! alarm, so writes resume as soon as there is space.
+//! A member whose disk is low is unfit to lead. While it leads anyway, it rejects the commands that add data. So does a
+//! leader whose quorum needs a low disk. It raises no alarm, so writes resume as soon as there is space.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kv_api::kvpb::LogId;
@@ -36,6 +37,8 @@ impl Node {
                 _ => {}
             }
             was_low = low.is_some();
+            let is_short = self.is_quorum_low();
+            self.0.is_quorum_low.store(is_short, Ordering::Relaxed);
             tokio::time::sleep(MEASURE_EVERY).await;
         }
     }
@@ -45,9 +48,17 @@ impl Node {
         self.0.free_space.is_low()
     }
 
+    /// Returns true if every quorum includes another voter whose disk is low. Once those disks were full, no deletion
+    /// could be committed.
+    fn is_quorum_low(&self) -> bool {
+        let voters: Vec<u64> = self.raft().voter_ids().collect();
+        let low = voters.iter().filter(|id| self.peers().is_disk_low(**id));
+        !voters.is_empty() && 2 * low.count() >= voters.len()
+    }
+
     /// Returns true while this member, as the leader, rejects the commands that add data.
-    pub(super) fn lacks_space(&self) -> bool {
-        self.is_disk_low() && self.is_leader()
+    pub(crate) fn lacks_space(&self) -> bool {
+        (self.is_disk_low() || self.0.is_quorum_low.load(Ordering::Relaxed)) && self.is_leader()
     }
 
     /// Returns true if a running member has more than `count` entries after the end of this member's log.

@@ -130,6 +130,29 @@ async fn low_leader_rejects_forwarded_puts_and_takes_the_deletions_between_them(
 }
 
 #[tokio::test]
+async fn leader_with_space_rejects_writes_while_its_followers_are_low() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (disks, nodes) = start_three(&scratch, &net).await;
+    let first = leader(&nodes).await;
+    let (node, followers) = (&nodes[first], [1, 2].map(|step| (first + step) % 3));
+    for at in followers {
+        make_low(&disks[at], &nodes[at]).await;
+    }
+    until("writes are rejected", || node.lacks_space()).await;
+    let refused = node.propose(put("k", "v"), Caller::default()).await;
+    assert!(is_no_space(&refused), "{refused:?}");
+    let deleted = node.propose(delete("k"), Caller::default()).await;
+    deleted.expect("it adds no data");
+
+    disks[followers[0]].set_others(0);
+    until("writes are accepted", || !node.lacks_space()).await;
+    put_at(node, "k", "v").await;
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
 async fn member_with_a_full_disk_neither_leads_nor_becomes_needed_for_the_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (disks, nodes) = start_three(&scratch, &net).await;
