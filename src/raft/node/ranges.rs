@@ -407,7 +407,7 @@ impl Node {
         }
     }
 
-    /// Preloads the stored values on which the outcome of a command depends. Most are then in the cache when the
+    /// Preloads the stored values on which the outcome of a command depends. They are then in the page cache when the
     /// command is applied, so later commands do not wait for the disk. Fails if a value is damaged, because this member
     /// could not apply the command. Returns the bytes of the values that the command writes again.
     pub(super) async fn load_stored(

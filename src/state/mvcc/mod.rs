@@ -13,7 +13,7 @@
 //! - Records are written in revision order, and always above the last compaction.
 //! - A compaction frees no version after its revision, and deletes records in revision order.
 //! - A read returns only keys that are live at its revision, and no more than it has counted or may return.
-//! - The caches return exactly what was stored in them, and stay within their budgets.
+//! - The cache returns exactly what was stored in it, and stays within its budget.
 
 mod append;
 pub mod audit;

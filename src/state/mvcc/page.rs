@@ -15,7 +15,6 @@ use kv_base::tables::View;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::cache::Reader;
 use super::index::Version;
 use super::{Revision, record};
 
@@ -175,7 +174,7 @@ impl Page {
         items: Range<usize>,
         mut is_enough: impl FnMut(usize) -> bool,
         view: &dyn View,
-        reader: &mut Reader,
+        keys_only: bool,
     ) -> tables::Result<()> {
         if self.missing == 0 {
             return Ok(());
@@ -189,7 +188,7 @@ impl Page {
             if is_enough(loaded) {
                 return Ok(());
             }
-            let kv = reader.shown(view, at)?;
+            let kv = load_shown(view, at, keys_only)?;
             loaded += kv.len();
             self.loaded += kv.len();
             self.gaps[gap].kv = Some(kv);
@@ -206,15 +205,15 @@ impl Page {
         items: Range<usize>,
         most: usize,
         view: &dyn View,
-        reader: &mut Reader,
+        keys_only: bool,
     ) -> tables::Result<usize> {
         // Try to load all items at once: usually they all fit, and they load faster in revision order.
-        self.load(items.clone(), |bytes| bytes > most, view, reader)?;
+        self.load(items.clone(), |bytes| bytes > most, view, keys_only)?;
         let (start, mut gap) = (self.start(items.start), self.gaps_in(&items).start);
         let mut loaded = 0;
         for item in items.clone() {
             if self.gaps.get(gap).is_some_and(|gap| gap.item == item) {
-                self.load(item..item + 1, |_| false, view, reader)?;
+                self.load(item..item + 1, |_| false, view, keys_only)?;
                 loaded += self.gaps[gap].loaded().len();
                 gap += 1;
             }
@@ -287,6 +286,16 @@ impl Page {
         let response = RangeResponse::decode(fields);
         response.expect("it was encoded here").kvs
     }
+}
+
+/// Reads an encoded `KeyValue` as the response shows it.
+fn load_shown(view: &dyn View, at: Revision, keys_only: bool) -> tables::Result<Bytes> {
+    if !keys_only {
+        return record::load(view, at);
+    }
+    let mut kv = record::load_kv(view, at)?;
+    kv.value.clear();
+    Ok(kv.encode_to_vec().into())
 }
 
 /// Completes an encoded `RangeResponse`: adds the header and the other fields to the encoded keys.

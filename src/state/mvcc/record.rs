@@ -134,9 +134,9 @@ fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
     parts.ok_or_else(|| damaged(at, "the record does not decode"))
 }
 
-/// Decodes a `KeyValue` that [`load`] has read. Invalid bytes are reported as damage of the record at revision `at`.
-pub(crate) fn decode(at: Revision, encoded: Bytes) -> tables::Result<KeyValue> {
-    KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
+/// Like [`load`], but decoded.
+pub(crate) fn load_kv(view: &dyn View, at: Revision) -> tables::Result<KeyValue> {
+    KeyValue::decode(load(view, at)?).map_err(|_| damaged(at, "the record does not decode"))
 }
 
 fn parse_key(key: &[u8]) -> tables::Result<Revision> {

@@ -8,10 +8,9 @@ use kv_api::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_base::tables;
 use kv_base::tables::View;
 
-use super::Revision;
-use super::cache::Reader;
 use super::index::Version;
 use super::page::Page;
+use super::{Revision, record};
 
 /// An upper bound for the encoded size of a row without its key and value.
 const ROW_BYTES: usize = 64;
@@ -116,26 +115,22 @@ impl Rows {
         longest: usize,
         admit: &mut dyn FnMut(usize) -> bool,
         view: &dyn View,
-        reader: &mut Reader,
+        keys_only: bool,
     ) -> tables::Result<Page> {
         if sort.is_by_value() {
             // All values are needed for sorting, even if the response has few or none of them.
-            let all_shown = limit >= self.rows.len() && !reader.keys_only;
+            let all_shown = limit >= self.rows.len() && !keys_only;
             let enough = if all_shown { longest } else { usize::MAX };
-            self.load(enough, admit, true, view, reader)?;
+            self.load(enough, admit, true, view)?;
         }
         self.rows.sort_by(|left, right| sort.compare(left, right));
         self.rows.truncate(limit);
-        self.load(longest, admit, !reader.keys_only, view, reader)?;
-        let shown = |row: &Row| row.key.len() + usize::from(!reader.keys_only) * row.value.len();
+        self.load(longest, admit, !keys_only, view)?;
+        let shown = |row: &Row| row.key.len() + usize::from(!keys_only) * row.value.len();
         let bytes = self.rows.iter().map(|row| shown(row) + ROW_BYTES).sum();
         let mut page = Page::default();
         for row in self.rows {
-            let value = if reader.keys_only {
-                &[]
-            } else {
-                &row.value[..]
-            };
+            let value = if keys_only { &[] } else { &row.value[..] };
             let found = (!row.missing).then_some((row.lease, value));
             page.push(&row.key, row.version, found);
             if page.len() == 1 {
@@ -153,7 +148,6 @@ impl Rows {
         admit: &mut dyn FnMut(usize) -> bool,
         values: bool,
         view: &dyn View,
-        reader: &mut Reader,
     ) -> tables::Result<()> {
         let rows = self.rows.iter().enumerate();
         let missing = rows.filter(|(_, row)| row.missing);
@@ -168,7 +162,7 @@ impl Rows {
             if held > enough || !admit(held - cached) {
                 break;
             }
-            let kv = reader.load_kv(view, revision)?;
+            let kv = record::load_kv(view, revision)?;
             let row = &mut self.rows[at];
             (row.lease, row.missing) = (kv.lease, false);
             if values {

@@ -483,7 +483,6 @@ impl Store {
 
     fn lookup(&self, key: &[u8], version: Version, handle: Handle) -> Lookup {
         let cached = self.cached(key, version, handle);
-        let cached = cached.or_else(|| self.cache.loaded(version.modified));
         cached.map_or(Lookup::Stored(version.modified), Lookup::Cached)
     }
 
@@ -548,7 +547,7 @@ impl Lookup {
     pub fn load(self, view: &dyn View) -> tables::Result<KeyValue> {
         match self {
             Lookup::Cached(kv) => Ok(kv),
-            Lookup::Stored(at) => record::decode(at, record::load(view, at)?),
+            Lookup::Stored(at) => record::load_kv(view, at),
         }
     }
 }

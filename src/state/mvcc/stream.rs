@@ -13,7 +13,6 @@ use kv_api::etcdserverpb::{RangeRequest, ResponseHeader};
 use kv_base::tables;
 use kv_base::tables::View;
 
-use super::cache::Reader;
 use super::index::Version;
 use super::page::{Page, Tail};
 use super::pin::Pin;
@@ -50,7 +49,7 @@ pub struct Chunks {
     max_request_bytes: usize,
     all_keys: usize,
     all_bytes: usize,
-    reader: Reader,
+    keys_only: bool,
     /// Protects the records of a chunk from compaction, from the time its keys are found until it is encoded.
     pin: Option<Pin>,
 }
@@ -98,7 +97,7 @@ impl Chunks {
             max_request_bytes,
             all_keys: 0,
             all_bytes: 0,
-            reader: store.cache.reader_for(request),
+            keys_only: request.keys_only,
             pin: None,
         })
     }
@@ -159,7 +158,7 @@ impl Chunks {
             if version.is_tombstone() {
                 return ControlFlow::Continue(());
             }
-            let value = if self.reader.keys_only {
+            let value = if self.keys_only {
                 store.cache.lease(handle).map(|lease| (lease, &[][..]))
             } else {
                 store.cache.get(handle)
@@ -285,15 +284,15 @@ impl Chunks {
     /// Returns the index at which the chunk ends. It is less than `aim.end` if the values exceed the size limit.
     fn load(&mut self, aim: Range<usize>, view: &dyn View) -> tables::Result<usize> {
         let (all, is_whole) = (self.found.len(), self.is_whole());
-        let (found, reader) = (&mut self.found, &mut self.reader);
+        let (found, keys_only) = (&mut self.found, self.keys_only);
         if aim.start == 0 {
             let room = self.ahead_bytes.saturating_sub(found.held());
-            found.load(0..all, |bytes| bytes > room, view, reader)?;
+            found.load(0..all, |bytes| bytes > room, view, keys_only)?;
         }
         match is_whole {
             true if found.missing() > 0 => Ok(aim.start),
             true => Ok(aim.end),
-            false => found.load_first(aim, self.chunk_bytes, view, reader),
+            false => found.load_first(aim, self.chunk_bytes, view, keys_only),
         }
     }
 }

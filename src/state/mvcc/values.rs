@@ -18,9 +18,8 @@ use kv_api::etcdserverpb::{Compare, PutRequest};
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::View;
 
-use super::cache::Reader;
 use super::index::Version;
-use super::{Pin, Revision, Store};
+use super::{Pin, Revision, Store, record};
 
 /// A part of a command that needs the values or leases of its keys. The index has neither.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,12 +55,11 @@ pub struct Values {
     /// The values that are written again.
     kept: HashMap<Revision, Bytes, FixedState>,
     kept_bytes: usize,
-    /// True if the values are only read into the cache, and measured.
+    /// True if the values are only checked and measured.
     is_preload: bool,
     /// The versions that are needed from disk, and whether their values are written again.
     missing: BTreeMap<Revision, bool>,
     error: Option<Error>,
-    reader: Reader,
 }
 
 impl Values {
@@ -87,7 +85,6 @@ impl Values {
             is_preload: false,
             missing: BTreeMap::new(),
             error: None,
-            reader: store.cache.reader(),
         }
     }
 
@@ -120,8 +117,6 @@ impl Values {
             let at = version.modified;
             if let Some((lease, value)) = store.cache.get(handle) {
                 self.insert(at, lease, value, is_kept);
-            } else if let Some(kv) = store.cache.loaded(at) {
-                self.insert(at, kv.lease, &kv.value, is_kept);
             } else {
                 *self.missing.entry(at).or_default() |= is_kept;
             }
@@ -153,7 +148,7 @@ impl Values {
     pub fn load_with_progress(mut self, view: &dyn View, progress: impl Fn()) -> Values {
         for (at, is_kept) in mem::take(&mut self.missing) {
             progress();
-            match self.reader.load_kv(view, at) {
+            match record::load_kv(view, at) {
                 Ok(kv) => self.insert(at, kv.lease, &kv.value, is_kept),
                 Err(fault) => {
                     self.error = Some(Pin::explain(Some(&self.pin), view, fault));
@@ -166,7 +161,7 @@ impl Values {
 }
 
 impl Store {
-    /// Finds the values of a command that are not cached, so that the caller can load them into the cache.
+    /// Finds the values of a command, so that the caller can check and measure them before it proposes the command.
     pub fn preload(&self, parts: &[Stored<'_>]) -> Values {
         let mut values = Values::new(self, []);
         values.is_preload = true;
@@ -246,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_preload_fills_the_cache_and_measures_the_kept_values() {
+    fn a_preload_measures_the_kept_values() {
         let mut bench = Bench::new(3);
         // After a restart, no value is in memory.
         bench.store = Store::restore(&bench.tables, 1 << 20).expect("no damage");
@@ -256,13 +251,11 @@ mod tests {
             ignore_value: true,
             ..PutRequest::default()
         };
-        for missing in [3, 0] {
-            let parts = [Stored::Compared(&all), Stored::Reused(&keep)];
-            let values = bench.store.preload(&parts);
-            assert_eq!(values.missing(), missing);
-            let values = values.load(&bench.tables);
-            assert_eq!(values.kept_bytes(), "old".len());
-            assert!(values.known.is_empty() && values.kept.is_empty());
-        }
+        let parts = [Stored::Compared(&all), Stored::Reused(&keep)];
+        let values = bench.store.preload(&parts);
+        assert_eq!(values.missing(), 3);
+        let values = values.load(&bench.tables);
+        assert_eq!(values.kept_bytes(), "old".len());
+        assert!(values.known.is_empty() && values.kept.is_empty());
     }
 }

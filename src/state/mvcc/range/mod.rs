@@ -15,7 +15,7 @@ use kv_api::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kv_base::metrics;
 use kv_base::tables::View;
 
-use super::cache::{Cache, Reader};
+use super::cache::Cache;
 use super::index::{Handle, Version};
 use super::page::{Page, Tail};
 use super::pin::Pin;
@@ -149,7 +149,7 @@ pub struct RangeScan {
     /// The found keys, if they need sorting.
     rows: Rows,
     pin: Option<Pin>,
-    reader: Reader,
+    keys_only: bool,
     /// The size limit of the response in bytes. No more values are loaded once it is exceeded.
     longest: usize,
 }
@@ -218,7 +218,7 @@ impl RangeScan {
             page: Page::default(),
             rows: Rows::default(),
             pin: None,
-            reader: store.cache.reader_for(request),
+            keys_only: request.keys_only,
             longest: LONGEST_BYTES,
         };
         if request.range_end.is_empty() {
@@ -412,19 +412,18 @@ impl RangeScan {
         } else {
             self.keys() > self.limit
         };
-        let reader = &mut self.reader;
         let page = match self.sort {
             Some(sort) => {
                 let (limit, longest) = (self.limit, self.longest);
                 self.rows
-                    .into_page(sort, limit, longest, &mut admit, view, reader)
+                    .into_page(sort, limit, longest, &mut admit, view, self.keys_only)
             }
             None => {
                 self.page.truncate(self.limit);
                 let all = 0..self.page.len();
                 let room = self.longest.saturating_sub(self.page.bytes());
                 let is_enough = |bytes| bytes > room || !admit(bytes);
-                let loaded = self.page.load(all, is_enough, view, reader);
+                let loaded = self.page.load(all, is_enough, view, self.keys_only);
                 loaded.map(|()| self.page)
             }
         };
