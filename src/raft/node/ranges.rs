@@ -30,7 +30,7 @@ use super::Node;
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
 
-/// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget.
+/// A chunk of a range stream takes at most `1 / STREAM_FRACTION` of the memory budget.
 const STREAM_FRACTION: usize = 32;
 
 /// A load of few values counts as slow if it takes this long. One small value from the page cache takes a tenth of it.
@@ -96,7 +96,7 @@ pub struct RangeStream {
     chunks: Chunks,
     /// The memory in bytes that is needed to build one chunk of the response.
     most: usize,
-    /// The memory that is charged to this stream. Between two chunks, it covers the keys that were read ahead.
+    /// The memory that is charged to this stream.
     memory: Charge,
 }
 
@@ -119,7 +119,7 @@ impl RangeStream {
             let chunk = self.chunks.encode(&**self.node.tables(), &header)?;
             let mut memory = self.memory.account().charge(Kind::Responses);
             memory.set(chunk.message().len());
-            self.memory.set(SMALL_BYTES + self.chunks.ahead());
+            self.memory.set(SMALL_BYTES);
             Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
         };
         node.load(&account, missing, encode).await

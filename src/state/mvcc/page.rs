@@ -1,17 +1,15 @@
 //! The keys of a range response, as encoded `KeyValue`s.
 //!
 //! A key with a cached value is encoded once, while the store is locked. A key whose value is not cached leaves a gap.
-//! Gaps are filled later without the lock, in revision order, so that each page of the storage engine is read once. A
-//! record has exactly the bytes that the response needs, unless the request has `keys_only`.
-
-use std::ops::Range;
+//! Gaps are filled later without the lock, in revision order, which is their order on disk. A record has
+//! exactly the bytes that the response needs, unless the request has `keys_only`.
 
 use bytes::{BufMut, Bytes};
 use kv_api::encoded::Encoded;
 use kv_api::etcdserverpb::{RangeResponse, ResponseHeader};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables;
 use kv_base::tables::View;
+use kv_base::{Fault, tables};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
@@ -38,9 +36,6 @@ pub(super) struct Page {
     /// The offset in the encoded bytes at which each key ends.
     ends: Vec<usize>,
     gaps: Vec<Gap>,
-    /// The number of keys whose values are still to be loaded from disk, and the bytes that were loaded so far.
-    missing: usize,
-    loaded: usize,
 }
 
 /// A key of the response whose value was not cached. It is left out of the encoded bytes, and loaded from disk later.
@@ -69,7 +64,6 @@ impl Page {
                 at: version.modified,
                 kv: None,
             });
-            self.missing += 1;
         }
         self.ends.push(self.bytes.len());
     }
@@ -96,7 +90,7 @@ impl Page {
         // Ignore a failed reservation: it is only an estimate, and the buffers grow on demand.
         let _ = self.bytes.try_reserve_exact(bytes);
         let _ = self.ends.try_reserve_exact(more);
-        if self.missing > 0 {
+        if self.missing() > 0 {
             let _ = self.gaps.try_reserve_exact(more);
         }
     }
@@ -115,14 +109,13 @@ impl Page {
         self.bytes.len()
     }
 
-    /// The bytes of all keys and values in memory, including those that were loaded from disk.
-    pub(crate) fn held(&self) -> usize {
-        self.bytes.len() + self.loaded
+    /// The number of keys whose values were not cached.
+    pub(crate) fn missing(&self) -> usize {
+        self.gaps.len()
     }
 
-    /// The number of keys whose values are not loaded yet.
-    pub(crate) fn missing(&self) -> usize {
-        self.missing
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.gaps.iter().all(|gap| gap.kv.is_some())
     }
 
     fn start(&self, item: usize) -> usize {
@@ -132,115 +125,88 @@ impl Page {
         }
     }
 
-    /// Returns the keys at the positions `items` whose values were not cached.
-    fn gaps_in(&self, items: &Range<usize>) -> Range<usize> {
-        let before = |end| self.gaps.partition_point(|gap| gap.item < end);
-        before(items.start)..before(items.end)
-    }
-
     pub(crate) fn truncate(&mut self, length: usize) {
         if length < self.len() {
             self.bytes.truncate(self.start(length));
             self.ends.truncate(length);
-            let stay = self.gaps_in(&(0..length)).end;
-            self.give_up(stay..self.gaps.len());
+            self.gaps.retain(|gap| gap.item < length);
         }
     }
 
-    fn give_up(&mut self, gaps: Range<usize>) {
-        for gap in self.gaps.drain(gaps) {
-            match gap.kv {
-                Some(kv) => self.loaded -= kv.len(),
-                None => self.missing -= 1,
-            }
-        }
-    }
-
-    /// Removes the first `count` keys from the response. Their values must already be loaded.
-    pub(crate) fn forget_first(&mut self, count: usize) {
-        let gone = self.start(0)..self.start(count);
-        let gaps = self.gaps_in(&(0..count));
-        self.ends.drain(..count);
-        self.ends.iter_mut().for_each(|end| *end -= gone.len());
-        self.bytes.drain(gone);
-        self.give_up(gaps);
-        self.gaps.iter_mut().for_each(|gap| gap.item -= count);
-    }
-
-    /// Loads from disk the uncached values of the keys at the positions `items`, until `is_enough` returns true for the
-    /// bytes loaded so far. `is_enough` is called before each value, and after the last one.
+    /// Loads the uncached values from disk, until `is_enough` returns true for the bytes loaded so far. `is_enough` is
+    /// called before each value, and after the last one.
     pub(crate) fn load(
         &mut self,
-        items: Range<usize>,
         mut is_enough: impl FnMut(usize) -> bool,
         view: &dyn View,
         keys_only: bool,
     ) -> tables::Result<()> {
-        if self.missing == 0 {
+        if self.gaps.is_empty() {
             return Ok(());
         }
-        let gaps = self.gaps_in(&items);
-        let missing = gaps.filter(|gap| self.gaps[*gap].kv.is_none());
-        let mut missing: Vec<_> = missing.map(|gap| (self.gaps[gap].at, gap)).collect();
+        let mut missing: Vec<_> = self.gaps.iter().map(|gap| gap.at).zip(0usize..).collect();
         missing.sort_unstable();
         let mut loaded = 0;
-        for (at, gap) in missing {
+        for (_, gap) in missing {
             if is_enough(loaded) {
                 return Ok(());
             }
-            let kv = load_shown(view, at, keys_only)?;
-            loaded += kv.len();
-            self.loaded += kv.len();
-            self.gaps[gap].kv = Some(kv);
-            self.missing -= 1;
+            loaded += self.gaps[gap].load(view, keys_only)?;
         }
         is_enough(loaded);
         Ok(())
     }
 
-    /// Loads the values of the first keys at the positions `items`: up to `most` bytes, but at least one key. Returns
-    /// the position after the last key that fits.
+    /// Loads the uncached values in key order, and removes the keys that exceed `most` bytes. The first key stays.
     pub(crate) fn load_first(
         &mut self,
-        items: Range<usize>,
         most: usize,
         view: &dyn View,
         keys_only: bool,
-    ) -> tables::Result<usize> {
-        // Try to load all items at once: usually they all fit, and they load faster in revision order.
-        self.load(items.clone(), |bytes| bytes > most, view, keys_only)?;
-        let (start, mut gap) = (self.start(items.start), self.gaps_in(&items).start);
-        let mut loaded = 0;
-        for item in items.clone() {
-            if self.gaps.get(gap).is_some_and(|gap| gap.item == item) {
-                self.load(item..item + 1, |_| false, view, keys_only)?;
-                loaded += self.gaps[gap].loaded().len();
-                gap += 1;
+    ) -> tables::Result<()> {
+        let (mut gaps, mut loaded) = (self.gaps.iter_mut().peekable(), 0);
+        for (item, end) in self.ends.iter().enumerate() {
+            if let Some(gap) = gaps.next_if(|gap| gap.item == item) {
+                loaded += gap.load(view, keys_only)?;
             }
-            if self.ends[item] - start + loaded > most && item > items.start {
-                return Ok(item);
+            if end - HEADROOM_BYTES + loaded > most && item > 0 {
+                self.truncate(item);
+                break;
             }
         }
-        Ok(items.end)
+        Ok(())
     }
 
-    /// Returns the encoded size in bytes of the keys at the positions `items`, with their values.
-    fn encoded_len(&self, items: &Range<usize>) -> usize {
-        let gaps = self.gaps[self.gaps_in(items)].iter();
-        let loaded = gaps.map(|gap| {
-            let length = gap.loaded().len();
-            1 + encoded_len_varint(length as u64) + length
-        });
-        self.start(items.end) - self.start(items.start) + loaded.sum::<usize>()
+    /// Returns the last key of a page that is loaded and not empty.
+    pub(crate) fn last_key(&self) -> tables::Result<Bytes> {
+        let last = self.len() - 1;
+        let kv = match self.gaps.last().filter(|gap| gap.item == last) {
+            Some(gap) => KeyValue::decode(gap.loaded().clone()),
+            None => KeyValue::decode_length_delimited(&self.bytes[self.start(last) + 1..]),
+        };
+        let kv = kv.map_err(|_| Fault::damaged("revisions", "a record does not decode"))?;
+        Ok(kv.key)
     }
 
-    /// Copies the encoded `items`, including those that were loaded from disk. Leaves [`HEADROOM_BYTES`] before them,
-    /// and capacity for a [`Tail`].
-    fn copy(&self, items: &Range<usize>) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEADROOM_BYTES + self.encoded_len(items) + Tail::LONGEST);
+    /// Returns the encoded keys, after [`HEADROOM_BYTES`] unused bytes. All values must be loaded.
+    pub(crate) fn into_encoded(self) -> Encoded {
+        // A response is charged only its length, so it must not keep a much larger reservation.
+        let is_ready = self.gaps.is_empty() && self.bytes.len() > self.bytes.capacity() / 16;
+        Encoded {
+            bytes: if is_ready { self.bytes } else { self.copy() },
+            start: HEADROOM_BYTES,
+        }
+    }
+
+    /// Copies the encoded keys, and fills the gaps. Leaves capacity for a [`Tail`].
+    fn copy(&self) -> Vec<u8> {
+        let field = |length: usize| 1 + encoded_len_varint(length as u64) + length;
+        let loaded: usize = self.gaps.iter().map(|gap| field(gap.loaded().len())).sum();
+        let mut out =
+            Vec::with_capacity(self.bytes.len().max(HEADROOM_BYTES) + loaded + Tail::LONGEST);
         out.resize(HEADROOM_BYTES, 0);
-        let mut from = self.start(items.start);
-        for gap in &self.gaps[self.gaps_in(items)] {
+        let mut from = self.start(0);
+        for gap in &self.gaps {
             let to = self.start(gap.item);
             out.extend_from_slice(&self.bytes[from..to]);
             from = to;
@@ -249,53 +215,15 @@ impl Page {
             encode_varint(kv.len() as u64, &mut out);
             out.extend_from_slice(kv);
         }
-        out.extend_from_slice(&self.bytes[from..self.start(items.end)]);
+        out.extend_from_slice(&self.bytes[from..]);
         out
     }
 
-    /// Returns true if the encoded bytes can become the response without a copy. A response is charged only its length,
-    /// so it must not keep a much larger reservation.
-    fn is_ready(&self) -> bool {
-        self.gaps.is_empty() && self.bytes.len() > self.bytes.capacity() / 16
-    }
-
-    /// Returns the encoded keys at the positions `items`, and frees the values that were loaded for them. All these
-    /// values must be loaded. If `items` covers all keys, the page is empty afterwards.
-    pub(crate) fn take(&mut self, items: Range<usize>) -> Encoded {
-        let bytes = if items == (0..self.len()) {
-            match std::mem::take(self) {
-                page if page.is_ready() => page.bytes,
-                page => page.copy(&items),
-            }
-        } else {
-            let bytes = self.copy(&items);
-            let gaps = self.gaps_in(&items);
-            for kv in self.gaps[gaps].iter_mut().flat_map(|gap| &mut gap.kv) {
-                self.loaded -= std::mem::take(kv).len();
-            }
-            bytes
-        };
-        Encoded {
-            bytes,
-            start: HEADROOM_BYTES,
-        }
-    }
-
-    pub(crate) fn into_kvs(mut self) -> Vec<KeyValue> {
-        let fields = Bytes::from(self.take(0..self.len()).bytes).slice(HEADROOM_BYTES..);
+    pub(crate) fn into_kvs(self) -> Vec<KeyValue> {
+        let fields = Bytes::from(self.into_encoded().bytes).slice(HEADROOM_BYTES..);
         let response = RangeResponse::decode(fields);
         response.expect("it was encoded here").kvs
     }
-}
-
-/// Reads an encoded `KeyValue` as the response shows it.
-fn load_shown(view: &dyn View, at: Revision, keys_only: bool) -> tables::Result<Bytes> {
-    if !keys_only {
-        return record::load(view, at);
-    }
-    let mut kv = record::load_kv(view, at)?;
-    kv.value.clear();
-    Ok(kv.encode_to_vec().into())
 }
 
 /// Completes an encoded `RangeResponse`: adds the header and the other fields to the encoded keys.
@@ -321,6 +249,18 @@ pub(super) fn into_chunk(mut response: Encoded) -> Encoded {
 }
 
 impl Gap {
+    /// Reads the `KeyValue` as the response shows it, and returns its encoded size.
+    fn load(&mut self, view: &dyn View, keys_only: bool) -> tables::Result<usize> {
+        let kv = if keys_only {
+            let mut kv = record::load_kv(view, self.at)?;
+            kv.value.clear();
+            kv.encode_to_vec().into()
+        } else {
+            record::load(view, self.at)?
+        };
+        Ok(self.kv.insert(kv).len())
+    }
+
     fn loaded(&self) -> &Bytes {
         let kv = self.kv.as_ref();
         kv.expect("keys are loaded before they are shown")

@@ -23,8 +23,8 @@ use super::sorted::{Rows, Sort};
 use super::{Revision, Store, page};
 
 /// One step of a Range holds the store's lock for at most this many keys or bytes, whichever limit comes first.
-pub(super) const STEP_KEYS: usize = 512;
-pub(super) const STEP_BYTES: usize = 1 << 20;
+const STEP_KEYS: usize = 512;
+const STEP_BYTES: usize = 1 << 20;
 
 /// While the store is locked, one log entry or read-only transaction copies at most this many bytes of cached values
 /// for its single-key reads. The copy is needed because the cache cannot find a value once its key is overwritten.
@@ -133,7 +133,7 @@ pub struct RangeScan {
     before: Option<Revision>,
     /// The number of keys in the range; `None` until they are counted. At an old revision, counting is slow and is left
     /// to the first step.
-    count: Option<u64>,
+    pub(super) count: Option<u64>,
     /// `limit` is the maximum number of keys in the response. `fetch` is the maximum number to read from the index.
     limit: usize,
     fetch: usize,
@@ -387,6 +387,13 @@ impl RangeScan {
         missing + self.rows.len() / SORTED_PER_VALUE
     }
 
+    /// Returns the first keys that were found, with their values: up to `most` bytes, but at least one key.
+    pub(super) fn into_first(mut self, most: usize, view: &dyn View) -> Result<Page, Error> {
+        let loaded = self.page.load_first(most, view, self.keys_only);
+        loaded.map_err(|fault| Pin::explain(self.pin.as_ref(), view, fault))?;
+        Ok(self.page)
+    }
+
     /// Loads the missing values and builds the result. Needs no lock. Fails like [`RangeScan::step`], or if the
     /// response is too large for a message.
     pub fn finish(self, view: &dyn View) -> Result<Found, Error> {
@@ -420,16 +427,15 @@ impl RangeScan {
             }
             None => {
                 self.page.truncate(self.limit);
-                let all = 0..self.page.len();
                 let room = self.longest.saturating_sub(self.page.bytes());
                 let is_enough = |bytes| bytes > room || !admit(bytes);
-                let loaded = self.page.load(all, is_enough, view, self.keys_only);
+                let loaded = self.page.load(is_enough, view, self.keys_only);
                 loaded.map(|()| self.page)
             }
         };
         let page = page.map_err(|fault| Pin::explain(self.pin.as_ref(), view, fault))?;
         reserved?;
-        if page.missing() > 0 {
+        if !page.is_loaded() {
             let status = too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));
         }
@@ -478,14 +484,13 @@ impl Found {
     }
 
     /// Encodes the response with `header`, without building a `RangeResponse`.
-    pub fn into_encoded(mut self, header: &ResponseHeader) -> Encoded {
-        let all = 0..self.page.len();
+    pub fn into_encoded(self, header: &ResponseHeader) -> Encoded {
         let tail = Tail {
             header: Some(header),
             more: self.more,
             count: self.count,
         };
-        page::finish(self.page.take(all), tail)
+        page::finish(self.page.into_encoded(), tail)
     }
 
     /// Encodes the response as the only message of a RangeStream.

@@ -392,29 +392,23 @@ fn a_single_key_that_is_found_stays_readable() {
     assert_eq!(response.kvs[0].value, "old");
 }
 
-/// Counts the records that are read, and how often a read goes back to an earlier revision.
+/// Counts the records that are read.
 pub(crate) struct Counted<'a> {
     tables: &'a dyn View,
-    last: Cell<Vec<u8>>,
     pub(crate) reads: Cell<usize>,
-    pub(crate) passes: Cell<usize>,
 }
 
 impl Counted<'_> {
     pub(crate) fn new(tables: &dyn View) -> Counted<'_> {
         Counted {
             tables,
-            last: Cell::default(),
             reads: Cell::default(),
-            passes: Cell::default(),
         }
     }
 }
 
 impl View for Counted<'_> {
     fn get(&self, table: Table, key: &[u8]) -> tables::Result<Option<Bytes>> {
-        let goes_on = key > &self.last.replace(key.to_vec())[..];
-        self.passes.update(|passes| passes + usize::from(!goes_on));
         self.reads.update(|reads| reads + 1);
         self.tables.get(table, key)
     }
