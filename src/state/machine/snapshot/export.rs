@@ -30,49 +30,10 @@ const STEP: Budget = Budget {
     bytes: STEP_BYTES,
 };
 
-/// Tracks where the frames of a snapshot end. It is used both to compute the snapshot's length in advance and to write
-/// the snapshot, so the two lengths agree.
-#[derive(Clone, Copy, Debug)]
-struct Layout {
-    closed: u64,
-    open: usize,
-}
-
-impl Layout {
-    fn new(header: usize) -> Layout {
-        let closed = MAGIC.len() + FRAME_HEADER_BYTES + header;
-        Layout {
-            closed: closed as u64,
-            open: 0,
-        }
-    }
-
-    /// Counts one record into the current snapshot frame, and returns true if that frame is now full.
-    fn record(&mut self, bytes: usize) -> bool {
-        if self.open == 0 {
-            self.open = FRAME_HEADER_BYTES + 1;
-        }
-        self.open += bytes;
-        self.open >= FRAME_BYTES
-    }
-
-    fn add(&mut self, (key, value): &Pair) {
-        let length = |bytes: &Bytes| encoded_len_varint(bytes.len() as u64) + bytes.len();
-        if self.record(1 + length(key) + length(value)) {
-            self.close();
-        }
-    }
-
-    fn close(&mut self) {
-        self.closed += self.open as u64;
-        self.open = 0;
-    }
-
-    /// The length of the whole stream if no more records are added.
-    fn total(&self) -> u64 {
-        let end = self.closed + (self.open + FRAME_HEADER_BYTES + TRAILER_BYTES) as u64;
-        end.next_multiple_of(BLOCK_BYTES)
-    }
+/// Returns the bytes that a record takes in a frame.
+fn record_bytes((key, value): &Pair) -> usize {
+    let field = |bytes: &Bytes| encoded_len_varint(bytes.len() as u64) + bytes.len();
+    1 + field(key) + field(value)
 }
 
 /// The small tables and the leases, in the order of a snapshot.
@@ -187,9 +148,9 @@ pub struct Export {
     held: usize,
     /// Protects the records from compaction. `None` once all records are read, or the export is aborted.
     pin: Option<Pin>,
-    measure: Option<(Walk, Layout)>,
-    total: Option<u64>,
-    layout: Layout,
+    /// The first pass, and the bytes that it has counted.
+    measure: Walk,
+    measured: usize,
     open: BytesMut,
     frames: u64,
     records: u64,
@@ -211,17 +172,15 @@ impl Export {
         let copied = machine.small.len() * size_of::<Pair>()
             + machine.lessor.len() * size_of::<LeaseRecord>();
         let walk = Walk::new(machine);
-        let layout = Layout::new(1 + 4 + header.encoded_len());
         Export {
             // Pin all revisions: no record may be deleted between measuring and sending.
             pin: Some(machine.store.pin(0)),
-            measure: Some((walk.clone(), layout)),
-            total: None,
+            measure: walk.clone(),
+            measured: 0,
             held: copied + 4 * STEP_BYTES,
             header,
             format: None,
             walk,
-            layout,
             open: BytesMut::new(),
             frames: 0,
             records: 0,
@@ -233,9 +192,6 @@ impl Export {
     /// Changes the format of a new export, which must then be measured.
     pub fn with_format(mut self, format: impl Format + 'static) -> Export {
         self.format = Some(Box::new(format));
-        if let Some((_, layout)) = &mut self.measure {
-            layout.closed = 0;
-        }
         self
     }
 
@@ -250,28 +206,25 @@ impl Export {
 
     /// Counts the bytes of the next records. Returns true when the length of the stream is known.
     pub fn measure(&mut self, view: &dyn View) -> Result<bool, Error> {
-        let Some((walk, layout)) = &mut self.measure else {
-            return Ok(true);
-        };
         let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
-        let (table, pairs) = walk.step(view, pin)?;
-        match &mut self.format {
-            Some(format) => layout.closed += format.encode(table, pairs, walk.done)?.len() as u64,
-            None => pairs.iter().for_each(|pair| layout.add(pair)),
-        }
-        if walk.done {
-            self.total = Some(match self.format {
-                Some(_) => layout.closed,
-                None => layout.total(),
-            });
-            self.measure = None;
-        }
-        Ok(self.total.is_some())
+        let (table, pairs) = self.measure.step(view, pin)?;
+        self.measured += match &mut self.format {
+            Some(format) => format.encode(table, pairs, self.measure.done)?.len(),
+            None => pairs.iter().map(record_bytes).sum(),
+        };
+        Ok(self.measure.done)
     }
 
     /// The length of the whole snapshot in bytes; `None` until [`Export::measure`] has finished.
     pub fn total(&self) -> Option<u64> {
-        self.total
+        // An upper bound: each frame but the last has at least `FRAME_BYTES` of records.
+        let frames = self.measured.div_ceil(FRAME_BYTES) * (FRAME_HEADER_BYTES + 1);
+        let header = MAGIC.len() + FRAME_HEADER_BYTES + 1 + 4 + self.header.encoded_len();
+        let framed = header + frames + self.measured + FRAME_HEADER_BYTES + TRAILER_BYTES;
+        self.measure.done.then_some(match self.format {
+            Some(_) => self.measured as u64,
+            None => (framed as u64).next_multiple_of(BLOCK_BYTES),
+        })
     }
 
     /// Returns true while records remain to be read. No compaction frees any space until then.
@@ -310,7 +263,7 @@ impl Export {
             }
         }
         self.sent += out.len() as u64;
-        if self.total.is_some_and(|total| self.sent > total) {
+        if self.total().is_some_and(|total| self.sent > total) {
             return Err(
                 Fault::damaged("snapshot", "it is longer than its calculated length").into(),
             );
@@ -344,14 +297,13 @@ impl Export {
         if self.open.is_empty() {
             self.open.put_u8(RECORDS);
         }
-        let start = self.open.len();
         self.open.put_u8(table as u8);
         encode_varint(key.len() as u64, &mut self.open);
         self.open.put_slice(key);
         encode_varint(value.len() as u64, &mut self.open);
         self.open.put_slice(value);
         self.records += 1;
-        if self.layout.record(self.open.len() - start) {
+        if self.open.len() > FRAME_BYTES {
             self.close_frame(out);
         }
     }
@@ -361,14 +313,8 @@ impl Export {
             return;
         }
         let mut payload = std::mem::take(&mut self.open);
-        debug_assert_eq!(
-            self.layout.open,
-            FRAME_HEADER_BYTES + payload.len(),
-            "a frame is as long as the layout calculates"
-        );
         self.checksum = crc32c::crc32c_append(self.checksum, &payload[1..]);
         self.write_frame(out, &payload);
-        self.layout.close();
         payload.clear();
         self.open = payload;
     }
@@ -383,15 +329,8 @@ impl Export {
         // Pad with zeros to the announced length. The stream can be shorter than measured: a record that compaction
         // reclaimed just before the export began may be deleted after it was measured.
         let end = self.sent + out.len() as u64;
-        debug_assert_eq!(
-            end,
-            self.layout.closed + (FRAME_HEADER_BYTES + TRAILER_BYTES) as u64,
-            "the stream is as long as the layout calculates"
-        );
-        let padded = self
-            .total
-            .unwrap_or(0)
-            .max(end.next_multiple_of(BLOCK_BYTES));
+        let blocks = end.next_multiple_of(BLOCK_BYTES);
+        let padded = self.total().unwrap_or(0).max(blocks);
         out.put_bytes(0, (padded - end) as usize);
     }
 
