@@ -12,8 +12,9 @@ use kv_api::etcdserverpb::range_request::SortTarget;
 use kv_api::etcdserverpb::watch_client::WatchClient;
 use kv_api::etcdserverpb::watch_request::RequestUnion;
 use kv_api::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest,
-    PutRequest, RangeRequest, StatusRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    CompactionRequest, HashRequest, LeaseGrantRequest, LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, StatusRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse,
 };
 use kv_api::healthpb::HealthCheckRequest;
 use kv_api::healthpb::health_client::HealthClient;
@@ -40,6 +41,26 @@ fn open_file_limit_is_raised_to_the_hard_limit() {
         .find(|line| line.starts_with("Max open files"));
     let words: Vec<&str> = files.expect("a limit").split_whitespace().collect();
     assert_eq!(words[3], words[4], "{limits}");
+}
+
+#[test]
+fn hash_changes_with_the_data_and_not_with_a_restart() {
+    let dir = TempDir::new("hash");
+    let mut server = Server::start(dir.path(), &[]);
+    let hash = |server: &Server| {
+        block_on(async {
+            let mut maintenance = MaintenanceClient::new(server.channel());
+            let response = maintenance.hash(HashRequest {}).await;
+            response.expect("a hash").into_inner().hash
+        })
+    };
+    let empty = hash(&server);
+    block_on(async { put(&server.channel(), "a", "1").await });
+    let written = hash(&server);
+    assert_ne!(written, empty);
+    server.stop();
+    server.restart();
+    assert_eq!(hash(&server), written);
 }
 
 /// The `sync` program waits for every disk of the machine, including slow or dead ones, so it must never be run.

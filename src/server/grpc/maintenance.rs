@@ -10,20 +10,15 @@ use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::*;
 use kv_api::kvpb::{FollowRequest, FollowResponse};
 use kv_base::release::VERSION;
-use kv_base::tables::{Budget, Table, View};
+use kv_base::tables::Table;
 use kv_base::{disk_space, metrics, tables, text};
 use kv_state::machine::Command;
+use kv_state::machine::snapshot::Walk;
 use kv_storage::buffer::Tables;
 use tracing::info;
 
 use super::{Result, expect_reply};
 use crate::call::Call;
-
-/// The maximum number of records, and of bytes, that the Hash method reads and hashes in one step.
-const HASH_PAGE: Budget = Budget {
-    pairs: 1024,
-    bytes: 1 << 20,
-};
 
 /// Runs `work`, which waits for the storage engine, on a blocking thread.
 pub(crate) async fn wait_for_engine(
@@ -111,49 +106,26 @@ pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<Defr
     Ok(DefragmentResponse { header })
 }
 
-/// Hashes all tables except the two with metadata, which changes with every applied entry or is local to the member.
+/// Hashes the records of a snapshot, except the metadata, which changes with every applied entry.
 pub(crate) async fn hash(call: &Call, _: HashRequest) -> Result<HashResponse> {
-    const TABLES: [(Table, &[u8]); 7] = [
-        (Table::Alarms, b"alarm"),
-        (Table::Users, b"authUsers"),
-        (Table::Roles, b"authRoles"),
-        (Table::Revisions, b"key"),
-        (Table::Leases, b"lease"),
-        (Table::Members, b"members"),
-        (Table::V2, b"v2"),
-    ];
-    let member = &call.member;
+    let (member, node) = (&call.member, &call.member.node);
     let _timer = metrics::HASH_DURATION.start_timer();
-    let pin = member.node.query_local(|machine| machine.store.pin(0));
+    let (mut walk, pin) = node.query_local(|machine| (Walk::new(machine), machine.store.pin(0)));
     let mut hash = 0;
-    for (table, name) in TABLES {
-        hash = crc32c::crc32c_append(hash, name);
-        let mut next = Some(Vec::new());
-        while let Some(from) = next {
-            let tables = member.node.tables().clone();
-            let read = move || hash_page(&*tables, table, &from, hash);
-            let hashed = member.scans.run(call.account(), read).await;
-            pin.check()?;
-            (hash, next) = hashed.map_err(Error::from)?;
-        }
+    while !walk.done {
+        let (tables, pin) = (node.tables().clone(), pin.clone());
+        let step = move || {
+            let (table, pairs) = walk.step(&*tables, &pin)?;
+            for (key, value) in pairs.iter().filter(|_| table != Table::Meta) {
+                let parts: [&[u8]; 3] = [&[table as u8], key, value];
+                hash = parts.into_iter().fold(hash, crc32c::crc32c_append);
+            }
+            Ok::<_, Error>((walk, hash))
+        };
+        (walk, hash) = member.scans.run(call.account(), step).await?;
     }
     let header = Some(member.header());
     Ok(HashResponse { header, hash })
-}
-
-/// Adds a page of records, starting at `from`, to a hash. Returns the start of the next page, if there may be one.
-fn hash_page(
-    view: &dyn View,
-    table: Table,
-    from: &[u8],
-    mut hash: u32,
-) -> tables::Result<(u32, Option<Vec<u8>>)> {
-    let page = view.scan_page(table, from, None, HASH_PAGE)?;
-    for (key, value) in &page {
-        hash = crc32c::crc32c_append(hash, key);
-        hash = crc32c::crc32c_append(hash, value);
-    }
-    Ok((hash, HASH_PAGE.next_after(&page)))
 }
 
 pub(crate) async fn hash_kv(call: &Call, request: HashKvRequest) -> Result<HashKvResponse> {
@@ -199,39 +171,4 @@ pub(crate) async fn follow(call: &mut Call, request: FollowRequest) -> Result<Fo
         header,
         incarnation,
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_base::tables::{Batch, Engine};
-    use kv_storage::engine::memory::Memory;
-
-    use super::*;
-
-    #[test]
-    fn a_table_is_hashed_page_by_page() {
-        // Cases: record count, value length, expected pages. After a full page, one more page is always read.
-        for (records, length, want) in [(2 * HASH_PAGE.pairs + 1, 5, 3), (3, HASH_PAGE.bytes, 4)] {
-            let tables = Memory::new();
-            let mut batch = Batch::default();
-            for key in 0..records {
-                batch.put(
-                    Table::Leases,
-                    key.to_be_bytes().to_vec(),
-                    vec![b'v'; length],
-                );
-            }
-            tables.commit(&batch).expect("written");
-            let (mut hash, mut next, mut pages) = (0, Some(Vec::new()), 0);
-            while let Some(from) = next {
-                let hashed = hash_page(&tables, Table::Leases, &from, hash);
-                (hash, next) = hashed.expect("readable");
-                pages += 1;
-            }
-            let all = tables::whole_table(&tables, Table::Leases).expect("readable");
-            let all = all.iter().flat_map(|(key, value)| [&key[..], value]);
-            let all: Vec<u8> = all.flatten().copied().collect();
-            assert_eq!((hash, pages), (crc32c::crc32c(&all), want));
-        }
-    }
 }
