@@ -497,11 +497,9 @@ impl Lessor {
             return;
         };
         lease.checkpoint_under_way = false;
-        let remaining = remaining.clamp(0, lease.ttl);
-        if lease.remaining != remaining {
-            lease.remaining = remaining;
-            self.persist(batch, id);
-        }
+        lease.remaining = remaining.clamp(0, lease.ttl);
+        // Write an unchanged checkpoint too. Imported members may have different ones, and must hash the same writes.
+        self.persist(batch, id);
     }
 
     /// Starts the deadlines on a new leader. Each lease gets its replicated remaining time, plus `extend`.

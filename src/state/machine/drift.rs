@@ -2,7 +2,12 @@
 //!
 //! The hash is not cryptographic: it detects bugs, not attacks.
 
-use kv_base::tables::{Batch, Write};
+use std::collections::BTreeSet;
+
+use kv_api::authpb::Role;
+use kv_api::kvpb::UserRecord;
+use kv_base::tables::{Batch, Table, Write};
+use prost::Message;
 
 const KEYS: [u64; 3] = [
     0x9e37_79b9_7f4a_7c15,
@@ -46,21 +51,47 @@ impl StateHash {
 
     /// Adds the writes of one log entry to the state hash.
     pub(crate) fn batch(&mut self, batch: &Batch) {
-        self.writes(batch.writes.iter());
+        batch.writes.iter().for_each(|write| self.write(write));
     }
 
-    pub(crate) fn writes<'a>(&mut self, writes: impl Iterator<Item = &'a Write>) {
-        for write in writes {
-            match write {
-                Write::Put { table, key, value } => {
-                    self.number(*table as u64);
-                    self.bytes(key);
-                    self.bytes(value);
+    /// Like [`StateHash::batch`], without the bytes that may differ between members that were imported from etcd:
+    /// password hashes, the order of permissions, the attributes of members, and metadata such as the auth revision.
+    pub(crate) fn imported_batch(&mut self, batch: &Batch) {
+        for write in &batch.writes {
+            match (write.table(), write) {
+                (Table::Meta | Table::Members, _) => {}
+                (Table::Users, Write::Put { key, value, .. }) => {
+                    let record = UserRecord::decode(&value[..]).unwrap_or_default();
+                    let roles = record.user.unwrap_or_default().roles;
+                    self.set(key, roles.into_iter().map(String::into_bytes).collect());
                 }
-                Write::Delete { table, key } => {
-                    self.number(1 << 8 | *table as u64);
-                    self.bytes(key);
+                (Table::Roles, Write::Put { key, value, .. }) => {
+                    let permissions = Role::decode(&value[..]).unwrap_or_default().key_permission;
+                    self.set(
+                        key,
+                        permissions.iter().map(Message::encode_to_vec).collect(),
+                    );
                 }
+                _ => self.write(write),
+            }
+        }
+    }
+
+    fn set(&mut self, name: &[u8], items: BTreeSet<Vec<u8>>) {
+        self.bytes(name);
+        items.iter().for_each(|item| self.bytes(item));
+    }
+
+    fn write(&mut self, write: &Write) {
+        match write {
+            Write::Put { table, key, value } => {
+                self.number(*table as u64);
+                self.bytes(key);
+                self.bytes(value);
+            }
+            Write::Delete { table, key } => {
+                self.number(1 << 8 | *table as u64);
+                self.bytes(key);
             }
         }
     }
@@ -74,7 +105,6 @@ fn mix(a: u64, b: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::Table;
 
     use super::*;
 

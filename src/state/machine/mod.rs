@@ -300,16 +300,13 @@ impl Machine {
     }
 
     /// Updates the state hash and appends the applied index, in a cluster that was imported from etcd. Its members were
-    /// imported at different entries, so their hash starts at the first entry that kv wrote. The hash covers only keys:
-    /// etcd's members may store different password hashes and lease checkpoints.
+    /// imported at different entries, so their hash starts at the first entry that kv wrote.
     fn seal_imported(&mut self, mut writes: Batch, context: Context) -> Batch {
         if self.cluster.incarnation() == 0 {
             self.hash = StateHash::of_keys(self.store.revision(), self.store.live_keys());
         } else {
-            let all = writes.writes.iter();
             self.hash.number(context.index);
-            self.hash
-                .writes(all.filter(|write| write.table() == Table::Revisions));
+            self.hash.imported_batch(&writes);
         }
         write_mark(&mut writes, log_id(context), self.hash);
         writes

@@ -31,6 +31,7 @@ use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 
 use crate::auth::Who;
+use crate::cluster::Cluster;
 use crate::lease::{LeaseId, Renewal};
 use crate::machine::command::Quota;
 use crate::machine::{
@@ -1385,4 +1386,96 @@ fn puts_on_many_leases_with_keys_in_many_permitted_ranges_are_accepted() {
     let (machine, user) = (&member.machine, |name| Who::user(name, u64::MAX));
     assert!(machine.check_access(&user("narrow"), &txn(201)).is_ok());
     assert!(machine.check_access(&user("wide"), &txn(201)).is_ok());
+}
+
+/// Returns a member that was imported with the user `u`, the roles `r` and `s` and the lease 1, and then ran `commands`
+/// in etcd. kv's first entry is applied.
+fn imported(password: &str, commands: Vec<Command>) -> Member {
+    let engine = Memory::default();
+    let mut batch = Batch::default();
+    Cluster::default().set_imported(&mut batch, std::iter::empty());
+    engine.commit(&batch).expect("written");
+    let mut member = Member::on(engine, Options::default());
+    let role = |name: &str| Command::AuthRoleAdd(AuthRoleAddRequest { name: name.into() });
+    let user = Command::AuthUserAdd(AuthUserAddRequest {
+        name: "u".into(),
+        hashed_password: password.into(),
+        ..AuthUserAddRequest::default()
+    });
+    let lease = Command::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 900 });
+    let all = [user, role("r"), role("s"), lease]
+        .into_iter()
+        .chain(commands);
+    let outcomes = member.apply(&Vec::from_iter(all.map(proposal)));
+    assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()));
+    let context = member.context();
+    let writes = member.machine.skip(context, None, 7);
+    member.engine.commit(&writes).expect("written");
+    member
+}
+
+fn grant_role(role: &str) -> Command {
+    Command::AuthUserGrantRole(AuthUserGrantRoleRequest {
+        user: "u".into(),
+        role: role.into(),
+    })
+}
+
+fn grant_permission(range_end: &str) -> Command {
+    Command::AuthRoleGrantPermission(AuthRoleGrantPermissionRequest {
+        name: "r".into(),
+        perm: Some(Permission {
+            key: "a".into(),
+            range_end: range_end.into(),
+            ..Permission::default()
+        }),
+    })
+}
+
+fn lease_checkpoint(remaining_ttl: i64) -> Command {
+    Command::LeaseCheckpoint(LeaseCheckpointRequest {
+        checkpoints: vec![LeaseCheckpoint {
+            id: 1,
+            remaining_ttl,
+        }],
+        ..LeaseCheckpointRequest::default()
+    })
+}
+
+#[test]
+fn state_hash_detects_a_diverged_lease_user_or_role_after_an_import() {
+    let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: 1 });
+    let cases = [
+        (revoke, lease_checkpoint(600)),
+        (grant_role("r"), grant_role("s")),
+        (grant_permission("b"), grant_permission("c")),
+    ];
+    for (divergence, later) in cases {
+        let mut members = [imported("", vec![]), imported("", vec![divergence])];
+        for member in &mut members {
+            member.apply(&[proposal(later.clone())]);
+        }
+        let [one, other] = members.map(|member| member.machine.state_hash());
+        assert_ne!(one, other, "{later:?}");
+    }
+}
+
+#[test]
+fn state_hash_ignores_what_differs_between_members_of_etcd() {
+    let (b, c) = (grant_permission("b"), grant_permission("c"));
+    let mut members = [
+        imported("b25l", vec![b.clone(), c.clone()]),
+        imported("dHdv", vec![c, b.clone(), b, lease_checkpoint(600)]),
+    ];
+    for later in [
+        grant_role("r"),
+        grant_permission("d"),
+        lease_checkpoint(600),
+    ] {
+        let [one, other] = members.each_mut().map(|member| {
+            member.apply(&[proposal(later.clone())]);
+            member.machine.state_hash()
+        });
+        assert_eq!(one, other, "{later:?}");
+    }
 }
