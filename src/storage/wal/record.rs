@@ -31,6 +31,9 @@ const TRAILER: usize = 16;
 /// The length in bytes of the header before each log record: payload length, kind, flags and checksum.
 pub(crate) const HEAD: usize = 12;
 
+/// The length in bytes of a position at the start of a payload: its index and its term.
+const POSITION: usize = 16;
+
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
 const COMMITTED: u8 = 3;
@@ -60,26 +63,29 @@ impl Record {
         }
     }
 
-    /// Returns the record's payload in two parts: up to two numbers, and the bytes that follow them.
-    fn payload(&self) -> (Fixed, &[u8]) {
+    /// Returns the record's payload in two parts: a position, and the bytes that follow it.
+    fn payload(&self) -> (Option<Position>, &[u8]) {
         match self {
-            Record::Entry(entry) => (Fixed::two(entry.index, entry.term), &entry.data),
-            Record::Vote(bytes) | Record::Committed(bytes) => (Fixed::default(), bytes),
-            Record::Truncate(None) => (Fixed::default(), &[]),
-            Record::Truncate(Some(last)) => (Fixed::two(last.index, last.term), &[]),
-            Record::Purge(upto) => (Fixed::two(upto.index, upto.term), &[]),
+            &Record::Entry(Entry {
+                index,
+                term,
+                ref data,
+            }) => (Some(Position { term, index }), data),
+            Record::Vote(bytes) | Record::Committed(bytes) => (None, bytes),
+            Record::Truncate(last) => (*last, &[]),
+            Record::Purge(upto) => (Some(*upto), &[]),
         }
     }
 
     fn payload_len(&self) -> usize {
-        let (fixed, bytes) = self.payload();
-        fixed.as_slice().len() + bytes.len()
+        let (position, bytes) = self.payload();
+        position.map_or(0, |_| POSITION) + bytes.len()
     }
 
     fn decode(kind: u8, payload: Bytes) -> Option<Record> {
         let position = |payload: &Bytes| {
             let (index, term) = two(payload)?;
-            (payload.len() == 16).then_some(Position { term, index })
+            (payload.len() == POSITION).then_some(Position { term, index })
         };
         Some(match kind {
             ENTRY => {
@@ -87,7 +93,7 @@ impl Record {
                 Record::Entry(Entry {
                     index,
                     term,
-                    data: payload.slice(16..),
+                    data: payload.slice(POSITION..),
                 })
             }
             VOTE => Record::Vote(payload),
@@ -97,28 +103,6 @@ impl Record {
             PURGE => Record::Purge(position(&payload)?),
             _ => return None,
         })
-    }
-}
-
-/// The encoded numbers, at most two, at the start of a record's payload.
-#[derive(Default)]
-struct Fixed {
-    bytes: [u8; Fixed::MAX_BYTES],
-    len: usize,
-}
-
-impl Fixed {
-    const MAX_BYTES: usize = 16;
-
-    fn two(first: u64, second: u64) -> Fixed {
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&first.to_le_bytes());
-        bytes[8..].copy_from_slice(&second.to_le_bytes());
-        Fixed { bytes, len: 16 }
-    }
-
-    fn as_slice(&self) -> &[u8] {
-        &self.bytes[..self.len]
     }
 }
 
@@ -159,7 +143,6 @@ pub(crate) struct Group {
     chain: u32,
     /// File offset of the first sector.
     start: u64,
-    frames: usize,
 }
 
 impl Group {
@@ -168,7 +151,6 @@ impl Group {
             bytes: Vec::new(),
             chain: 0,
             start: 0,
-            frames: 0,
         }
     }
 
@@ -180,11 +162,10 @@ impl Group {
         self.bytes.shrink_to(KEEP_BYTES);
         self.start = start;
         self.chain = chain;
-        self.frames = 0;
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.frames == 0
+        self.bytes.is_empty()
     }
 
     /// Returns the bytes that the collected records would take on disk, in whole sectors.
@@ -200,14 +181,16 @@ impl Group {
 
     /// Adds a frame and returns its location.
     pub(crate) fn push(&mut self, record: &Record) -> Location {
-        let (fixed, bytes) = record.payload();
-        let len = fixed.as_slice().len() + bytes.len();
+        let ((position, bytes), len) = (record.payload(), record.payload_len());
+        let Position { term, index } = position.unwrap_or_default();
         // Each call of the checksum has a fixed cost, so the short parts share one.
-        let mut start = [0; 8 + Fixed::MAX_BYTES];
+        let mut start = [0; 8 + POSITION];
         start[..4].copy_from_slice(&(len as u32).to_le_bytes());
         start[4] = record.kind();
-        start[8..].copy_from_slice(&fixed.bytes);
-        let crc = crc32c::crc32c_append(self.chain, &start[..8 + fixed.len]);
+        start[8..16].copy_from_slice(&index.to_le_bytes());
+        start[16..].copy_from_slice(&term.to_le_bytes());
+        let start = &start[..8 + len - bytes.len()];
+        let crc = crc32c::crc32c_append(self.chain, start);
         let crc = crc32c::crc32c_append(crc, bytes);
         let mut head = [0; HEAD];
         head[..8].copy_from_slice(&start[..8]);
@@ -219,11 +202,10 @@ impl Group {
             chain: self.chain,
         };
         self.put(&head);
-        self.put(fixed.as_slice());
+        self.put(&start[8..]);
         self.put(bytes);
         self.put(&[0; 8][..frame_len(len) - HEAD - len]);
         self.chain = crc;
-        self.frames += 1;
         location
     }
 
@@ -326,15 +308,6 @@ fn trailer_group(sector: &[u8]) -> u64 {
 
 fn trailer_crc(sector: &[u8]) -> u32 {
     u32::from_le_bytes(sector[BODY + 12..SECTOR].try_into().expect("4 bytes"))
-}
-
-/// Replaces the contents of `body` with the data in `sectors`, without the trailer that ends each sector. An incomplete
-/// last sector is ignored.
-pub(crate) fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
-    body.clear();
-    for sector in sectors.chunks_exact(SECTOR) {
-        body.extend_from_slice(&sector[..BODY]);
-    }
 }
 
 /// Removes the trailers from a piece of a file. The piece starts at `offset`, inside the body of a sector.
@@ -462,9 +435,7 @@ mod tests {
         let mut file = vec![0; 1536];
         file.extend_from_slice(bytes);
 
-        let mut body = Vec::new();
-        body_of(bytes, &mut body);
-        let mut frames = Frames::new(Bytes::from(body), 1536, 77);
+        let mut frames = Frames::new(strip(bytes, 1536), 1536, 77);
         for (record, location) in records().into_iter().zip(&locations) {
             assert_eq!(frames.next(), Some(Ok((record.clone(), *location))));
             let from = location.offset as usize;

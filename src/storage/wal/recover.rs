@@ -24,13 +24,12 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::Result;
 
 use super::Options;
 use super::index::{Index, SegmentFile, Slot, State};
-use super::record::{Frames, Location, Record, SECTOR, Sector, body_of, classify, was_written};
+use super::record::{Frames, Location, Record, SECTOR, Sector, classify, strip, was_written};
 use super::segment::{Active, Header, PAIR, damaged, parse_name};
 use crate::disk::{Disk, File};
 
@@ -66,7 +65,7 @@ impl Listing {
                 _ if parse_name(&path).is_some() => listing.segments.push(path),
                 name if name.ends_with(".wal") => {
                     // An invalid name with the log's extension may be a renamed segment, so it cannot be ignored.
-                    Header::read(&*disk.open(&path, false)?, &path)?;
+                    Segment::read(disk, &path)?;
                     return Err(Fault::WrongFiles(format!(
                         "{} does not have the name of a log segment; restore the name, or move the file to another directory",
                         path.display()
@@ -119,8 +118,8 @@ impl Listing {
     fn headers(&self, disk: &dyn Disk, options: &Options) -> Result<Vec<Segment>> {
         let mut files: Vec<Segment> = Vec::new();
         for path in &self.segments {
-            let file = disk.open(path, false)?;
-            let (header, seed) = Header::read(&*file, path)?;
+            let segment = Segment::read(disk, path)?;
+            let header = &segment.header;
             check_identity(path, "cluster", header.cluster_id, options.cluster_id)?;
             check_identity(path, "member", header.member_id, options.member_id)?;
             if let Some(before) = files.last() {
@@ -128,11 +127,7 @@ impl Listing {
                 check_identity(path, "cluster", header.cluster_id, before.cluster_id)?;
                 check_identity(path, "member", header.member_id, before.member_id)?;
             }
-            files.push(Segment {
-                path: path.clone(),
-                header,
-                seed,
-            });
+            files.push(segment);
         }
         Ok(files)
     }
@@ -140,15 +135,10 @@ impl Listing {
 
 /// Reads the log's state from its last segment, which starts with the state of all earlier ones. Changes nothing.
 pub(crate) fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
-    let (header, seed) = Header::read(&*disk.open(path, false)?, path)?;
+    let segment = Segment::read(disk, path)?;
     let mut state = State {
-        last: header.last,
+        last: segment.header.last,
         ..State::default()
-    };
-    let segment = Segment {
-        path: path.to_path_buf(),
-        header,
-        seed,
     };
     scan(disk, &segment, None, &mut |record, _| {
         state.note(&record);
@@ -161,6 +151,14 @@ struct Segment {
     path: PathBuf,
     header: Header,
     seed: u32,
+}
+
+impl Segment {
+    fn read(disk: &dyn Disk, path: &Path) -> Result<Segment> {
+        let (header, seed) = Header::read(&*disk.open(path, false)?, path)?;
+        let path = path.to_path_buf();
+        Ok(Segment { path, header, seed })
+    }
 }
 
 fn check_identity(path: &Path, what: &str, found: u64, expected: u64) -> Result<()> {
@@ -235,7 +233,7 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
             group: end.group,
             chain: end.chain,
         },
-        repaired: end.torn,
+        repaired: !end.erase.is_empty(),
     };
     Ok((found, end))
 }
@@ -299,8 +297,6 @@ struct End {
     last: u64,
     group: u64,
     chain: u32,
-    /// True if sectors of an incomplete write were found after the valid part.
-    torn: bool,
     /// The file offsets of the sectors of the incomplete write, which must be zeroed.
     erase: Vec<u64>,
 }
@@ -327,9 +323,7 @@ fn scan(
         let Some(sectors) = whole_group(&mut window, end.offset, end.group + 1)? else {
             break;
         };
-        let mut body = Vec::new();
-        body_of(sectors, &mut body);
-        let mut frames = Frames::new(Bytes::from(body), end.offset, end.chain);
+        let mut frames = Frames::new(strip(sectors, end.offset), end.offset, end.chain);
         while let Some(frame) = frames.next() {
             let (record, location) = frame
                 .map_err(|_| damaged(&segment.path, frames.offset(), "crc mismatch in a record"))?;
@@ -394,7 +388,6 @@ fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End>
         }
         at += SECTOR as u64;
     }
-    end.torn = !end.erase.is_empty();
     Ok(end)
 }
 

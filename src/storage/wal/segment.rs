@@ -198,7 +198,7 @@ pub(crate) struct Active {
 impl Active {
     /// Durably creates a segment with `header`, followed by the records in `state`.
     pub(crate) fn begin(spares: &Spares, header: &Header, state: &[Record]) -> Result<Active> {
-        let (slot, tmp, file, filled) = spares.take()?;
+        let (tmp, file, filled) = spares.take()?;
         let (sector, seed) = header.encode();
         let mut bytes = sector.to_vec();
         let mut active = Active {
@@ -228,21 +228,10 @@ impl Active {
         spares.sync(&*active.file)?;
         spares.disk.rename(&tmp, &active.path)?;
         spares.sync_dir()?;
-        spares.release(slot);
         // Reopen the file, so that later error messages contain its new name.
         active.file = spares.disk.open(&active.path, false)?;
         Ok(active)
     }
-}
-
-/// The state of one of the spare files `0.tmp` and `1.tmp`, which are reused as new segments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Slot {
-    Free,
-    /// The file is being prepared or renamed.
-    Taken,
-    /// The file is ready for reuse: it has the full size, and every block is written.
-    Ready,
 }
 
 /// Spare files, which are reused as new segments.
@@ -251,8 +240,9 @@ pub(crate) struct Spares {
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
     pub(crate) no_sync: bool,
-    /// The states of `0.tmp` and `1.tmp`. Only the log's writer locks this, so it is never contended.
-    slots: Mutex<[Slot; 2]>,
+    /// Whether `0.tmp` and `1.tmp` are ready for reuse: they have the full size, and every block is written. Only the
+    /// log's writer locks this.
+    ready: Mutex<[bool; 2]>,
 }
 
 impl Spares {
@@ -267,57 +257,41 @@ impl Spares {
             dir: dir.to_path_buf(),
             segment_bytes,
             no_sync,
-            slots: Mutex::new([Slot::Free; 2]),
+            ready: Mutex::default(),
         }
     }
 
-    pub(crate) fn path(&self, slot: usize) -> PathBuf {
-        self.dir.join(format!("{slot}.tmp"))
+    /// Finds a spare whose readiness is `is_ready`, and inverts that. Returns the path of the spare.
+    fn flip(&self, is_ready: bool) -> Option<PathBuf> {
+        let mut ready = self.ready.lock();
+        let slot = ready.iter().position(|ready| *ready == is_ready)?;
+        ready[slot] = !is_ready;
+        Some(self.dir.join(format!("{slot}.tmp")))
     }
 
-    fn find(&self, from: Slot, to: Slot) -> Option<usize> {
-        let mut slots = self.slots.lock();
-        let found = slots.iter().position(|slot| *slot == from)?;
-        slots[found] = to;
-        Some(found)
-    }
-
-    fn set(&self, slot: usize, to: Slot) {
-        self.slots.lock()[slot] = to;
-    }
-
-    fn release(&self, slot: usize) {
-        self.set(slot, Slot::Free);
-    }
-
-    /// Takes a spare file for the next segment, or creates one. Returns its slot number, its path, its handle, and the
-    /// offset up to which its blocks are already written.
-    fn take(&self) -> Result<(usize, PathBuf, Arc<dyn File>, u64)> {
-        if let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
-            let path = self.path(slot);
+    /// Takes a spare file for the next segment, or creates one. Returns its path, its handle, and the offset up to
+    /// which its blocks are already written.
+    fn take(&self) -> Result<(PathBuf, Arc<dyn File>, u64)> {
+        if let Some(path) = self.flip(true) {
             let file = self.disk.open(&path, false)?;
-            return Ok((slot, path, file, self.segment_bytes));
+            return Ok((path, file, self.segment_bytes));
         }
-        let slot = self
-            .find(Slot::Free, Slot::Taken)
-            .expect("only the segment that begins takes a slot");
-        let path = self.path(slot);
+        let path = self.dir.join("0.tmp");
         let file = self.disk.open(&path, true)?;
         match file.allocate(self.segment_bytes) {
-            Ok(()) => Ok((slot, path, file, 0)),
+            Ok(()) => Ok((path, file, 0)),
             // Preallocation has failed, but the remaining disk space may be enough for a while. Continue until a write
             // fails.
             Err(fault) => {
                 tracing::warn!(error = %fault, "cannot preallocate a segment of the write-ahead log; free disk space before writes fail");
-                Ok((slot, path, file, u64::MAX))
+                Ok((path, file, u64::MAX))
             }
         }
     }
 
     /// Returns how many more purged segments can be kept for reuse.
     pub(crate) fn wanted(&self) -> usize {
-        let slots = self.slots.lock();
-        slots.iter().filter(|slot| **slot == Slot::Free).count()
+        self.ready.lock().iter().filter(|ready| !**ready).count()
     }
 
     /// Turns purged segments into spares, oldest first. A segment is removed instead if it has a non-standard size, or
@@ -326,31 +300,24 @@ impl Spares {
     /// The renames are durable on return. A spare must not be overwritten before that, or a power cut could leave new
     /// contents under the old name. Removals need no sync, because recovery handles a removed file that reappears.
     pub(crate) fn retire(&self, segments: &[PathBuf]) -> Result<()> {
-        let mut kept = Vec::new();
+        let wanted = self.wanted();
         for path in segments {
             let fits = self.disk.open(path, false)?.len()? == self.segment_bytes;
-            match fits.then(|| self.find(Slot::Free, Slot::Taken)).flatten() {
-                Some(slot) => {
-                    self.disk.rename(path, &self.path(slot))?;
-                    kept.push(slot);
-                }
+            match fits.then(|| self.flip(false)).flatten() {
+                Some(spare) => self.disk.rename(path, &spare)?,
                 None => self.disk.remove(path)?,
             }
         }
-        if !kept.is_empty() {
+        if self.wanted() < wanted {
             self.sync_dir()?;
-        }
-        for slot in kept {
-            self.set(slot, Slot::Ready);
         }
         Ok(())
     }
 
     /// Removes the spare segment files. Called when the log is closed cleanly.
     pub(crate) fn clear(&self) -> Result<()> {
-        while let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
-            self.disk.remove(&self.path(slot))?;
-            self.release(slot);
+        while let Some(path) = self.flip(true) {
+            self.disk.remove(&path)?;
         }
         Ok(())
     }
