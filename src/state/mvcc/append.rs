@@ -12,8 +12,8 @@ use super::record::Encoder;
 use super::{Event, Revision, Store};
 
 /// The highest revision and version that are accepted from another cluster. The index supports twice this value.
-const MAX_REVISION: i64 = REVISION_LIMIT / 2;
-const MAX_VERSION: i64 = 1 << 43;
+pub(crate) const MAX_REVISION: i64 = REVISION_LIMIT / 2;
+pub(crate) const MAX_VERSION: i64 = 1 << 43;
 
 impl Store {
     /// Appends another cluster's records, then compacts. Changes nothing unless all records continue the history of

@@ -15,7 +15,7 @@
 //! - A read returns only keys that are live at its revision, and no more than it has counted or may return.
 //! - The cache returns exactly what was stored in it, and stays within its budget.
 
-mod append;
+pub(crate) mod append;
 pub mod audit;
 pub(crate) mod cache;
 pub(crate) mod checkpoint;

@@ -37,7 +37,7 @@ const KIND: u8 = 0x0f;
 
 /// The maximum stored length of a client's name. Longer names are cut off, because a deletion stores the name once for
 /// each key. X.509 has the same limit for common names.
-const NAME_BYTES: usize = 64;
+pub(crate) const NAME_BYTES: usize = 64;
 
 /// The origin of a change, as the state machine passes it to the store.
 #[derive(Clone, Copy)]

@@ -9,10 +9,10 @@ use prost::Message;
 use super::{Code, FIRST_INDEX, NodePath, Refusal};
 
 /// Maximum number of events in the history, as in etcd.
-const MAX_EVENTS: usize = 1000;
+pub(crate) const MAX_EVENTS: usize = 1000;
 
 /// Maximum total size of the events. The newest event is kept even if it is larger.
-const MAX_BYTES: usize = 16 << 20;
+pub(crate) const MAX_BYTES: usize = 16 << 20;
 
 /// An event and its parsed path.
 #[derive(Clone, Debug)]

@@ -30,14 +30,14 @@ const EVENT: u8 = b'e';
 pub const MAX_TTL_SECONDS: u64 = 9_223_372_036;
 
 /// Maximum number of nodes that one log entry expires.
-const EXPIRE_BATCH: usize = 250;
+pub(crate) const EXPIRE_BATCH: usize = 250;
 
 /// A log entry stops expiring nodes after this many bytes, which take a few milliseconds. Each deleted record counts
 /// as [`OVERHEAD_BYTES`], in addition to the values.
-const EXPIRE_BYTES: usize = 4 << 20;
+pub(crate) const EXPIRE_BYTES: usize = 4 << 20;
 
 /// Bytes charged to the quota for each write, in addition to its path and value.
-const OVERHEAD_BYTES: u64 = 256;
+pub(crate) const OVERHEAD_BYTES: u64 = 256;
 
 /// Returns the memory in bytes that the deletion of a node takes. Unlike a v3 key, it makes the engine load its page.
 fn deletion_bytes(node_path: &NodePath) -> usize {
