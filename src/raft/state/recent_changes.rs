@@ -136,7 +136,7 @@ impl RecentChanges {
                 next: OnceLock::new(),
             });
             let tip = chain.links.back().expect("a chain is never empty");
-            debug_assert!(
+            assert!(
                 link.change.revision > tip.change.revision,
                 "a change out of order"
             );

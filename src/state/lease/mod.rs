@@ -8,7 +8,7 @@
 //! - A key is attached to at most one lease, which exists and counts it.
 //! - On the leader, each lease has exactly one deadline. On other members, no lease has one.
 //!
-//! Debug builds check them at each change, and [`Lessor::validate`] checks all leases at once.
+//! Assertions check them at each change, and [`Lessor::validate`] checks all leases at once.
 
 mod table;
 
@@ -288,7 +288,7 @@ impl Lessor {
             }
             self.holders.insert(key.clone(), id);
             self.keys.insert((id, key));
-            debug_assert_eq!(
+            assert_eq!(
                 self.keys.len(),
                 self.holders.len(),
                 "a key has at most one lease"
@@ -307,7 +307,7 @@ impl Lessor {
             }
             lease.keys -= 1;
             let was_listed = self.keys.remove(&(id, key));
-            debug_assert!(was_listed, "an attached key is listed under its lease");
+            assert!(was_listed, "an attached key is listed under its lease");
         }
     }
 
@@ -319,7 +319,7 @@ impl Lessor {
         self.large.remove(&id);
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
-        debug_assert_eq!(keys.len(), count, "a lease counts its keys");
+        assert_eq!(keys.len(), count, "a lease counts its keys");
         // A search for one key takes about as long as passing 16 keys.
         if count > self.holders.len() / 16 {
             self.holders.retain(|_, holder| *holder != id);

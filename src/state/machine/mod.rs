@@ -201,7 +201,7 @@ impl Machine {
         mut values: Option<Values>,
     ) -> Result<Effect, Fault> {
         self.step(context);
-        debug_assert!(
+        assert!(
             self.store.events_so_far().is_empty(),
             "no events of an earlier entry remain"
         );
@@ -358,19 +358,19 @@ impl Machine {
             "a refused command left changes"
         );
         let events = self.store.events_so_far()[known..].to_vec();
-        debug_assert!(
+        assert!(
             matches!(command, Command::Follow(_))
                 || events.is_empty() == (self.store.revision() == revision_before),
             "the revision advances if and only if a command has events"
         );
-        debug_assert!(
+        assert!(
             matches!(command, Command::Follow(_))
                 || events
                     .last()
                     .is_none_or(|last| last.revision() == self.store.revision()),
             "the last event of a command has the store's revision"
         );
-        debug_assert!(
+        assert!(
             matches!(command, Command::Follow(_) | Command::LeaseExpire(_))
                 || self.store.revision() <= revision_before + 1,
             "a command takes at most one revision"
@@ -383,7 +383,7 @@ impl Machine {
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
         let ranges = self.store.take_ranges();
-        debug_assert!(
+        assert!(
             reply.is_ok() || ranges.is_empty(),
             "a rejected command reads nothing"
         );

@@ -66,7 +66,7 @@ impl Cache {
         encode_varint(lease as u64, chunk);
         encode_varint(value.len() as u64, chunk);
         chunk.extend_from_slice(value);
-        debug_assert!(
+        assert!(
             chunk.len() <= 1 << self.chunk_bits,
             "every offset in a chunk fits into a handle"
         );

@@ -306,7 +306,7 @@ impl Store {
     }
 
     pub(super) fn commit(&mut self, change: Change) {
-        debug_assert_eq!(
+        assert_eq!(
             change.next.main,
             self.revision + 1,
             "transactions do not overlap"
@@ -428,16 +428,16 @@ impl Store {
     }
 
     pub(super) fn log(&mut self, batch: &mut Batch, at: Revision, bytes: Bytes, event: Event) {
-        debug_assert!(
+        assert!(
             at.main > self.compacted(),
             "a new record is above the last compaction"
         );
-        debug_assert_eq!(
+        assert_eq!(
             event.revision(),
             at.main,
             "an event has the revision of its record"
         );
-        debug_assert!(
+        assert!(
             self.events
                 .last()
                 .is_none_or(|last| last.revision() <= at.main),

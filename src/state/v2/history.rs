@@ -69,7 +69,7 @@ pub(crate) struct History {
 impl History {
     /// Appends an event, and returns the indexes of the events that it evicted.
     pub(crate) fn push(&mut self, change: Change) -> Vec<u64> {
-        debug_assert!(
+        assert!(
             self.changes.back().map_or(0, Change::index) < change.index(),
             "events are appended in index order"
         );

@@ -238,12 +238,12 @@ impl Store {
         let action = request.action();
         let (index, writes) = (self.index, batch.writes.len());
         let done = self.change(batch, request, now_ms);
-        debug_assert_eq!(
+        assert_eq!(
             self.index - index,
             u64::from(done.is_ok()),
             "a write takes one index, and a rejected write takes none"
         );
-        debug_assert!(
+        assert!(
             done.is_ok() || batch.writes.len() == writes,
             "a rejected write changes nothing"
         );

@@ -157,7 +157,7 @@ impl Group {
     /// Clears the buffer for the next write of the log. That write begins at file offset `start`, and continues the
     /// checksum `chain` of the previous record.
     pub(crate) fn begin(&mut self, start: u64, chain: u32) {
-        debug_assert_eq!(start % SECTOR as u64, 0);
+        assert_eq!(start % SECTOR as u64, 0);
         self.bytes.clear();
         self.bytes.shrink_to(KEEP_BYTES);
         self.start = start;

@@ -103,7 +103,7 @@ impl Log {
         match self.steps.last_mut() {
             Some(last) if last.offset == offset => last.live = live,
             last => {
-                debug_assert!(last.is_none_or(|last| last.offset < offset));
+                assert!(last.is_none_or(|last| last.offset < offset));
                 self.steps.push(Step { offset, live });
             }
         }

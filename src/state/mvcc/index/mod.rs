@@ -191,7 +191,7 @@ impl<const N: usize> Index<N> {
             change,
             compacted: self.compacted,
         })?;
-        debug_assert!(
+        assert!(
             self.live > 0 || outcome.delta >= 0,
             "only a counted key can be deleted"
         );

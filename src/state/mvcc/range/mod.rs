@@ -322,7 +322,7 @@ impl RangeScan {
     }
 
     fn found(&mut self, cache: &Cache, key: &[u8], version: Version, handle: Handle) {
-        debug_assert!(
+        assert!(
             !version.is_tombstone() && version.modified.main <= self.revision,
             "a range returns only versions that are live at its revision"
         );
@@ -439,11 +439,11 @@ impl RangeScan {
             let status = too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));
         }
-        debug_assert!(
+        assert!(
             page.len() <= self.limit,
             "a response stays within its limit"
         );
-        debug_assert!(
+        assert!(
             page.len() as u64 <= count,
             "the count includes all returned keys"
         );

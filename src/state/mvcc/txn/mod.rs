@@ -352,7 +352,7 @@ impl Store {
         let mut response = self.change(batch, &mut change, request, &path, values);
         metrics::TXNS.inc_by(u64::from(response.responses.len() > 1));
         self.commit(change);
-        debug_assert_eq!(
+        assert_eq!(
             self.revision - revision,
             i64::from(batch.writes.len() > writes),
             "a transaction takes one revision if it writes, and otherwise none"
@@ -499,7 +499,7 @@ impl Store {
             response: Some(run(op)),
         });
         let responses = responses.collect();
-        debug_assert!(
+        assert!(
             nested.next().is_none(),
             "every nested transaction that was checked has run"
         );
