@@ -343,7 +343,7 @@ impl Log {
                 self.sole_voter.appended(record.index, membership);
             }
             match state.last {
-                Some(last) => debug_assert_eq!(record.index, last.index() + 1, "gap in the log"),
+                Some(last) => assert_eq!(record.index, last.index() + 1, "gap in the log"),
                 None => state.start = record.index,
             }
             state.last = Some(entry.log_id);

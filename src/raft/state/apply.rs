@@ -132,7 +132,7 @@ impl Applier {
                 "a run leaves entries unapplied if and only if it pauses"
             );
             changed = !outcome.changes.is_empty();
-            debug_assert!(
+            assert!(
                 outcome.applied || !changed,
                 "a run with changes publishes them"
             );
@@ -231,7 +231,7 @@ impl Applier {
         let proposals = batch.proposals();
         let start = self.clock.uptime();
         let effect = machine.apply(context, proposals, values)?;
-        debug_assert_eq!(
+        assert_eq!(
             effect.outcomes.len(),
             proposals.len(),
             "each proposal has one outcome"

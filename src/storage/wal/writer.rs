@@ -179,7 +179,7 @@ impl Writer {
             self.write_group()?;
             self.publish();
         }
-        debug_assert!(
+        assert!(
             self.changes.is_empty(),
             "records are readable before their callbacks run"
         );
@@ -264,7 +264,7 @@ impl Writer {
     }
 
     fn roll(&mut self) -> Result<()> {
-        debug_assert!(self.changes.is_empty(), "a group never spans two segments");
+        assert!(self.changes.is_empty(), "a group never spans two segments");
         let header = Header {
             sequence: self.active.sequence + 1,
             first_index: next_index(&self.state),
