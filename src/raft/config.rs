@@ -58,9 +58,9 @@ pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),
-        // The queue of commits is large, because openraft stops all its work while the queue is full. A follower can
-        // receive 10,000 commits per second while it applies one long entry.
-        state_machine_channel_size: Some(1 << 18),
+        // openraft stops all its work while its queue for the state machine is full. That queue waits for the main thread
+        // during a snapshot.
+        enable_unbounded_state_machine_buffer: Some(true),
         backoff: Some("50ms 100ms 200ms ..1s".into()),
         removed_leader_step_down: StepDownPolicy::After(150),
         allow_log_reversion: None,

@@ -12,8 +12,6 @@
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
-//! | [`placement`] | which thread runs openraft's tasks |
-//! | [`sole_voter`] | the fast path of a cluster of one, and why it is safe |
 //! | [`start`] | how a member founds or joins a cluster, or opens its data |
 //! | [`repair`] | replaces a member whose data is damaged |
 //! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
@@ -27,12 +25,9 @@ mod log;
 mod node;
 mod options;
 mod peers;
-mod placement;
 mod propose;
 pub mod repair;
 mod role;
-mod runtime;
-mod sole_voter;
 mod start;
 mod state;
 mod tail;

@@ -145,11 +145,6 @@ impl Tracker {
     }
 }
 
-/// Spawns a task that openraft owns and stops itself.
-pub fn for_openraft<T: Send + 'static>(thread: &Handle, task: Boxed<T>) -> JoinHandle<T> {
-    thread.spawn(task)
-}
-
 /// Spawns the task of a request, which hyper owns and stops itself.
 pub fn for_hyper(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(task);

@@ -61,8 +61,7 @@ fn cpu_times(server: &Server, prefix: &str) -> Vec<u64> {
     named.map(ticks).collect()
 }
 
-/// The cluster starts with one member and grows, so that member's consensus tasks move to their own thread while they
-/// run.
+/// The cluster starts with one member and grows.
 #[tokio::test]
 async fn large_deletion_causes_no_election() {
     let keys = number("KV_DELETED_KEYS").unwrap_or(60_000);
@@ -183,17 +182,14 @@ async fn assert_hang_is_reported(server: &Server) {
 }
 
 #[tokio::test]
-async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
+async fn single_member_with_a_hanging_disk_serves_reads_reports_it_and_obeys_sigterm() {
     let dir = TempDir::new("hang");
     let mut server = Server::prepare(dir.path(), &[]);
     let Some(disk) = with_log_disk(&dir, &mut server) else {
         return;
     };
     server.restart();
-    // Make some puts first: after several quick syncs, the main thread writes the log itself.
-    for _ in 0..50 {
-        put(&server, "k").await.expect("a put");
-    }
+    put(&server, "k").await.expect("a put");
 
     let hang = disk.hang();
     tokio::select! {
@@ -201,6 +197,13 @@ async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
         () = server.logged("disk writes of this member hang") => {}
     }
     assert_hang_is_reported(&server).await;
+    let stale = RangeRequest {
+        key: "k".into(),
+        serializable: true,
+        ..Default::default()
+    };
+    let read = KvClient::new(server.channel()).range(stale).await;
+    assert_eq!(read.expect("a read").into_inner().count, 1);
 
     server.signal("-TERM");
     server.logged("exiting without a clean shutdown").await;

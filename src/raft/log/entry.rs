@@ -14,15 +14,18 @@ use kv_state::machine::{Unfilled, command};
 use kv_storage::wal;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftPayload;
+use openraft::rt::deterministic_rng::DeterministicRng;
 use openraft::type_config::alias::{
     CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
 };
 use openraft::vote::{RaftLeaderId, RaftVote};
+use openraft_rt_tokio::TokioRuntime;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::oneshot;
 
-use crate::runtime::Runtime;
+/// openraft's runtime: tokio, with random numbers from a seed, so that a simulation is deterministic.
+pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
 
 /// openraft's type configuration: one leader per term, etcd's member IDs, and [`Payload`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,12 +128,6 @@ impl Batch {
     pub(crate) fn encoded(&self) -> &Bytes {
         let encode = || encode_proposals(self.proposals()).into();
         self.0.encoded.get_or_init(encode)
-    }
-
-    /// The size of the encoding in bytes. A sole voter's batch may have no cached one.
-    pub(crate) fn encoded_len(&self) -> usize {
-        let sum = || self.proposals().iter().map(Message::encoded_len).sum();
-        self.0.encoded.get().map_or_else(sum, Bytes::len)
     }
 
     /// Caches `data` as the encoding of this batch.

@@ -2,7 +2,7 @@
 //!
 //! The newest entries stay decoded in memory at least until they are durable. Older entries are read from disk. Applied
 //! entries take at most `tail_bytes` of memory, and unapplied entries up to eight times as much. An entry that a local client
-//! waits for stays in memory until it is applied. A cluster of one keeps only a few applied entries.
+//! waits for stays in memory until it is applied. A cluster of one keeps no applied entries.
 //!
 //! Entries are readable before `append` returns, and its callback runs once they are durable. Saving a vote waits until
 //! the vote is durable. The commit index, truncations and purges are only queued.
@@ -16,22 +16,24 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use kv_api::kvpb;
 use kv_base::Fault;
 use kv_net::flow::BUDGET;
+use kv_runtime::blocking::blocking_if;
 use kv_state::machine::{Command, command};
 use kv_storage::wal::{Done, Position, Recovered, Wal};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::{RaftEntry, RaftPayload};
+use openraft::metrics::RaftServerMetrics;
+use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::{RaftLeaderId, RaftVote};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::entry::{Batch, Entry, LogId, Membership, Payload, Peer, StoredMembership, Vote};
-use crate::sole_voter;
-use crate::sole_voter::SoleVoter;
+use self::entry::{Batch, Entry, LogId, Membership, Payload, Peer, Types, Vote};
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;
@@ -42,10 +44,6 @@ const DECODED_BYTES: usize = 16 << 20;
 
 /// Unapplied entries may take this many times `tail_bytes` of memory, but at most a sixteenth of the memory limit.
 const UNAPPLIED_TIMES: usize = 8;
-
-/// The number of applied entries that a cluster of one keeps in memory. No follower needs them, but openraft may still
-/// read the last few: see `sole_voter.rs`.
-const KEPT_ALONE: u64 = 64;
 
 /// How many times an entry is looked up before it counts as lost. A lookup fails only if the entry is evicted from
 /// memory at that moment, which never happens a hundred times in a row.
@@ -64,7 +62,8 @@ pub(crate) struct Log {
     appended: AtomicU64,
     /// Entries below this index are applied and need not stay in memory.
     unapplied: AtomicU64,
-    pub(crate) sole_voter: SoleVoter,
+    /// openraft's reports, which contain the newest membership in the log. Set once openraft is built.
+    pub(crate) reports: OnceLock<WatchReceiverOf<Types, RaftServerMetrics<Types>>>,
 }
 
 #[derive(Default)]
@@ -114,7 +113,7 @@ impl Log {
             appended: AtomicU64::new(0),
             state: Mutex::new(state),
             unapplied: AtomicU64::new(0),
-            sole_voter: SoleVoter::new(member_id),
+            reports: OnceLock::new(),
         }))
     }
 
@@ -214,27 +213,19 @@ impl Log {
         self.wal.has_backlog()
     }
 
-    /// Returns true while this member is the only voter. See [`SoleVoter::votes_alone`].
+    /// Returns true while this member is the only voter. The result can lack the newest change of members.
     pub(crate) fn is_sole_voter(&self) -> bool {
-        self.sole_voter.votes_alone()
+        self.has_members(|members| members.voter_ids().eq([self.member_id]))
     }
 
-    /// Sets the membership that is in effect until the next one is appended. Must not run concurrently with an append:
-    /// call it on openraft's core task, or while that task waits for a snapshot.
-    pub(crate) fn set_membership(&self, effective: &Membership) {
-        let _nothing_is_appended = self.state.lock();
-        self.sole_voter.begin(effective);
+    /// Like [`Log::is_sole_voter`], but false if there is a learner.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.has_members(|members| members.nodes().map(|(id, _)| *id).eq([self.member_id]))
     }
 
-    /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
-    pub(crate) fn find_membership(
-        &self,
-        applied: &StoredMembership,
-        last: Option<u64>,
-    ) -> io::Result<()> {
-        let newest = self.membership_after(last)?;
-        self.set_membership(newest.as_ref().unwrap_or(applied.membership()));
-        Ok(())
+    fn has_members(&self, check: impl FnOnce(&Membership) -> bool) -> bool {
+        let report = self.reports.get().map(WatchReceiver::borrow_watched);
+        report.is_some_and(|report| check(report.membership_config.membership()))
     }
 
     /// Returns the newest membership in the log after the entry `last`.
@@ -286,7 +277,6 @@ impl Log {
             done.send(result).ok();
         });
         self.write([entry], done);
-        debug_assert!(self.is_sole_voter(), "a forced membership has one voter");
         match written.recv() {
             Ok(Ok(())) => Ok(()),
             Ok(Err(fault)) => Err(Fault::clone(&fault)),
@@ -332,15 +322,10 @@ impl Log {
         let entries = entries.into_iter();
         let mut records = Vec::with_capacity(entries.size_hint().0);
         let mut state = self.state.lock();
-        let mut in_place = self.sole_voter.commits_by_writing();
         for entry in entries {
             let record = entry::encode(&entry);
-            if let Some(batch) = entry.payload.plain().filter(|_| !self.is_sole_voter()) {
+            if let Some(batch) = entry.payload.plain() {
                 batch.keep_encoded(record.data.clone());
-            }
-            in_place &= records.is_empty() && sole_voter::is_lone(&entry);
-            if let Some(membership) = &entry.payload.membership {
-                self.sole_voter.appended(record.index, membership);
             }
             match state.last {
                 Some(last) => assert_eq!(record.index, last.index() + 1, "gap in the log"),
@@ -358,27 +343,7 @@ impl Log {
         self.last.store(index_of(&state.last), Ordering::Release);
         self.evict(&mut state);
         drop(state);
-        self.wal.append(records, in_place, done);
-    }
-
-    /// Returns the newest entry if it is durable and may be applied at once, on the fast path of a sole voter: see
-    /// `sole_voter.rs`.
-    fn committed_by_writing(&self) -> Option<Entry> {
-        if !self.sole_voter.commits_by_writing() || self.wal.durable() < self.last_index() {
-            return None;
-        }
-        let state = self.state.lock();
-        let (newest, _) = state
-            .tail
-            .back()
-            .filter(|(entry, _)| sole_voter::is_lone(entry))?;
-        debug_assert_eq!(
-            newest.log_id.index(),
-            self.last_index(),
-            "the entries in memory end at the last index"
-        );
-        self.raise_committed(newest.log_id.index());
-        Some(newest.clone())
+        self.wal.append(records, false, done);
     }
 
     /// Raises [`Log::committed`]. The leader calls this before any other member or client can learn of the commit.
@@ -408,15 +373,8 @@ impl Log {
 
     /// Returns the memory limit in bytes for log entries, above which the entry `oldest` is evicted.
     fn memory_limit_for(&self, oldest: &Entry) -> usize {
-        let (index, unapplied) = (
-            oldest.log_id.index(),
-            self.unapplied.load(Ordering::Acquire),
-        );
-        if index + KEPT_ALONE < unapplied && self.sole_voter.is_alone() {
-            return 0;
-        }
-        if index < unapplied {
-            return self.tail_bytes;
+        if oldest.log_id.index() < self.unapplied.load(Ordering::Acquire) {
+            return if self.is_alone() { 0 } else { self.tail_bytes };
         }
         let batch = oldest.payload.batch.as_ref();
         let most = self.tail_bytes.saturating_mul(UNAPPLIED_TIMES);
@@ -425,6 +383,30 @@ impl Log {
         } else {
             most.min(BUDGET.limit() / 16)
         }
+    }
+
+    /// Like [`Log::entries`], but reads from disk on a blocking thread. Returns nothing if the first entry is missing.
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> io::Result<Vec<Entry>> {
+        let (log, Range { start, end }) = (self.clone(), range);
+        let (_, first_in_memory) = self.clip(start..end);
+        let read = blocking_if(start < first_in_memory, move || {
+            log.entries(start..end, max_bytes)
+        });
+        // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
+        let mut entries = read
+            .await
+            .or_else(|_| self.entries(start..end, max_bytes))?;
+        if entries
+            .first()
+            .is_some_and(|first| first.log_id.index() != start)
+        {
+            entries.clear();
+        }
+        Ok(entries)
     }
 
     /// Returns the first entries of `range`, up to about `max_bytes`. Returns at least one if the log has any.
@@ -537,7 +519,6 @@ impl Log {
         }
         debug_assert!(!state.tail.is_empty() || state.bytes == 0);
         state.last = last.max(state.purged);
-        self.sole_voter.truncated(keep);
         self.last.store(index_of(&state.last), Ordering::Release);
         self.wal.truncate_after(last.map(|id| position_of(&id)));
     }
@@ -556,7 +537,6 @@ impl Log {
         // uncommitted entry inside that range may have a later term than the last purged entry.
         let beyond = state.last.filter(|last| last.index() > upto.index());
         state.last = beyond.or(Some(upto));
-        self.sole_voter.purged(upto.index());
         self.last.store(index_of(&state.last), Ordering::Release);
         self.wal.purge(position_of(&upto));
     }

@@ -5,28 +5,22 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
-use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, TryStreamExt, stream};
 use kv_base::{Fault, metrics};
-use kv_runtime::blocking::blocking_if;
+use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
-use super::entry::{Entry, LogId, Types, Vote};
+use super::entry::{Entry, LogId, Payload, Types, Vote};
 use super::{Log, entry, until_durable};
-use crate::sole_voter;
 
-/// The maximum number of bytes of entries in one message to a peer, and in one read of old entries for the apply loop.
+/// The maximum number of bytes of entries in one message to a peer.
 const MESSAGE_BYTES: usize = 512 * 1024;
-
-/// Applies an entry on the fast path, before openraft knows that it is committed.
-pub(crate) type ApplyNow = Arc<dyn Fn(Entry) + Send + Sync>;
 
 #[derive(Clone)]
 pub(crate) struct LogStore {
     pub(crate) log: Arc<Log>,
-    /// Applies entries on the fast path of a cluster of one: see `sole_voter.rs`.
-    pub(crate) apply_now: ApplyNow,
 }
 
 impl RaftLogReader<Types> for LogStore {
@@ -38,23 +32,12 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let (log, (_, first_in_memory)) = (self.log.clone(), self.log.clip(start..end));
-        let read = move || log.entries(start..end, MESSAGE_BYTES);
-        // Heartbeats must not wait for the disk. If the log is truncated meanwhile, this member has lost its leadership,
-        // and openraft discards the entries.
-        let read = blocking_if(start < first_in_memory, read).await;
-        // A truncation or a purge can fail the read. Neither interrupts a second attempt on openraft's thread.
-        let mut entries = read.or_else(|_| self.log.entries(start..end, MESSAGE_BYTES))?;
-        if entries
-            .first()
-            .is_some_and(|first| first.log_id.index() != start)
-        {
-            entries.clear();
-        }
-        Ok(entries)
+        // If the log is truncated during the read, this member has lost its leadership, and openraft discards the entries.
+        self.log.read(start..end, MESSAGE_BYTES).await
     }
 
-    /// Reads the entries in steps, so that a long range of unapplied entries is never in memory at once.
+    /// Yields entries without their payloads. openraft uses this only for the state machine, and collects all committed
+    /// entries in memory, whatever their size. The apply task reads the payloads itself, in steps.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -65,18 +48,12 @@ impl RaftLogReader<Types> for LogStore {
         let (Range { start, end }, _) = self.log.clip(half_open(&range));
         let log = self.log.clone();
         let steps = stream::try_unfold((start, log), move |(next, log)| async move {
-            if next >= end {
-                return Ok(None);
-            }
-            let (_, first_in_memory) = log.clip(next..end);
-            let read = move || {
-                log.entries(next..end, MESSAGE_BYTES)
-                    .map(|entries| (entries, log))
-            };
-            let (entries, log) = blocking_if(next < first_in_memory, read).await?;
+            let entries = log.read(next..end, MESSAGE_BYTES).await?;
             let next = next + entries.len() as u64;
-            let step = (!entries.is_empty()).then(|| stream::iter(entries).map(Ok));
-            io::Result::Ok(step.map(|step| (step, (next, log))))
+            let ids = entries
+                .into_iter()
+                .map(|entry| Ok(Entry::new(entry.log_id, Payload::default())));
+            io::Result::Ok((ids.len() > 0).then(|| (stream::iter(ids), (next, log))))
         });
         steps.try_flatten()
     }
@@ -138,10 +115,6 @@ impl RaftLogStorage<Types> for LogStore {
             callback.io_completed(result.map_err(|fault| io::Error::other(fault.to_string())));
         });
         self.log.write(entries, done);
-        if let Some(entry) = self.log.committed_by_writing() {
-            (self.apply_now)(entry);
-            sole_voter::yield_for_response().await;
-        }
         Ok(())
     }
 

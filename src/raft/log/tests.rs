@@ -47,10 +47,7 @@ fn open(disk: Arc<dyn Disk>, dir: &Path, options: wal::Options, tail_bytes: usiz
     let fatal = Box::new(|fault: &Fault| panic!("{fault}"));
     let (wal, recovered) = Wal::open(disk, dir, options, fatal).expect("a new log");
     let log = Log::new(wal, &recovered, 1, tail_bytes).expect("our own records");
-    LogStore {
-        log,
-        apply_now: Arc::new(|_| {}),
-    }
+    LogStore { log }
 }
 
 /// The minimal state machine that openraft's suite needs.
@@ -179,6 +176,7 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
     for index in 3..48 {
         let next = stream.next().await.expect("no gap").expect("no fault");
         assert_eq!(next.log_id.index(), index);
+        assert!(next.payload.batch.is_none(), "openraft holds no payloads");
     }
     assert!(stream.next().await.is_none());
 }
@@ -253,23 +251,6 @@ async fn transactions_are_evicted_from_memory_by_their_decoded_size() {
     }
     let left = store.log.state.lock().tail.len();
     assert!(left <= 10, "{left} entries stayed in memory");
-}
-
-#[tokio::test]
-async fn applied_entries_stay_in_memory_only_for_other_members() {
-    for (voters, kept) in [(vec![1], KEPT_ALONE + 1), (vec![1, 2], 201)] {
-        let scratch = TempDir::new().expect("a directory");
-        let mut store = open_in(&scratch, 1 << 20);
-        let voters = vec![voters.into_iter().collect()];
-        let membership = Membership::new_with_defaults(voters, []);
-        store.log.set_membership(&membership);
-        fill(&mut store, 0..200).await;
-        store.log.set_applied(199);
-        fill(&mut store, 200..201).await;
-        assert_eq!(store.log.state.lock().tail.len() as u64, kept);
-        let all = store.try_get_log_entries(..).await.expect("all of them");
-        assert_eq!(all.len(), 201);
-    }
 }
 
 #[tokio::test]
@@ -402,40 +383,6 @@ async fn forced_membership_follows_the_last_applied_entry() {
     assert_eq!(store.log.bounds(), bounds);
     let left = store.try_get_log_entries(..).await.expect("no fault");
     assert!(left.len() == 1 && left[0].payload.membership.is_some());
-}
-
-#[tokio::test]
-async fn sole_voter_status_follows_appends_and_truncations() {
-    let scratch = TempDir::new().expect("a directory");
-    let mut store = open_in(&scratch, 1 << 20);
-    let membership = |ids: &[u64]| {
-        let voters = ids.iter().copied().collect();
-        Membership::new_with_defaults(vec![voters], [])
-    };
-    let change =
-        |index, ids: &[u64]| Entry::new(log_id(1, index), Payload::membership(membership(ids)));
-    assert!(!store.log.is_sole_voter());
-    store.log.set_membership(&membership(&[1]));
-    assert!(store.log.is_sole_voter());
-    store
-        .blocking_append([change(1, &[1, 2])])
-        .await
-        .expect("no fault");
-    assert!(!store.log.is_sole_voter());
-    store
-        .blocking_append([change(2, &[1])])
-        .await
-        .expect("no fault");
-    assert!(store.log.is_sole_voter());
-    store
-        .truncate_after(Some(log_id(1, 1)))
-        .await
-        .expect("queued");
-    assert!(!store.log.is_sole_voter());
-    store.truncate_after(None).await.expect("queued");
-    assert!(store.log.is_sole_voter());
-    store.log.set_membership(&membership(&[2]));
-    assert!(!store.log.is_sole_voter());
 }
 
 #[tokio::test]

@@ -30,6 +30,15 @@ const SMALL_PROPOSAL_BYTES: usize = 4 << 10;
 /// Comparing a key of a range takes about as long as copying this many bytes.
 const COMPARED_KEY_BYTES: usize = 64;
 
+/// Lowers the number of pending proposals when a call ends or is cancelled.
+struct InFlight;
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        metrics::PROPOSALS_PENDING.dec();
+    }
+}
+
 fn deletes_range(command: &Command) -> bool {
     let is_range = |request: &DeleteRangeRequest| !request.range_end.is_empty();
     match command::class(command) {
@@ -163,7 +172,8 @@ impl Node {
         if let Some(header) = request.and_then(|request| request.header.as_mut()) {
             header.min_keys = min_keys;
         }
-        let _in_flight = inner.log.sole_voter.in_flight();
+        metrics::PROPOSALS_PENDING.inc();
+        let _in_flight = InFlight;
         let (waiter, answer) = oneshot::channel();
         let pending = Pending::new(proposal, waiter).charged(memory, stored + deletion);
         // If the proposer has stopped, `answer` fails.

@@ -1,23 +1,22 @@
 //! Creates the components that connect openraft to the storage of a member.
 
-use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::TryStreamExt;
 use kv_base::Fault;
-use openraft::storage::{RaftLogStorage, RaftStateMachine};
-use openraft::{Config, LogIdOptionExt, Raft, RaftLogReader};
+use kv_runtime::supervisor::Tasks;
+use kv_runtime::threads::run_on;
+use openraft::storage::RaftLogStorage;
+use openraft::{Config, LogIdOptionExt, Raft};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use crate::log::entry::Types;
+use crate::log::entry::{Runtime, Types};
 use crate::log::retention::Retention;
 use crate::log::store::LogStore;
 use crate::options::{Environment, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;
-use crate::placement::Placement;
 use crate::start::open::Opened;
 use crate::state::adapter::Adapter;
 use crate::state::apply::{Answer, Applier};
@@ -78,14 +77,12 @@ impl Components {
         }
     }
 
-    /// Builds openraft on top of the log and the state. It stays idle until `Raft::run` is called.
-    ///
-    /// All committed entries are applied first.
+    /// Applies the committed entries, and starts openraft on the consensus thread, with its election timer turned off.
     pub(crate) async fn build(
         &self,
         config: Config,
         links: &Arc<Links>,
-        placement: &Arc<Placement>,
+        tasks: &Tasks,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let opened = snapshot::meta(&state.machine.read()).map_err(|error| cannot_start(&error))?;
@@ -94,40 +91,43 @@ impl Components {
             state: state.clone(),
             retention: self.retention.clone(),
             log: log.clone(),
-            placement: placement.clone(),
         };
-        if !log.sole_voter.is_alone() {
-            network.isolate();
+        let mut store = LogStore { log: log.clone() };
+        let committed = store
+            .read_committed()
+            .await
+            .map_err(|error| cannot_start(&error))?;
+        // openraft would read 64 entries at once, whatever their size. If the log lacks any of them, none is applied, and
+        // openraft reports that.
+        let (applied, end) = (opened.last_log_id, committed.next_index());
+        if committed > applied && log.has_all(applied.next_index()..end) {
+            self.applier.apply_before(end).await?;
         }
-        let applier = self.applier.clone();
-        let mut store = LogStore {
-            log: log.clone(),
-            apply_now: Arc::new(move |entry| applier.apply_now(entry)),
+        // Replayed entries are purged only after a snapshot, and a low disk may get no further entries.
+        if self.is_disk_low {
+            self.applier.schedule.due.notify_one();
+        }
+        let (adapter, apply) =
+            Adapter::new(self.installer.clone(), tasks.threads.main.clone(), opened);
+        let (log, has_started) = (log.clone(), adapter.has_started());
+        let start = async move {
+            let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
+            let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;
+            log.reports.get_or_init(|| raft.server_metrics());
+            has_started.store(true, Ordering::Release);
+            // During startup, the timer could start a second election in another term.
+            raft.runtime_config().elect(false);
+            raft.run();
+            Ok::<_, Fault>(raft)
         };
-        let mut adapter = Adapter::new(self.applier.clone(), self.installer.clone(), opened);
-        let replayed = replay(&mut store, &mut adapter).await;
-        replayed.map_err(|error| cannot_start(&error))?;
-        let has_started = adapter.has_started();
-        let built = Raft::build(log.member_id(), Arc::new(config), network, store, adapter);
-        let raft = built.await.map_err(|fatal| cannot_start(&fatal))?;
-        has_started.store(true, Ordering::Release);
+        let raft = run_on(
+            &tasks.threads.consensus,
+            Runtime::scope(fastrand::u64(..), start),
+        )
+        .await?;
+        tasks.spawn("apply", apply);
         Ok(raft)
     }
-}
-
-/// Applies the committed entries, a few at a time. openraft would hold 64 in memory, whatever their size. If the log
-/// lacks any of them, none is applied, and openraft reports that.
-async fn replay(store: &mut LogStore, adapter: &mut Adapter) -> io::Result<()> {
-    let (applied, _) = adapter.applied_state().await?;
-    let committed = store.read_committed().await?;
-    let range = applied.next_index()..committed.next_index();
-    if committed <= applied || !store.log.has_all(range.clone()) {
-        return Ok(());
-    }
-    let entries = store.entries_stream(range).await;
-    adapter
-        .apply(pin!(entries.map_ok(|entry| (entry, None))))
-        .await
 }
 
 pub(crate) fn cannot_start(error: &dyn std::fmt::Display) -> Fault {

@@ -57,7 +57,6 @@ use super::log::entry::Types;
 use super::options::{Environment, Options, Rules};
 use super::peers::Peers;
 use super::peers::link::{Introducer, Links};
-use super::placement::Placement;
 use super::propose::queue::{Forwarded, Pending};
 use super::propose::request::Requests;
 use super::propose::{Proposer, queue};
@@ -136,10 +135,9 @@ struct Queues {
     reads: mpsc::Sender<reads::Waiter>,
 }
 
-/// The parts of an assembled member that are needed only to start openraft and the background tasks.
+/// The parts of an assembled member that are needed only to start its elections and background tasks.
 struct Startup {
     plan: Option<Plan>,
-    placement: Arc<Placement>,
     components: Components,
     proposals: mpsc::UnboundedReceiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
@@ -193,7 +191,7 @@ impl Node {
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;
         let (node, mut startup) = Node::assemble(config, options, environment, opened).await?;
-        node.run(startup.plan.take(), &startup.placement).await?;
+        node.run(startup.plan.take()).await?;
         node.start_tasks(startup);
         if is_forced {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
@@ -210,8 +208,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Builds a member on top of its storage, and applies the committed entries of the log. openraft and the background
-    /// tasks do not run yet.
+    /// Builds a member on top of its storage, and applies the committed entries of the log. The background tasks do
+    /// not run yet.
     async fn assemble(
         config: Config,
         options: Options,
@@ -223,7 +221,6 @@ impl Node {
         let (identity, timing) = (opened.identity, options.timing);
         let threads = environment.threads.clone().unwrap_or_else(Threads::current);
         let tasks = Supervisor::new(threads).group(Group::Node);
-        let placement = Placement::new(tasks.threads.clone());
         let links = Arc::new(Links::new(
             identity,
             introducer(opened.state.clone()),
@@ -231,7 +228,7 @@ impl Node {
             timing.election,
             tasks.clone(),
         ));
-        let raft = components.build(config, &links, &placement).await?;
+        let raft = components.build(config, &links, &tasks).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(term));
         let (send_proposals, proposals) = mpsc::unbounded_channel();
@@ -278,7 +275,6 @@ impl Node {
         }));
         let startup = Startup {
             plan: opened.plan,
-            placement,
             components,
             proposals,
             forwarded,
@@ -287,12 +283,9 @@ impl Node {
         Ok((node, startup))
     }
 
-    /// Starts openraft. `plan` is the initial membership of a new cluster.
-    async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
+    /// Starts elections. `plan` is the initial membership of a new cluster.
+    async fn run(&self, plan: Option<Plan>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
-        // Disable openraft's election timer during startup, because it could start a second election in another term.
-        raft.runtime_config().elect(false);
-        placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
             let ids: Vec<String> = plan.members.keys().map(|id| format!("{id:x}")).collect();
             info!(
@@ -308,14 +301,17 @@ impl Node {
                 started => started.map_err(|error| cannot_start(&error))?,
             }
         }
+        // openraft handles requests in order, and reports its membership before the first one.
+        let has_handled_requests = async || {
+            let asked = raft.with_raft_state(|_| ()).await;
+            asked.map_err(|fatal| cannot_start(&fatal))
+        };
+        has_handled_requests().await?;
         if log.is_sole_voter() {
             // A sole voter need not wait for an election timeout.
             let elected = raft.trigger().elect(false).await;
             elected.map_err(|fatal| cannot_start(&fatal))?;
-            // Send openraft an empty request, and wait for the response. openraft handles requests in order, so the
-            // election has started by then.
-            let asked = raft.with_raft_state(|_| ()).await;
-            asked.map_err(|fatal| cannot_start(&fatal))?;
+            has_handled_requests().await?;
         }
         raft.runtime_config().elect(true);
         Ok(())

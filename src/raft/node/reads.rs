@@ -134,14 +134,13 @@ impl Node {
 
     /// Returns the result of a round without any wait, if this member is the leader and the only voter.
     pub(super) fn index_if_alone(&self) -> Option<LogId> {
-        // A sole voter raises `committed` before it applies an entry, and before it sends the commit index to a learner
-        // (`peers/network.rs`). It also stops being the sole voter before another leader can exist. So check for a sole
-        // voter first, and load `committed` second.
+        // A sole voter is its own quorum. No other leader can exist until it has voted in a later term.
         let view = self.view();
-        (view.is_established && self.log().is_sole_voter()).then(|| LogId {
-            term: view.term,
-            index: self.log().committed(),
-        })
+        if !view.is_established || !self.log().is_sole_voter() {
+            return None;
+        }
+        let (term, index) = (view.term, self.log().read_index(view.term)?);
+        Some(LogId { term, index })
     }
 
     /// Returns the result of the next round. `None` if this member stops or was removed.

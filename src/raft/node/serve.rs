@@ -42,9 +42,6 @@ const MAX_PENDING_REQUESTS: usize = 256;
 /// Beyond this number, they are rejected. A member sends half as many, and more only for cancelled calls.
 const MAX_CLIENT_REQUESTS: usize = 4096;
 
-/// With this many unapplied entries, a follower learns of no further commits. It is half of openraft's queue for them.
-const MAX_UNAPPLIED: u64 = 1 << 17;
-
 /// One connection from another member.
 struct Connection {
     node: Node,
@@ -381,12 +378,7 @@ impl Connection {
     }
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
-        let mut request = message::read_append(append).map_err(damaged)?;
-        // While this member cannot apply entries, hide the leader's commit index from openraft. openraft queues a
-        // command for each new commit index, and stops all work once that queue is full.
-        if self.node.log().committed() > self.node.state().index() + MAX_UNAPPLIED {
-            request.leader_commit = None;
-        }
+        let request = message::read_append(append).map_err(damaged)?;
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
             self.node

@@ -29,7 +29,6 @@ use super::wire::Lane;
 use crate::log::entry::{LogId, Peer, Snapshot, Types, Vote};
 use crate::log::retention::Retention;
 use crate::log::{Log, decoded_bytes};
-use crate::placement::Placement;
 use crate::state::State;
 use crate::state::snapshot::Content;
 
@@ -44,19 +43,10 @@ pub(crate) struct Network {
     pub(crate) state: Arc<State>,
     pub(crate) retention: Arc<Retention>,
     pub(crate) log: Arc<Log>,
-    pub(crate) placement: Arc<Placement>,
 }
 
 impl Network {
-    /// Ends the sole voter's fast path, and moves openraft's tasks to the consensus thread. Called once the cluster has
-    /// other members.
-    pub(crate) fn isolate(&self) {
-        self.log.sole_voter.end_fast_path();
-        self.placement.isolate();
-    }
-
     fn client(&self, to: u64, peer: &Peer, lane: Lane) -> Client {
-        self.isolate();
         self.links.learn(to, &peer.peer_urls);
         Client {
             to,

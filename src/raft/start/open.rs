@@ -228,10 +228,6 @@ fn align_log(
     if was_replaced && ahead_of_log.is_none() {
         successor::forget(disk, &dir.snap)?;
     }
-    let members = entry::stored_membership(machine.membership());
-    let known = members
-        .and_then(|stored| log.find_membership(&stored, applied.map(|log_id| log_id.index())));
-    known.map_err(|error| Fault::damaged("the log", error.to_string()))?;
     if let Some(applied) = applied {
         log.set_applied(applied.index());
     }

@@ -21,7 +21,6 @@ use kv_runtime::telemetry::raw;
 use kv_state::cluster::Cluster;
 use kv_state::machine::{Command, Context, Machine, Unfilled};
 use kv_state::mvcc::Values;
-use openraft::storage::{ApplyResponder, EntryResponder};
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
@@ -31,7 +30,7 @@ use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
 use crate::fatal::Fatal;
 use crate::identity::Identity;
-use crate::log::entry::{Batch, Entry, Types, Waiter};
+use crate::log::entry::{Batch, Entry, Waiter};
 use crate::log::{Log, entry};
 
 /// Applies entries to the state, and sends the results to their waiters.
@@ -59,16 +58,12 @@ struct Outcome {
     changes: Vec<Change>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
-    /// True if at least one entry was applied. Entries that were already applied on the sole voter's fast path do not
-    /// count.
+    /// True if at least one entry was applied.
     applied: bool,
 }
 
 /// After applying entries for this long without a break, the applier yields to other tasks.
 const MAX_RUN_TIME: Duration = Duration::from_millis(10);
-
-/// An entry, and the responder that notifies openraft when it is applied.
-pub(crate) type Item = EntryResponder<Types>;
 
 /// The reason why the applier has paused before it applied all entries.
 pub(super) enum Pause {
@@ -81,50 +76,32 @@ pub(super) enum Pause {
 }
 
 impl Applier {
-    /// Applies an entry on the fast path, if it is the next one: see `sole_voter.rs`.
-    pub(crate) fn apply_now(&self, entry: Entry) {
-        let index = entry.log_id.index();
-        if self.state.index() + 1 != index {
-            return;
-        }
-        let mut items = VecDeque::from([(entry, None)]);
-        match self.run(&mut items, None) {
-            Ok(None) => self.log.sole_voter.mark_applied(index),
-            // The entry cannot be applied yet. openraft will deliver it again on the normal path.
-            Ok(Some(_)) => {}
-            Err(fault) => self.fatal.stop(&fault),
-        }
-    }
-
     /// Applies entries, and removes them from `items`. Returns the reason for a pause, or `None` if all are applied.
     /// `values` are the preloaded values for the first entry.
     pub(super) fn run(
         &self,
-        items: &mut VecDeque<Item>,
+        items: &mut VecDeque<Entry>,
         mut values: Option<Values>,
     ) -> Result<Option<Pause>, Fault> {
         let state = &*self.state;
         let (mut outcome, mut pause) = (Outcome::default(), None);
         let start = self.clock.uptime();
-        let mut responders: Vec<ApplyResponder<Types>> = Vec::new();
         let (changed, _evicted);
         {
             let mut machine = state.machine.write();
-            while let Some((entry, _)) = items.front() {
+            while let Some(entry) = items.front() {
                 if outcome.applied && self.clock.uptime().saturating_sub(start) > MAX_RUN_TIME {
                     pause = Some(Pause::Yield);
                     break;
                 }
-                let values = values.take();
-                if !self.log.sole_voter.has_applied(entry.log_id.index()) {
-                    pause = self.apply_entry(&mut machine, entry, values, &mut outcome)?;
-                    if pause.is_some() {
-                        break;
-                    }
-                    let index = entry.log_id.index();
-                    state.hashes.note(index, machine.state_hash());
+                pause = self.apply_entry(&mut machine, entry, values.take(), &mut outcome)?;
+                if pause.is_some() {
+                    break;
                 }
-                responders.extend(items.pop_front().and_then(|(_, responder)| responder));
+                state
+                    .hashes
+                    .note(entry.log_id.index(), machine.state_hash());
+                items.pop_front();
             }
             debug_assert_eq!(
                 pause.is_none(),
@@ -150,9 +127,6 @@ impl Applier {
             // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
-        responders
-            .into_iter()
-            .for_each(|responder| responder.send(()));
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
             state.recent_changes.notify();

@@ -51,7 +51,6 @@ impl Installer {
     ) -> Result<impl Send + use<>, Fault> {
         let Applier {
             state,
-            log,
             waiters,
             clock,
             ..
@@ -76,7 +75,6 @@ impl Installer {
             // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
             // new ones.
             state.measured.store(0, Ordering::Relaxed);
-            log.set_membership(meta.last_membership.membership());
             // Notify the subscribers even if the compacted revision is unchanged: the new tables may contain an
             // unfinished compaction.
             let compacted = machine.store.compacted();

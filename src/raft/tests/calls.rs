@@ -241,32 +241,12 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let mut log = LogStore {
         log: node.log().clone(),
-        apply_now: Arc::new(|_| {}),
     };
     log.save_committed(Some(next)).await.expect("noted");
     let mut read = Box::pin(node.read_index());
     assert!((&mut read).now_or_never().is_none());
     put_at(&node, "k", "v").await;
     read.await.expect("it is applied");
-    node.shutdown().await;
-}
-
-/// The fast path of a sole voter only helps if the response is sent before openraft continues its own work.
-#[tokio::test]
-async fn sole_voter_replies_before_openraft_continues() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    node.read_index().await.expect("a sole voter elects itself");
-    let mut quick = 0;
-    for _ in 0..50 {
-        put_at(&node, "k", "v").await;
-        let metrics = node.raft().data_metrics();
-        let known = metrics.borrow_watched().last_applied;
-        let known = known.map_or(0, |last| last.index());
-        quick += u32::from(known < node.status().applied);
-    }
-    // Not every write takes the fast path: after a few slow syncs, the log's thread writes instead of the caller.
-    assert!(quick > 0, "no write took the fast path");
     node.shutdown().await;
 }
 

@@ -13,7 +13,6 @@ use crate::log::entry::Peer;
 use crate::log::retention::Retention;
 use crate::peers::link::Links;
 use crate::peers::network::{Client, Network};
-use crate::placement::Placement;
 
 #[tokio::test]
 async fn three_members_agree_and_one_may_fail() {
@@ -351,7 +350,6 @@ async fn entries_due_for_purging_are_not_replicated() {
         state: own.state().clone(),
         retention: retention.clone(),
         log: own.log().clone(),
-        placement: Placement::new(Threads::current()),
     };
     let to = other.identity().member_id;
     let ask = async |client: &mut Client| {

@@ -11,7 +11,6 @@ use super::*;
 use crate::log::entry::Peer;
 use crate::peers::link::{Ask, Links};
 use crate::peers::network::Network;
-use crate::placement::Placement;
 
 /// Blocks the main thread and the stores of all members, as a large deletion does. Returns when the leader has sent
 /// heartbeats for two election timeouts.
@@ -170,7 +169,6 @@ async fn commit_index_is_raised_before_it_is_sent() {
         state: node.state().clone(),
         retention: Arc::default(),
         log: node.log().clone(),
-        placement: Placement::new(Threads::current()),
     };
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let request = AppendEntriesRequest {

@@ -138,11 +138,9 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
 
     // Close the log, so that it never reports anything as durable.
     node.log().close().expect("no disk error");
-    let mut adapter = Adapter::new(
-        installer.applier.clone(),
-        installer.clone(),
-        Default::default(),
-    );
+    let (mut adapter, task) =
+        Adapter::new(installer.clone(), Handle::current(), Default::default());
+    tokio::spawn(task);
     let content = Content(Some(Box::new(received)));
     let installed = adapter.install_snapshot(&meta, content).await;
     installed.expect_err("the write-ahead log is closed");
