@@ -23,10 +23,6 @@ impl SimScheduler {
         match *self {}
     }
 
-    pub fn is_fast(&self) -> bool {
-        match *self {}
-    }
-
     pub fn give(&self) -> bool {
         match *self {}
     }

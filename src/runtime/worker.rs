@@ -42,12 +42,6 @@ impl Worker {
         self.turns.as_ref()
     }
 
-    /// Returns true if the caller may do the work itself instead of waking the worker. Always true outside a
-    /// simulation: see [`SimScheduler::is_fast`].
-    pub fn is_fast(&self) -> bool {
-        self.turns.as_ref().is_none_or(SimScheduler::is_fast)
-    }
-
     /// Wakes the worker's thread. A simulation has no such thread, so there the callback `take` is called, and must
     /// schedule the work.
     pub fn call(&self, wake: &Condvar, take: impl FnOnce(&SimScheduler)) {

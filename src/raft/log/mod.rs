@@ -303,7 +303,7 @@ impl Log {
             // Ignore a send error: the receiver is dropped only if the caller was cancelled.
             done.send(result).ok();
         });
-        self.wal.append(Vec::new(), false, done);
+        self.wal.append(Vec::new(), done);
         until_durable(written).await
     }
 
@@ -343,7 +343,7 @@ impl Log {
         self.last.store(index_of(&state.last), Ordering::Release);
         self.evict(&mut state);
         drop(state);
-        self.wal.append(records, false, done);
+        self.wal.append(records, done);
     }
 
     /// Raises [`Log::committed`]. The leader calls this before any other member or client can learn of the commit.

@@ -80,7 +80,7 @@ impl Imported {
         };
         // Check that the entry can be decoded. An invalid entry must fail the import, not stop the member later.
         entry::decode(&record).map_err(|error| Fault::damaged("etcd's log", error.to_string()))?;
-        self.log.append(vec![record], false, Box::new(|_| {}));
+        self.log.append(vec![record], Box::new(|_| {}));
         Ok(())
     }
 

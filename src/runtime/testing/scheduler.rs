@@ -8,10 +8,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-/// In a simulation, if the simulated delay of background work is shorter than this, the caller does the work itself
-/// instead of scheduling it.
-const SHORT_DELAY: Duration = Duration::from_millis(1);
-
 type Work = Box<dyn FnOnce() + Send>;
 
 thread_local! {
@@ -70,12 +66,6 @@ impl SimScheduler {
             tokio::time::sleep(after + (turns.0.delay)()).await;
             turns.run(|waiting| *waiting == number);
         });
-    }
-
-    /// Draws a simulated delay, and returns true if it is below `SHORT_DELAY`. The caller should then do its background
-    /// work inline instead of scheduling it.
-    pub fn is_fast(&self) -> bool {
-        (self.0.delay)() < SHORT_DELAY
     }
 
     /// Runs the oldest scheduled piece of background work now, for a caller that outside a simulation would wait for a

@@ -6,11 +6,7 @@
 //! anywhere else fails the open, with the file and offset (`recover.rs`). After a failed write or sync, the log stays
 //! failed.
 //!
-//! If the queue is empty and no write is in progress, an append may be written and synced inline, on the calling
-//! thread. That saves two wake-ups. Inline writes happen only if the caller allows them, and three of four syncs take
-//! at most a millisecond.
-//!
-//! Callbacks run on the thread that did the write. They must not block or wait for the log.
+//! Callbacks run on the log's thread. They must not block or wait for the log.
 //!
 //! Only the active segment stays open; the others are open only while they are read. So the number of open files does
 //! not grow with the log.
@@ -184,7 +180,6 @@ impl Wal {
             queue: Mutex::new(Queue {
                 next: recovered.last.map(|last| last.index + 1),
                 after_purge: recovered.purged.map(|purged| purged.index + 1),
-                quick: true,
                 removal: writer.next_removal(),
                 ..Queue::default()
             }),
@@ -205,9 +200,8 @@ impl Wal {
     }
 
     /// Queues entries; their indexes follow the last one without a gap. `done` is called when they are durable.
-    /// `inline` allows writing and syncing on the calling thread if the queue is empty (see the module comment).
     /// Waits while the queue is full.
-    pub fn append(&self, entries: Vec<Entry>, inline: bool, done: Done) {
+    pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let bytes = entries
             .iter()
             .map(|entry| entry.data.len() + RECORD_BYTES)
@@ -220,7 +214,7 @@ impl Wal {
         }
         let records = entries.into_iter().map(Record::Entry).collect();
         let done = Some(done);
-        self.shared.submit(queue, Request { records, done }, inline);
+        self.shared.submit(queue, Request { records, done });
     }
 
     /// Queues the vote; `done` is called when it is durable.
@@ -230,7 +224,7 @@ impl Wal {
             records: vec![Record::Vote(vote)],
             done: Some(done),
         };
-        self.shared.submit(queue, request, false);
+        self.shared.submit(queue, request);
     }
 
     /// Queues the commit index. It becomes durable with the next sync.
@@ -252,7 +246,7 @@ impl Wal {
         let kept = next.map_or(0, |next| next - 1);
         self.shared.published.cut(kept);
         let request = Request::without_callback(Record::Truncate(last));
-        self.shared.submit(queue, request, false);
+        self.shared.submit(queue, request);
     }
 
     /// Queues the removal of entries up to `upto`; whole segments are recycled once nothing in them is needed.
@@ -263,7 +257,7 @@ impl Wal {
         queue.after_purge = queue.after_purge.max(Some(after));
         queue.next = queue.next.max(Some(after));
         let request = Request::without_callback(Record::Purge(upto));
-        self.shared.submit(queue, request, false);
+        self.shared.submit(queue, request);
     }
 
     /// Reads durable entries from the start of `range`, up to about `max_bytes`, but at least one.

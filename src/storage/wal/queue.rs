@@ -1,4 +1,4 @@
-//! The queue of records to write, and the choice of the thread that writes them: the log's thread or the caller.
+//! The queue of records to write, and the thread that writes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,10 +43,8 @@ pub(super) struct Queue {
     pub(super) next: Option<u64>,
     /// The index after the last purged entry. An empty log continues there.
     pub(super) after_purge: Option<u64>,
-    /// True while the log's thread or a caller is writing.
+    /// True while the log's thread is writing.
     pub(super) busy: bool,
-    /// True if recent syncs were fast enough for callers to write on their own thread.
-    pub(super) quick: bool,
     /// If a purged segment is waiting to be removed, how long to wait before removing it.
     pub(super) removal: Option<Duration>,
     /// Used only in simulations: true while a step that writes the queued records is scheduled.
@@ -78,7 +76,7 @@ pub(super) struct Shared {
     pub(super) work: Condvar,
     /// Notified when the queue was emptied.
     pub(super) drained: Condvar,
-    /// The writer of the log. It is locked by the thread that has set the `busy` flag of the queue.
+    /// The writer of the log.
     pub(super) writer: Mutex<Writer>,
     pub(super) published: Arc<Published>,
     pub(super) worker: Worker,
@@ -98,12 +96,7 @@ impl Shared {
         queue
     }
 
-    pub(super) fn submit(
-        self: &Arc<Self>,
-        mut queue: MutexGuard<'_, Queue>,
-        request: Request,
-        inline: bool,
-    ) {
+    pub(super) fn submit(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>, request: Request) {
         if let Some(fault) = queue.failed.clone() {
             drop(queue);
             if let Some(done) = request.done {
@@ -111,27 +104,9 @@ impl Shared {
             }
             return;
         }
-        let idle = !queue.busy && queue.requests.is_empty() && !queue.closing;
-        let quick = queue.quick && self.worker.is_fast();
         queue.requests.push(request);
-        if !(inline && idle && quick) {
-            drop(queue);
-            self.wake_writer();
-            return;
-        }
-        queue.busy = true;
-        let batch = queue.take();
         drop(queue);
-        self.write(batch);
-        // The log's thread ignored notifications while `busy` was set. Wake it for requests that arrived meanwhile.
-        let queue = self.queue.lock();
-        if !queue.requests.is_empty() || queue.closing {
-            self.work.notify_all();
-        }
-    }
-
-    /// Wakes the log's thread, or schedules a write step in a simulation.
-    fn wake_writer(self: &Arc<Self>) {
+        // A simulation has no thread to wake, and schedules a write step instead.
         self.worker.call(&self.work, |turns| {
             if std::mem::replace(&mut self.queue.lock().scheduled, true) {
                 return;
@@ -148,12 +123,12 @@ impl Shared {
     pub(super) fn run(&self) {
         let mut queue = self.queue.lock();
         loop {
-            if queue.busy || (queue.is_idle() && !queue.closing) {
-                self.wait_for_work(&mut queue);
-            } else if queue.is_idle() {
+            if !queue.is_idle() {
+                self.write(&mut queue, Queue::take);
+            } else if queue.closing {
                 return;
             } else {
-                MutexGuard::unlocked(&mut queue, || self.write_queued());
+                self.wait_for_work(&mut queue);
             }
         }
     }
@@ -163,28 +138,32 @@ impl Shared {
         let Some(pause) = queue.removal else {
             return self.work.wait(queue);
         };
-        let slept = self.work.wait_for(queue, pause);
-        if slept.timed_out() && !queue.busy && queue.is_idle() {
-            queue.busy = true;
-            MutexGuard::unlocked(queue, || self.write(Vec::new()));
+        if self.work.wait_for(queue, pause).timed_out() && queue.is_idle() {
+            self.write(queue, |_| Vec::new());
         }
     }
 
-    /// Writes the queued records, unless another thread is writing.
+    /// Writes the queued records in a simulation, where the log has no thread.
     pub(super) fn write_queued(&self) {
         let mut queue = self.queue.lock();
-        if queue.busy || queue.is_idle() {
-            return;
+        if !queue.is_idle() {
+            self.write(&mut queue, Queue::take);
         }
-        queue.busy = true;
-        let batch = queue.take();
-        self.drained.notify_all();
-        drop(queue);
-        self.write(batch);
     }
 
-    /// Writes a batch. The caller must have set `busy`, and this function clears it.
-    fn write(&self, batch: Vec<Request>) {
+    /// Writes the requests that `take` returns. The queue is unlocked meanwhile.
+    fn write(&self, queue: &mut MutexGuard<'_, Queue>, take: fn(&mut Queue) -> Vec<Request>) {
+        let batch = take(queue);
+        self.drained.notify_all();
+        queue.busy = true;
+        let removal = MutexGuard::unlocked(queue, || self.write_batch(batch));
+        queue.busy = false;
+        // After a failed write, remove no more segments: a removal flushes the writer, which would repeat that write.
+        queue.removal = removal.filter(|_| queue.failed.is_none());
+    }
+
+    /// Writes a batch, and returns [`Writer::next_removal`].
+    fn write_batch(&self, batch: Vec<Request>) -> Option<Duration> {
         let mut writer = self.writer.lock();
         let mut batch = batch.into_iter();
         let mut written = Ok(());
@@ -211,14 +190,7 @@ impl Shared {
             }
             self.fail(fault);
         }
-        let (quick, removal) = (writer.is_fast(), writer.next_removal());
-        drop(writer);
-        let mut queue = self.queue.lock();
-        queue.quick = quick;
-        // After a failed write, remove no more segments: a removal flushes the writer, which would repeat that write.
-        queue.removal = removal.filter(|_| queue.failed.is_none());
-        let was_busy = std::mem::replace(&mut queue.busy, false);
-        assert!(was_busy, "two threads wrote the log at the same time");
+        writer.next_removal()
     }
 
     /// Fails all queued and future requests. The first fault is the one that is reported.

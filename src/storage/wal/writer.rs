@@ -27,12 +27,6 @@ const AHEAD_BYTES: u64 = 128 << 10;
 /// metadata updates cost less than writing the zeros.
 const FILLED_GROUP: usize = 4 << 10;
 const _: () = assert!(FILLED_GROUP < GROUP_BYTES);
-/// Callers stop writing the log on their own thread if more than this many of the last 128 syncs were slow. A few slow
-/// syncs are normal on a busy machine.
-const MAX_SLOW_SYNCS: u32 = 32;
-/// A sync that takes longer than this counts as slow: it would block a caller that writes the log on its own thread for
-/// too long.
-const SLOW_SYNC: Duration = Duration::from_millis(1);
 /// A sync that takes longer than this is logged as a warning, as in etcd.
 const WARN_SYNC: Duration = Duration::from_secs(1);
 
@@ -62,8 +56,6 @@ pub(crate) struct Writer {
     /// The callbacks to run once the collected records are durable.
     waiting: Vec<Done>,
     counters: Counters,
-    /// One bit for each of the last syncs, set if it took longer than [`SLOW_SYNC`].
-    slow: u128,
     /// When a segment was last removed.
     removed: Option<Instant>,
 }
@@ -108,7 +100,6 @@ impl Writer {
             changes: Vec::new(),
             waiting: Vec::new(),
             counters: Counters::default(),
-            slow: 0,
             removed: None,
         };
         writer.retire()?;
@@ -122,11 +113,6 @@ impl Writer {
     #[cfg(test)]
     pub(crate) fn counters(&self) -> Counters {
         self.counters
-    }
-
-    /// True while at least three quarters of the recent syncs were fast.
-    pub(crate) fn is_fast(&self) -> bool {
-        self.slow.count_ones() <= MAX_SLOW_SYNCS
     }
 
     /// If a segment holds only purged entries, how long to wait before removing it.
@@ -209,7 +195,6 @@ impl Writer {
             active.file.sync()?;
             let took = started.elapsed();
             self.counters.syncs += 1;
-            self.slow = self.slow << 1 | u128::from(took > SLOW_SYNC);
             metrics::WAL_FSYNC.observe(took.as_secs_f64());
             if took > WARN_SYNC {
                 tracing::warn!(

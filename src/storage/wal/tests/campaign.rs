@@ -613,7 +613,7 @@ fn power_cut_with_writer_thread(seed: u64) {
                 acked.0.insert(last);
             }
         });
-        wal.append(entries, rng.bool(), done);
+        wal.append(entries, done);
         if rng.u8(..10) == 0 {
             wal.save_committed(Bytes::from(index.to_le_bytes().to_vec()));
         }

@@ -56,10 +56,12 @@ fn done() -> (Done, mpsc::Receiver<std::result::Result<(), Arc<Fault>>>) {
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }
 
-fn append(wal: &Wal, entries: Vec<Entry>, inline: bool) {
+fn append(wal: &Wal, entries: Vec<Entry>) {
     let (done, outcome) = done();
-    wal.append(entries, inline, done);
+    wal.append(entries, done);
     outcome.recv().unwrap().unwrap();
+    // The writer retires segments after the callbacks.
+    drop(wal.shared.writer.lock());
 }
 
 #[test]
@@ -67,13 +69,13 @@ fn all_records_survive_reopening() {
     let dir = TempDir::new().unwrap();
     let (wal, found) = open(&dir);
     assert_eq!((found.last, found.repaired), (None, false));
-    append(&wal, (1..=10).map(|i| entry(i, 1, 100)).collect(), false);
+    append(&wal, (1..=10).map(|i| entry(i, 1, 100)).collect());
     let (callback, vote) = done();
     wal.save_vote(Bytes::from_static(b"vote"), callback);
     vote.recv().unwrap().unwrap();
     wal.truncate_after(Some(Position { term: 1, index: 8 }));
     assert_eq!(wal.durable(), 8);
-    append(&wal, vec![entry(9, 2, 5000)], true);
+    append(&wal, vec![entry(9, 2, 5000)]);
     wal.purge(Position { term: 1, index: 3 });
     wal.save_committed(Bytes::from_static(b"committed"));
     wal.close().unwrap();
@@ -110,7 +112,7 @@ fn owner_and_emptiness_are_readable_without_opening_the_log() {
     wal.save_vote(Bytes::from_static(b"vote"), done);
     outcome.recv().unwrap().unwrap();
     assert_eq!(read(), (true, true));
-    append(&wal, vec![entry(1, 1, 100)], false);
+    append(&wal, vec![entry(1, 1, 100)]);
     assert_eq!(read(), (false, false));
 }
 
@@ -123,12 +125,12 @@ fn last_position_is_readable_without_opening_the_log() {
     let (wal, _) = open(&dir);
     assert_eq!(read(), None);
     for index in 1..=200 {
-        append(&wal, vec![entry(index, 1, 1000)], true);
+        append(&wal, vec![entry(index, 1, 1000)]);
     }
     assert!(wal.counters().segments > 1, "{:?}", wal.counters());
     assert_eq!(read(), position(1, 200));
     wal.truncate_after(position(1, 8));
-    append(&wal, vec![entry(9, 2, 100)], false);
+    append(&wal, vec![entry(9, 2, 100)]);
     assert_eq!(read(), position(2, 9));
 }
 
@@ -137,7 +139,7 @@ fn purged_segments_are_reused() {
     let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     for index in 1..=600 {
-        append(&wal, vec![entry(index, 1, 1000)], index % 2 == 0);
+        append(&wal, vec![entry(index, 1, 1000)]);
         if index % 50 == 0 {
             wal.purge(Position {
                 term: 1,
@@ -175,14 +177,14 @@ fn purged_at_once(dir: &TempDir, removal_pause: Duration) -> Wal {
     };
     let (wal, _) = open_with(dir, options).unwrap();
     for index in 1..=600 {
-        append(&wal, vec![entry(index, 1, 1000)], true);
+        append(&wal, vec![entry(index, 1, 1000)]);
     }
     let upto = Position {
         term: 1,
         index: 600,
     };
     wal.purge(upto);
-    append(&wal, vec![entry(601, 1, 1)], false);
+    append(&wal, vec![entry(601, 1, 1)]);
     wal
 }
 
@@ -193,7 +195,7 @@ fn bulk_purged_segments_are_reused_or_removed_one_by_one() {
     let before = segments(&dir).len();
     assert!(before >= 9, "{before} files");
     for index in 602..=900 {
-        append(&wal, vec![entry(index, 1, 1000)], true);
+        append(&wal, vec![entry(index, 1, 1000)]);
     }
     assert!(wal.counters().segments >= 14, "{:?}", wal.counters());
     let after = segments(&dir).len();
@@ -225,7 +227,7 @@ fn a_long_log_takes_no_more_open_files_than_a_short_one() {
     let expected: Vec<_> = (1..=100).map(|index| entry(index, 1, 1000)).collect();
     let wal = open();
     for entry in &expected {
-        append(&wal, vec![entry.clone()], true);
+        append(&wal, vec![entry.clone()]);
     }
     assert_eq!(wal.read(1..101, usize::MAX).unwrap(), expected);
     drop(wal);
@@ -243,7 +245,7 @@ fn surplus_returns_the_purge_point_for_a_size_limit() {
     let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
     for index in 1..=600 {
-        append(&wal, vec![entry(index, 1, 1000)], true);
+        append(&wal, vec![entry(index, 1, 1000)]);
     }
     assert_eq!(wal.surplus(1 << 20), None);
     let upto = wal.surplus(300_000).unwrap();
@@ -264,11 +266,7 @@ fn surplus_returns_the_purge_point_for_a_size_limit() {
 fn bytes_after_an_index_include_only_later_entries() {
     let dir = TempDir::new().unwrap();
     let (wal, _) = open(&dir);
-    append(
-        &wal,
-        (1..=3).map(|index| entry(index, 1, 1000)).collect(),
-        true,
-    );
+    append(&wal, (1..=3).map(|index| entry(index, 1, 1000)).collect());
     let thousands = [0, 1, 3, u64::MAX].map(|index| wal.bytes_after(index) / 1000);
     assert_eq!(thousands, [3, 2, 0, 0]);
 }
@@ -401,7 +399,7 @@ fn stuck_log() -> (Arc<Wal>, Arc<Gate>) {
     let (sender, arrived) = mpsc::channel();
     *gate.arrivals.lock() = Some(sender);
     *gate.shut.lock() = true;
-    wal.append(vec![entry(1, 1, 10)], false, Box::new(|_| {}));
+    wal.append(vec![entry(1, 1, 10)], Box::new(|_| {}));
     arrived.recv().unwrap();
     *gate.arrivals.lock() = None;
     (Arc::new(wal), gate)
@@ -419,8 +417,7 @@ fn appends_queued_during_a_sync_share_one_write() {
             order.lock().push(index);
             last.into_iter().for_each(|done| done(result.clone()));
         });
-        // A sync is in progress, so this append is queued even if the caller allows an inline write.
-        wal.append(vec![entry(index, 1, 10)], index % 2 == 0, done);
+        wal.append(vec![entry(index, 1, 10)], done);
     }
     assert_eq!(wal.durable(), 0);
     assert!(wal.read(1..2, 100).unwrap().is_empty());
@@ -435,11 +432,11 @@ fn appends_queued_during_a_sync_share_one_write() {
 #[test]
 fn a_full_queue_makes_the_next_append_wait() {
     let (wal, gate) = stuck_log();
-    wal.append(vec![entry(2, 1, QUEUE_BYTES)], false, Box::new(|_| {}));
+    wal.append(vec![entry(2, 1, QUEUE_BYTES)], Box::new(|_| {}));
     let (sender, accepted) = mpsc::channel();
     let appender = wal.clone();
     let waiting = thread::spawn(move || {
-        appender.append(vec![entry(3, 1, 1000)], false, Box::new(|_| {}));
+        appender.append(vec![entry(3, 1, 1000)], Box::new(|_| {}));
         sender.send(()).unwrap();
     });
     assert!(accepted.try_recv().is_err());
@@ -453,13 +450,9 @@ fn a_full_queue_makes_the_next_append_wait() {
 #[test]
 fn queued_truncation_limits_the_durable_index() {
     let (wal, gate) = stuck_log();
-    wal.append(
-        (2..=9).map(|i| entry(i, 1, 10)).collect(),
-        false,
-        Box::new(|_| {}),
-    );
+    wal.append((2..=9).map(|i| entry(i, 1, 10)).collect(), Box::new(|_| {}));
     wal.truncate_after(Some(Position { term: 1, index: 4 }));
-    wal.append(vec![entry(5, 2, 10)], false, Box::new(|_| {}));
+    wal.append(vec![entry(5, 2, 10)], Box::new(|_| {}));
     wal.truncate_after(Some(Position { term: 2, index: 5 }));
     gate.open();
     wal.close().unwrap();
@@ -482,12 +475,12 @@ fn failed_sync_is_permanent_and_reported_once() {
         ..Options::default()
     };
     let (wal, _) = Wal::open(Arc::new(disk.clone()), dir, options, fatal).unwrap();
-    append(&wal, vec![entry(1, 1, 10)], true);
+    append(&wal, vec![entry(1, 1, 10)]);
     // The zeros ahead of the log are already written, so operation 0 writes the group and operation 1 is the sync.
     disk.fail_at(1, Failure::Io);
-    for (index, inline) in [(2, true), (3, true), (4, false)] {
+    for index in 2..=4 {
         let (done, result) = done();
-        wal.append(vec![entry(index, 1, 10)], inline, done);
+        wal.append(vec![entry(index, 1, 10)], done);
         let fault = result.recv().unwrap().unwrap_err().to_string();
         assert!(fault.starts_with("cannot sync /data/wal/"), "{fault}");
     }
@@ -514,13 +507,13 @@ fn failed_log_removes_no_segments() {
     let theirs = Arc::new(disk.clone());
     let (wal, _) = Wal::open(theirs, Path::new("/data/wal"), options, Box::new(|_| {})).unwrap();
     for index in 1..=40 {
-        append(&wal, vec![entry(index, 1, 1000)], false);
+        append(&wal, vec![entry(index, 1, 1000)]);
     }
     wal.purge(Position { term: 1, index: 39 });
-    append(&wal, vec![entry(41, 1, 10)], false);
+    append(&wal, vec![entry(41, 1, 10)]);
     disk.fail_at(0, Failure::Io);
     let (done, result) = done();
-    wal.append(vec![entry(42, 1, 10)], false, done);
+    wal.append(vec![entry(42, 1, 10)], done);
     assert!(result.recv().unwrap().is_err());
     assert!(wal.close().is_err());
     assert!(disk.files().len() > 5, "nothing is left to remove");
@@ -578,7 +571,7 @@ fn reads_during_a_purge_return_correct_entries_or_nothing() {
         }
     });
     for index in 1..=500 {
-        append(&wal, vec![entry(index, 1, 1000)], false);
+        append(&wal, vec![entry(index, 1, 1000)]);
         if index % 10 == 0 {
             wal.purge(Position {
                 term: 1,

@@ -134,13 +134,13 @@ impl Fixture {
             }
         });
         let entries = entries.collect();
-        let reply = self.wait(|wal, done| wal.append(entries, false, done));
+        let reply = self.wait(|wal, done| wal.append(entries, done));
         format!("{reply}, durable {}", self.wal().durable())
     }
 
     /// Waits until all queued writes are done, so that their batching does not depend on timing.
     fn settle(&self) -> String {
-        self.wait(|wal, done| wal.append(Vec::new(), false, done))
+        self.wait(|wal, done| wal.append(Vec::new(), done))
     }
 
     fn wait(&self, act: impl FnOnce(&Wal, crate::wal::Done)) -> String {
