@@ -1,16 +1,14 @@
 //! Log entries, their encoding, and the type configuration of openraft.
 //!
 //! An entry can hold a batch of proposals, a membership, and an incarnation. In memory, a batch is reference-counted.
-//! Each proposal may have a waiter, through which a local request gets its response. Waiters are never stored or sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::{fmt, io, mem};
+use std::{fmt, io};
 
 use bytes::Bytes;
-use kv_api::error::Error;
 use kv_api::kvpb;
-use kv_state::machine::{Unfilled, command};
+use kv_state::machine::command;
 use kv_storage::wal;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftPayload;
@@ -20,9 +18,7 @@ use openraft::type_config::alias::{
 };
 use openraft::vote::{RaftLeaderId, RaftVote};
 use openraft_rt_tokio::TokioRuntime;
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::oneshot;
 
 /// openraft's runtime: tokio, with random numbers from a seed, so that a simulation is deterministic.
 pub(crate) type Runtime = DeterministicRng<TokioRuntime>;
@@ -33,7 +29,7 @@ pub(crate) struct Types;
 
 impl RaftTypeConfig for Types {
     type D = Batch;
-    /// openraft's response type is unused: each proposal gets its response through its own [`Waiter`].
+    /// openraft's response type is unused: each proposal gets its response through its own waiter.
     type R = ();
     type NodeId = u64;
     type Node = Peer;
@@ -75,37 +71,21 @@ pub(crate) struct Peer {
     pub(crate) joins: bool,
 }
 
-/// Receives the result of one proposal.
-pub(crate) type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
-
-/// The proposals of one entry, and their local waiters. Clones share them.
+/// The proposals of one entry. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Batch(Arc<Shared>);
 
 struct Shared {
     /// Unset until the first use if the batch comes from [`Batch::deferred`].
     proposals: OnceLock<Vec<kvpb::Proposal>>,
-    /// The waiter of each proposal, in the same order. Empty if the batch has no waiters.
-    waiters: Mutex<Vec<Option<Waiter>>>,
     /// The encoded proposals, shared by the log record and the messages to all followers.
     encoded: OnceLock<Bytes>,
 }
 
 impl Batch {
-    /// Creates a batch without waiters.
     pub(crate) fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
-        Batch::with_waiters(proposals, Vec::new())
-    }
-
-    /// Creates a batch with one element of `waiters` for each proposal.
-    pub(crate) fn with_waiters(
-        proposals: Vec<kvpb::Proposal>,
-        waiters: Vec<Option<Waiter>>,
-    ) -> Batch {
-        assert!(waiters.is_empty() || waiters.len() == proposals.len());
         Batch(Arc::new(Shared {
             proposals: OnceLock::from(proposals),
-            waiters: Mutex::new(waiters),
             encoded: OnceLock::new(),
         }))
     }
@@ -114,7 +94,6 @@ impl Batch {
     pub(super) fn deferred(data: Bytes) -> Batch {
         Batch(Arc::new(Shared {
             proposals: OnceLock::new(),
-            waiters: Mutex::new(Vec::new()),
             encoded: OnceLock::from(data),
         }))
     }
@@ -141,18 +120,6 @@ impl Batch {
             let read = kvpb::LogEntry::decode(data.clone());
             read.expect("it was decoded before").proposals
         })
-    }
-
-    /// Returns true while a local request waits for one of the proposals.
-    pub(crate) fn is_awaited(&self) -> bool {
-        let waiters = self.0.waiters.lock();
-        waiters.iter().flatten().any(|waiter| !waiter.is_closed())
-    }
-
-    /// Takes the waiters, so that each gets only one response. The result is empty, or has one element for each
-    /// proposal.
-    pub(crate) fn take_waiters(&self) -> Vec<Option<Waiter>> {
-        mem::take(&mut *self.0.waiters.lock())
     }
 }
 
@@ -294,7 +261,7 @@ pub(crate) fn encode(entry: &Entry) -> wal::Entry {
     }
 }
 
-/// Decodes a log record. The batch has no waiters.
+/// Decodes a log record.
 pub(crate) fn decode(record: &wal::Entry) -> io::Result<Entry> {
     let read = kvpb::LogEntry::decode(record.data.clone())
         .map_err(|error| damaged(format!("log entry {}: {error}", record.index)))?;
@@ -547,15 +514,5 @@ mod tests {
         };
         let error = decode(&record).expect_err("not protobuf");
         assert!(error.to_string().contains("log entry 4"), "{error}");
-    }
-
-    #[test]
-    fn waiters_are_taken_once() {
-        let (waiter, _answer) = oneshot::channel();
-        let batch = Batch::with_waiters(vec![put(1, "a")], vec![Some(waiter)]);
-        let shared = batch.clone();
-        assert_eq!(batch.take_waiters().len(), 1);
-        assert!(shared.take_waiters().is_empty());
-        assert_eq!(proposal_id(&shared.proposals()[0]), 1);
     }
 }

@@ -1,8 +1,8 @@
 //! The log: openraft's entries on the write-ahead log.
 //!
 //! The newest entries stay decoded in memory at least until they are durable. Older entries are read from disk. Applied
-//! entries take at most `tail_bytes` of memory, and unapplied entries up to eight times as much. An entry that a local client
-//! waits for stays in memory until it is applied. A cluster of one keeps no applied entries.
+//! entries take at most `tail_bytes` of memory, and unapplied entries up to eight times as much. A cluster of one keeps
+//! no applied entries.
 //!
 //! Entries are readable before `append` returns, and its callback runs once they are durable. Saving a vote waits until
 //! the vote is durable. The commit index, truncations and purges are only queued.
@@ -376,13 +376,8 @@ impl Log {
         if oldest.log_id.index() < self.unapplied.load(Ordering::Acquire) {
             return if self.is_alone() { 0 } else { self.tail_bytes };
         }
-        let batch = oldest.payload.batch.as_ref();
         let most = self.tail_bytes.saturating_mul(UNAPPLIED_TIMES);
-        if batch.is_some_and(|batch| batch.is_awaited()) {
-            usize::MAX
-        } else {
-            most.min(BUDGET.limit() / 16)
-        }
+        most.min(BUDGET.limit() / 16)
     }
 
     /// Like [`Log::entries`], but reads from disk on a blocking thread. Returns nothing if the first entry is missing.

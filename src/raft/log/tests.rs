@@ -131,7 +131,8 @@ impl StoreBuilder<Types, LogStore, Reference, TempDir> for Builder {
 
 #[tokio::test]
 async fn log_passes_the_openraft_test_suite() {
-    Suite::test_all(Builder).await.expect("the whole suite");
+    let suite = entry::Runtime::scope(0, Suite::test_all(Builder));
+    suite.await.expect("the whole suite");
 }
 
 fn entry(index: u64, bytes: usize) -> Entry {
@@ -182,24 +183,14 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
 }
 
 #[tokio::test]
-async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
+async fn unapplied_entries_are_evicted_from_memory() {
     let scratch = TempDir::new().expect("a directory");
     let mut store = open_in(&scratch, 15_000);
     let left = |store: &LogStore| store.log.state.lock().tail.len();
     fill(&mut store, 0..200).await;
     assert!(left(&store) < 100, "{} stayed in memory", left(&store));
-
-    let (waiter, answer) = oneshot::channel();
-    let awaited = Batch::with_waiters(vec![kvpb::Proposal::default()], vec![Some(waiter)]);
-    let awaited = Entry::new(log_id(1, 200), Payload::normal(awaited));
-    store.blocking_append([awaited]).await.expect("no fault");
-    fill(&mut store, 201..400).await;
-    assert_eq!(left(&store), 200);
-    drop(answer);
-    fill(&mut store, 400..401).await;
-    assert!(left(&store) < 100, "{} stayed in memory", left(&store));
     let all = store.try_get_log_entries(..).await.expect("all of them");
-    assert_eq!(all.len(), 401);
+    assert_eq!(all.len(), 200);
 }
 
 /// Returns a transaction whose `operations` take 2 bytes each in the log, and over 50 bytes each in memory.

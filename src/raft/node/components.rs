@@ -8,7 +8,6 @@ use kv_runtime::supervisor::Tasks;
 use kv_runtime::threads::run_on;
 use openraft::storage::RaftLogStorage;
 use openraft::{Config, LogIdOptionExt, Raft};
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::log::entry::{Runtime, Types};
@@ -102,10 +101,6 @@ impl Components {
         let (applied, end) = (opened.last_log_id, committed.next_index());
         if committed > applied && log.has_all(applied.next_index()..end) {
             self.applier.apply_before(end).await?;
-        }
-        // Replayed entries are purged only after a snapshot, and a low disk may get no further entries.
-        if self.is_disk_low {
-            self.applier.schedule.due.notify_one();
         }
         let (adapter, apply) =
             Adapter::new(self.installer.clone(), tasks.threads.main.clone(), opened);

@@ -52,29 +52,9 @@ const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 const PAUSE: Duration = Duration::from_millis(20);
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 
-/// The result of submitting an entry.
-enum Submission {
-    /// The entry may be in the log. Its waiters get a response when it is applied, or are requeued in a later term.
-    Sent,
-    /// The entry was certainly not appended to the log.
-    Refused(Vec<Pending>),
-    /// This member submitted the entry as the sole voter, and truncated it later. Voters that were added since may
-    /// still commit it.
-    Unknown(Batch),
-}
-
-/// The entries that were sent and have no result yet.
-type InFlight = FuturesUnordered<BoxFuture<'static, Submission>>;
-
-/// Why [`Proposer::send_entries`] has returned.
-enum Sending {
-    /// There is no leader, no queued proposal, or no capacity for another entry.
-    Done,
-    /// The log's disk is behind, so the proposer must pause.
-    Backlog,
-    /// openraft has stopped.
-    Stopped,
-}
+/// Completes when an entry is no longer in flight. Returns its proposals if it was certainly not appended to the log.
+/// Otherwise, their waiters get a response when it is applied, or are requeued in a later term.
+type Submission = BoxFuture<'static, Option<Vec<Pending>>>;
 
 /// Passes queued proposals to openraft, or to the remote leader.
 pub(crate) struct Proposer {
@@ -98,7 +78,7 @@ impl Proposer {
     pub(crate) async fn run(mut self) {
         let mut route = self.role.leadership();
         let mut queue = Queue::default();
-        let mut in_flight = InFlight::new();
+        let mut in_flight = FuturesUnordered::<Submission>::new();
         let (mut is_paused, mut pause) = (false, FIRST_PAUSE);
         loop {
             let to = match route.borrow_and_update().route() {
@@ -117,12 +97,14 @@ impl Proposer {
             }
             queue.tick(Instant::now());
             queue.refuse_outdated(to);
-            if !is_paused {
-                let sending = self.send_entries(to, &mut queue, &mut in_flight, max_in_flight);
-                match sending.await {
-                    Sending::Done => {}
-                    Sending::Backlog => is_paused = true,
-                    Sending::Stopped => return,
+            while !is_paused && to != Route::Nowhere && in_flight.len() < max_in_flight {
+                // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
+                // log would block the consensus thread, and with it the heartbeats.
+                is_paused = matches!(to, Route::Here { .. }) && self.log.has_backlog();
+                if !is_paused && let Some(submission) = self.send_entry(to, &mut queue).await {
+                    in_flight.push(submission);
+                } else {
+                    break;
                 }
             }
             // New proposals wake this task only if it can send them.
@@ -137,13 +119,9 @@ impl Proposer {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                Some(submission) = in_flight.next() => match submission {
-                    Submission::Sent => {}
-                    Submission::Refused(waiting) => {
-                        queue.put_back(waiting);
-                        is_paused = true;
-                    }
-                    Submission::Unknown(batch) => fail(batch, ApiError::LeaderChanged),
+                Some(refused) = in_flight.next() => if let Some(waiting) = refused {
+                    queue.put_back(waiting);
+                    is_paused = true;
                 },
                 Some(waiting) = self.queue.recv(), if can_receive => queue.push(waiting),
                 Some(more) = self.forwarded.recv(), if queue.can_queue_forwarded() => {
@@ -168,87 +146,56 @@ impl Proposer {
         }
     }
 
-    /// Batches queued proposals into entries and sends them, until `max_in_flight` entries are in flight.
-    async fn send_entries(
-        &mut self,
-        to: Route,
-        queue: &mut Queue,
-        in_flight: &mut InFlight,
-        max_in_flight: usize,
-    ) -> Sending {
-        while to != Route::Nowhere && in_flight.len() < max_in_flight {
-            // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
-            // log would block the consensus thread, and with it the heartbeats.
-            let leads_others = matches!(to, Route::Here { .. }) && !self.log.is_sole_voter();
-            if leads_others && self.log.has_backlog() {
-                return Sending::Backlog;
-            }
-            let (now_ms, is_buffer_short) = (self.clock.wall_ms(), self.tables.is_nearly_full());
-            let Some((batch, taken)) = queue.next_entry(now_ms, is_buffer_short) else {
-                break;
-            };
-            let sent = match to {
-                Route::To { leader, term } => {
-                    debug_assert!(taken.is_empty(), "forwarded twice");
-                    Some(self.forward(leader, term, batch))
-                }
-                Route::Here { term } => self.submit(term, batch, taken).await,
-                Route::Nowhere => None,
-            };
-            match sent {
-                Some(submission) => in_flight.push(submission),
-                None => return Sending::Stopped,
-            }
-            debug_assert!(in_flight.len() <= ENTRIES_IN_FLIGHT);
-        }
-        Sending::Done
+    /// Puts queued proposals into an entry, and sends it. Returns `None` if no proposal can be sent.
+    async fn send_entry(&self, to: Route, queue: &mut Queue) -> Option<Submission> {
+        let (Route::Here { term } | Route::To { term, .. }) = to else {
+            return None;
+        };
+        let (batch, waiters, taken) =
+            queue.next_entry(self.clock.wall_ms(), self.tables.is_nearly_full())?;
+        // Register the waiters first, because the entry may be applied at once. A waiter registered too late would get no
+        // response, and its proposal would be repeated in the next term.
+        self.waiters.add(&batch, waiters, term);
+        let is_refused = if let Route::To { leader, .. } = to {
+            debug_assert!(taken.is_empty(), "forwarded twice");
+            self.forward(leader, term, &batch).left_future()
+        } else {
+            self.submit(term, batch.clone(), taken).await.right_future()
+        };
+        let waiters = self.waiters.clone();
+        let submission = is_refused.map(move |is_refused| {
+            let refused = batch.proposals().iter().filter_map(|proposal| {
+                let waiter = waiters.take_refused(proposal, term)?;
+                Some(Pending::new(proposal.clone(), waiter))
+            });
+            is_refused.then(|| refused.collect())
+        });
+        Some(submission.boxed())
     }
 
-    /// Submits an entry to openraft. Returns `None` if openraft has stopped.
+    /// Submits an entry to openraft. The returned future yields true if the entry was certainly not appended.
     async fn submit(
         &self,
         term: u64,
         batch: Batch,
         taken: Vec<Taken>,
-    ) -> Option<BoxFuture<'static, Submission>> {
-        let waiters = self.waiters.clone();
-        // A sole voter leaves the waiters in the batch instead of registering them, because no other member can
-        // truncate its log.
-        let alone = self.log.is_sole_voter();
-        if !alone {
-            // Register the waiters first, because the entry may be applied before `write` returns. A waiter registered
-            // too late would get no response, and its proposal would be repeated in the next term.
-            waiters.add(&batch, term);
-        }
+    ) -> impl Future<Output = bool> + use<> {
         let (responder, result) = OneshotResponder::new_pair();
-        let write = self.raft.write(batch.clone());
-        let write = write
-            .with_leader(entry::leader_id(term))
-            .responder(responder);
-        write.await.ok()?;
-        let submission = result.map(move |result| {
-            let never = matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
+        let write = self.raft.write(batch).with_leader(entry::leader_id(term));
+        // This fails only if openraft has stopped, and then the member stops too.
+        write.responder(responder).await.ok();
+        result.map(move |result| {
+            // Any other error means that the entry was truncated from the log. Another member may still have it.
+            let is_refused = matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
             for from_peer in taken {
-                from_peer.send(!never).ok();
+                from_peer.send(!is_refused).ok();
             }
-            match result {
-                Ok(Ok(_)) => Submission::Sent,
-                Ok(Err(_)) if never => Submission::Refused(refused(&waiters, &batch, term)),
-                // An error from openraft means that the entry was truncated from the log. openraft's other errors
-                // concern memberships and preconditions, which this entry does not have.
-                Ok(Err(_)) if alone => Submission::Unknown(batch),
-                // No result means that openraft has stopped. Dropping the batch closes the waiters.
-                Ok(Err(_)) | Err(_) => Submission::Sent,
-            }
-        });
-        Some(submission.boxed())
+            is_refused
+        })
     }
 
-    /// Forwards a batch to the remote leader.
-    fn forward(&self, leader: u64, term: u64, batch: Batch) -> BoxFuture<'static, Submission> {
-        let waiters = self.waiters.clone();
-        // Register the waiters before sending: the entry may be applied on this member before the leader responds.
-        waiters.add(&batch, term);
+    /// Forwards a batch to the remote leader. The returned future yields true if the batch was certainly not appended.
+    fn forward(&self, leader: u64, term: u64, batch: &Batch) -> impl Future<Output = bool> + use<> {
         let ask = Ask::Forward(kvpb::Forward {
             term,
             entry: batch.encoded().clone(),
@@ -257,12 +204,13 @@ impl Proposer {
         // entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.leadership();
-        let submission = async move {
+        let (batch, waiters) = (batch.clone(), self.waiters.clone());
+        async move {
             let answer = tokio::select! {
                 answer = link.ask(ask) => answer,
                 // Stop waiting when a new term begins. Lost proposals are requeued when an entry of that term is
                 // applied.
-                _ = leadership.wait_for(|now| now.term > term) => return Submission::Sent,
+                _ = leadership.wait_for(|now| now.term > term) => return false,
             };
             if matches!(&answer, Ok(Answer::Forwarded(done)) if done.no_space) {
                 let proposals = batch.proposals().iter();
@@ -272,54 +220,12 @@ impl Proposer {
                 }
             }
             match answer {
-                Ok(Answer::Forwarded(done)) if !done.taken => {
-                    Submission::Refused(refused(&waiters, &batch, term))
-                }
-                Err(error) if !error.sent => Submission::Refused(refused(&waiters, &batch, term)),
+                Ok(Answer::Forwarded(done)) => !done.taken,
+                Err(error) if !error.sent => true,
                 // The entry may be in the log, even if the leader has stopped. If it is not, its proposals are requeued
                 // in the next term.
-                Ok(_) | Err(_) => Submission::Sent,
+                Ok(_) | Err(_) => false,
             }
-        };
-        submission.boxed()
-    }
-}
-
-/// Returns the proposals of an entry that the leader has rejected, if a local request still waits for them. Their
-/// waiters are taken from `batch`, or else from `registered`.
-fn refused(registered: &Waiters, batch: &Batch, term: u64) -> Vec<Pending> {
-    let mut waiters = batch.take_waiters();
-    if waiters.is_empty() {
-        let proposals = batch.proposals().iter();
-        waiters = proposals
-            .map(|proposal| registered.take_refused(proposal, term))
-            .collect();
-    }
-    Pending::of(batch, waiters)
-}
-
-fn fail(batch: Batch, error: ApiError) {
-    for waiter in batch.take_waiters().into_iter().flatten() {
-        waiter.send(Err(error.into())).ok();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kv_api::error::Error;
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[test]
-    fn a_lost_entry_fails_with_leader_changed() {
-        let (waiter, mut result) = oneshot::channel();
-        let proposals = vec![kvpb::Proposal::default()];
-        fail(
-            Batch::with_waiters(proposals, vec![Some(waiter)]),
-            ApiError::LeaderChanged,
-        );
-        let answer = result.try_recv().expect("an answer");
-        assert!(matches!(answer, Err(Error::Api(ApiError::LeaderChanged))));
+        }
     }
 }

@@ -18,8 +18,9 @@ use prost::Message;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::log::entry::{Batch, Waiter};
+use crate::log::entry::Batch;
 use crate::role::Route;
+use crate::state::waiters::Waiter;
 
 /// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
 /// limits.
@@ -96,17 +97,6 @@ impl Pending {
         let stored = stored_bytes / (ENTRY_STORED_BYTES / ENTRY_BYTES);
         (self.cost, self.memory) = (self.cost.max(stored), Some(memory));
         self
-    }
-
-    /// Pairs the proposals of an entry with their waiters, and skips those without one.
-    pub(crate) fn of(batch: &Batch, waiters: Vec<Option<Waiter>>) -> Vec<Pending> {
-        debug_assert_eq!(batch.proposals().len(), waiters.len());
-        let pairs = batch.proposals().iter().zip(waiters);
-        let pending = pairs.filter_map(|(proposal, waiter)| {
-            let proposal = proposal.clone();
-            waiter.map(|waiter| Pending::new(proposal, waiter))
-        });
-        pending.collect()
     }
 }
 
@@ -209,14 +199,15 @@ impl Queue {
         Some(next)
     }
 
-    /// Returns the next entry, and the result senders of the forwarded batches in it. Cancelled proposals are left out.
+    /// Returns the next entry, the waiters of its first proposals, and the result senders of the forwarded batches that
+    /// follow them. Cancelled proposals are left out.
     ///
     /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
     pub(crate) fn next_entry(
         &mut self,
         now_ms: i64,
         is_buffer_short: bool,
-    ) -> Option<(Batch, Vec<Taken>)> {
+    ) -> Option<(Batch, Vec<Waiter>, Vec<Taken>)> {
         if !is_buffer_short {
             self.rationed.clear();
         }
@@ -226,7 +217,7 @@ impl Queue {
             if !next.waiter.is_closed() {
                 used += next.cost;
                 proposals.push(next.proposal);
-                waiters.push(Some(next.waiter));
+                waiters.push(next.waiter);
             }
         }
         let (mut taken, mut used) = (Vec::new(), 0);
@@ -237,7 +228,6 @@ impl Queue {
             }
             let next = self.forwarded.pop_front().expect("it has a front");
             used += cost;
-            waiters.extend(next.proposals.iter().map(|_| None));
             proposals.extend(next.proposals);
             taken.push(next.taken);
         }
@@ -250,7 +240,7 @@ impl Queue {
         {
             origin.wall_time_ms = now_ms;
         }
-        Some((Batch::with_waiters(proposals, waiters), taken))
+        Some((Batch::new(proposals), waiters, taken))
     }
 }
 
@@ -346,7 +336,7 @@ mod tests {
     }
 
     fn next_ids(queue: &mut Queue) -> Option<Vec<u64>> {
-        queue.next_entry(NOW, false).map(|(batch, _)| ids(&batch))
+        queue.next_entry(NOW, false).map(|(batch, ..)| ids(&batch))
     }
 
     #[test]
@@ -357,7 +347,7 @@ mod tests {
         batches
             .into_iter()
             .for_each(|batch| queue.push_forwarded(batch));
-        let (batch, taken) = queue.next_entry(NOW, false).expect("an entry");
+        let (batch, waiters, taken) = queue.next_entry(NOW, false).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
         let origins = batch
@@ -366,12 +356,7 @@ mod tests {
             .flat_map(|proposal| &proposal.origin);
         let times: Vec<i64> = origins.map(|origin| origin.wall_time_ms).collect();
         assert_eq!(times, [NOW; 8], "all proposals have the leader's time");
-        let waiters = batch.take_waiters();
-        assert_eq!(
-            waiters.iter().flatten().count(),
-            3,
-            "forwarded proposals have no local waiter"
-        );
+        assert_eq!(waiters.len(), 3, "forwarded proposals have no local waiter");
         assert_eq!(next_ids(&mut queue).expect("an entry").len(), 255);
     }
 
@@ -460,11 +445,16 @@ mod tests {
     fn cancelled_proposals_are_skipped_and_requeued_ones_come_first() {
         let (mut queue, mut response) = queue([1; 4]);
         response.remove(2);
-        let (batch, _) = queue.next_entry(NOW, false).expect("an entry");
+        let (batch, waiters, _) = queue.next_entry(NOW, false).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 3]);
         response.remove(0);
         let _late = add(&mut queue, &Arc::default(), 9, [put(1)]);
-        queue.put_back(Pending::of(&batch, batch.take_waiters()));
+        let pairs = batch.proposals().iter().cloned().zip(waiters);
+        queue.put_back(
+            pairs
+                .map(|(proposal, waiter)| Pending::new(proposal, waiter))
+                .collect(),
+        );
         assert_eq!(next_ids(&mut queue), Some(vec![1, 3, 9]));
     }
 
@@ -480,7 +470,7 @@ mod tests {
     #[test]
     fn only_busy_flows_wait_while_the_write_buffer_is_nearly_full() {
         let ([noisy, quiet], mut queue) = (accounts(1 << 30), Queue::default());
-        let next = |queue: &mut Queue| queue.next_entry(NOW, true).map(|(batch, _)| ids(&batch));
+        let next = |queue: &mut Queue| queue.next_entry(NOW, true).map(|(batch, ..)| ids(&batch));
         let _noisy = add(&mut queue, &noisy, 0, vec![put(ALLOWANCE); 3]);
         assert_eq!([next(&mut queue), next(&mut queue)], [Some(vec![0]), None]);
         let _quiet = add(&mut queue, &quiet, 99, [put(1)]);

@@ -33,7 +33,6 @@ const RUN_BYTES: usize = 128 << 10;
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
-
 /// Work for the apply task. It holds no entries, so the queue stays small while apply lags.
 #[derive(Default)]
 struct Committed {

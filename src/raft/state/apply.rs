@@ -27,10 +27,10 @@ use tracing::{info, warn};
 use super::State;
 use super::recent_changes::{Change, RecentChanges};
 use super::schedule::SnapshotSchedule;
-use super::waiters::Waiters;
+use super::waiters::{Waiter, Waiters};
 use crate::fatal::Fatal;
 use crate::identity::Identity;
-use crate::log::entry::{Batch, Entry, Waiter};
+use crate::log::entry::{Batch, Entry};
 use crate::log::{Log, entry};
 
 /// Applies entries to the state, and sends the results to their waiters.
@@ -211,10 +211,8 @@ impl Applier {
             "each proposal has one outcome"
         );
         self.record_duration(batch, self.clock.uptime().saturating_sub(start));
-        let mut waiters = batch.take_waiters().into_iter();
         for (proposal, result) in proposals.iter().zip(effect.outcomes) {
-            let waiter = waiters.next().flatten();
-            let waiter = waiter.or_else(|| self.waiters.take(proposal));
+            let waiter = self.waiters.take(proposal);
             let ranges = result.ranges;
             let reply = result.reply.map(|reply| Unfilled { reply, ranges });
             if !result.events.is_empty() {

@@ -1,14 +1,18 @@
 //! Local requests that wait for the result of proposals which were sent to a leader.
 
 use std::collections::{HashMap, hash_map};
-use std::sync::atomic::Ordering;
 
-use kv_api::error::ApiError;
+use kv_api::error::{ApiError, Error};
 use kv_api::kvpb;
-use kv_runtime::sync::{AtomicUsize, Mutex};
+use kv_runtime::sync::Mutex;
+use kv_state::machine::Unfilled;
+use tokio::sync::oneshot;
 
 use crate::log::entry;
-use crate::log::entry::{Batch, Waiter};
+use crate::log::entry::Batch;
+
+/// Receives the result of one proposal.
+pub(crate) type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
 
 /// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
 /// arrives only by applying the log.
@@ -16,8 +20,6 @@ use crate::log::entry::{Batch, Waiter};
 pub(crate) struct Waiters {
     /// The waiters, by proposal ID. The proposer inserts them, and the applier removes them.
     parked: Mutex<HashMap<u64, Parked>>,
-    /// The number of waiters. It can be read without the lock, so that the applier skips the lock if there are none.
-    waiting: AtomicUsize,
 }
 
 struct Parked {
@@ -29,26 +31,23 @@ struct Parked {
 }
 
 impl Waiters {
-    /// Moves the waiters of `batch` here, before it is sent to the leader of `term`.
-    pub(crate) fn add(&self, batch: &Batch, term: u64) {
+    /// Adds the waiters of the first proposals of `batch`, before it is sent to the leader of `term`.
+    pub(crate) fn add(&self, batch: &Batch, waiters: Vec<Waiter>, term: u64) {
         let mut parked = self.parked.lock();
         parked.retain(|_, entry| !entry.waiter.is_closed());
-        for (at, waiter) in batch.take_waiters().into_iter().enumerate() {
+        for (at, waiter) in waiters.into_iter().enumerate() {
             let id = entry::proposal_id(&batch.proposals()[at]);
             let batch = batch.clone();
-            parked.extend(waiter.map(|waiter| {
-                (
-                    id,
-                    Parked {
-                        term,
-                        batch,
-                        at,
-                        waiter,
-                    },
-                )
-            }));
+            parked.insert(
+                id,
+                Parked {
+                    term,
+                    batch,
+                    at,
+                    waiter,
+                },
+            );
         }
-        self.waiting.store(parked.len(), Ordering::Release);
     }
 
     /// Removes the waiter of the proposal, if it has one on this member.
@@ -62,16 +61,11 @@ impl Waiters {
     }
 
     fn take_if(&self, proposal: &kvpb::Proposal, fits: impl Fn(&Parked) -> bool) -> Option<Waiter> {
-        if self.waiting.load(Ordering::Acquire) == 0 {
-            return None;
-        }
         let mut parked = self.parked.lock();
-        let found = match parked.entry(entry::proposal_id(proposal)) {
-            hash_map::Entry::Occupied(slot) if fits(slot.get()) => Some(slot.remove()),
+        match parked.entry(entry::proposal_id(proposal)) {
+            hash_map::Entry::Occupied(slot) if fits(slot.get()) => Some(slot.remove().waiter),
             _ => None,
-        };
-        self.waiting.store(parked.len(), Ordering::Release);
-        found.map(|entry| entry.waiter)
+        }
     }
 
     /// Fails the proposals of `term` and earlier terms after a snapshot was installed. The snapshot may or may not
@@ -79,7 +73,6 @@ impl Waiters {
     pub(super) fn fail_covered(&self, term: u64) {
         let mut parked = self.parked.lock();
         let covered: Vec<_> = parked.extract_if(|_, entry| entry.term <= term).collect();
-        self.waiting.store(parked.len(), Ordering::Release);
         drop(parked);
         for (_, entry) in covered {
             entry.waiter.send(Err(ApiError::LeaderChanged.into())).ok();
@@ -89,12 +82,8 @@ impl Waiters {
     /// Removes the proposals of terms before `term`. Call it once an entry of `term` is applied here. Terms never
     /// decrease in the log, so these proposals will never be applied, and can be proposed again.
     pub(crate) fn take_lost(&self, term: u64) -> Vec<(kvpb::Proposal, Waiter)> {
-        if self.waiting.load(Ordering::Acquire) == 0 {
-            return Vec::new();
-        }
         let mut parked = self.parked.lock();
         let mut lost: Vec<_> = parked.extract_if(|_, entry| entry.term < term).collect();
-        self.waiting.store(parked.len(), Ordering::Release);
         lost.sort_unstable_by_key(|(id, _)| *id);
         let lost = lost.into_iter();
         lost.map(|(_, entry)| (entry.batch.proposals()[entry.at].clone(), entry.waiter))
@@ -104,9 +93,7 @@ impl Waiters {
 
 #[cfg(test)]
 mod tests {
-    use kv_api::error::Error;
     use kv_runtime::testing::schedules::explore;
-    use tokio::sync::oneshot;
 
     use super::*;
 
@@ -130,13 +117,10 @@ mod tests {
         assert!(waiting.take(&proposal(1)).is_none());
         let (first, _kept) = oneshot::channel();
         let (second, given_up) = oneshot::channel();
-        let waiters = vec![Some(first), Some(second)];
-        waiting.add(
-            &Batch::with_waiters(vec![proposal(1), proposal(2)], waiters),
-            3,
-        );
+        let waiters = vec![first, second];
+        waiting.add(&Batch::new(vec![proposal(1), proposal(2)]), waiters, 3);
         drop(given_up);
-        waiting.add(&Batch::new(Vec::new()), 3);
+        waiting.add(&Batch::new(Vec::new()), Vec::new(), 3);
         assert!(waiting.take(&proposal(3)).is_none());
         assert!(
             waiting.take(&proposal(2)).is_none(),
@@ -146,9 +130,8 @@ mod tests {
         assert!(waiting.take(&proposal(1)).is_none());
 
         let (waiters, _kept): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
-        let waiters = waiters.into_iter().map(Some).collect();
         let proposals = vec![proposal(5), proposal(4), proposal(6)];
-        waiting.add(&Batch::with_waiters(proposals, waiters), 3);
+        waiting.add(&Batch::new(proposals), waiters, 3);
         assert!(waiting.take_lost(3).is_empty(), "its term has not ended");
         assert!(waiting.take(&proposal(6)).is_some());
         let lost = waiting.take_lost(4);
@@ -163,14 +146,14 @@ mod tests {
     fn late_rejection_does_not_affect_the_retry() {
         let waiting = Waiters::default();
         let (waiter, mut answer) = oneshot::channel();
-        let batch = |waiter| Batch::with_waiters(vec![proposal(7)], vec![Some(waiter)]);
-        waiting.add(&batch(waiter), 3);
+        let batch = Batch::new(vec![proposal(7)]);
+        waiting.add(&batch, vec![waiter], 3);
         let (_, waiter) = waiting.take_lost(4).pop().expect("its term is over");
-        waiting.add(&batch(waiter), 4);
+        waiting.add(&batch, vec![waiter], 4);
         assert!(waiting.take_refused(&proposal(7), 3).is_none());
         let waiter = waiting.take_refused(&proposal(7), 4).expect("in time");
 
-        waiting.add(&batch(waiter), 4);
+        waiting.add(&batch, vec![waiter], 4);
         waiting.fail_covered(3);
         assert!(
             answer.try_recv().is_err(),
@@ -189,10 +172,7 @@ mod tests {
                 let waiting = waiting.clone();
                 shuttle::thread::spawn(move || {
                     let (waiter, _call) = oneshot::channel();
-                    waiting.add(
-                        &Batch::with_waiters(vec![proposal(id)], vec![Some(waiter)]),
-                        3,
-                    );
+                    waiting.add(&Batch::new(vec![proposal(id)]), vec![waiter], 3);
                     (usize::from(waiting.take(&proposal(id)).is_some()), _call)
                 })
             };
@@ -200,7 +180,7 @@ mod tests {
             let lost = waiting.take_lost(4).len();
             let answered = proposers.map(|proposer| proposer.join().unwrap().0);
             assert_eq!(answered.iter().sum::<usize>() + lost, 2);
-            assert_eq!(waiting.waiting.load(Ordering::Acquire), 0);
+            assert!(waiting.parked.lock().is_empty());
         });
     }
 }

@@ -48,7 +48,6 @@ use kv_state::mvcc::RangeScan;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::engine;
 use kv_storage::engine::Kind;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::base::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
