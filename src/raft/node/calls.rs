@@ -159,7 +159,7 @@ impl Node {
             Box::pin(self.read_index()).await?;
         }
         self.admit(&command, &caller)?;
-        let (mut proposal, bytes) = self.build_proposal(command, caller)?;
+        let (proposal, bytes) = self.build_proposal(command, caller)?;
         let command = command::of(&proposal).expect("it was built from a command");
         memory.set(bytes - bytes % SMALL_PROPOSAL_BYTES);
         let mut stored = self.visited_bytes(command);
@@ -167,11 +167,7 @@ impl Node {
             stored += Box::pin(self.admit_values(command, client)).await?;
         }
         let deletion = self.deletion_bytes(command);
-        let min_keys = self.admit_deletion(deletion)?;
-        let request = proposal.request.as_mut();
-        if let Some(header) = request.and_then(|request| request.header.as_mut()) {
-            header.min_keys = min_keys;
-        }
+        self.admit_deletion(deletion)?;
         metrics::PROPOSALS_PENDING.inc();
         let _in_flight = InFlight;
         let (waiter, answer) = oneshot::channel();

@@ -102,23 +102,17 @@ impl Node {
         }
     }
 
-    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory. Returns how many keys
-    /// must be left when it is applied: other members may accept deletions for the same memory.
-    pub(super) fn admit_deletion(&self, bytes: usize) -> Result<u64, Error> {
-        let limit = process_memory::limit();
+    /// Fails if the `bytes` for the deleted keys of a command do not fit into memory.
+    pub(super) fn admit_deletion(&self, bytes: usize) -> Result<(), Error> {
         // A full member must be able to delete keys.
-        if bytes <= limit / 16 {
-            return Ok(0);
+        if bytes <= process_memory::limit() / 16 {
+            return Ok(());
         }
-        // Measure under the lock, so that the keys and the memory are those of the same moment.
-        let store = &self.machine().store;
-        let free = process_memory::spare_for_deletion() + store.cache_bytes();
-        let Some(left) = free.checked_sub(bytes) else {
+        let free = process_memory::spare_for_deletion() + self.machine().store.cache_bytes();
+        if bytes > free {
             let needed = bytes;
             return Err(Detailed::DeletionTooLarge { needed, free }.into());
-        };
-        // Leave some memory for the small deletions of other clients.
-        let others = store.deletable_keys(left.max(limit / 32));
-        Ok(store.live_keys().saturating_sub(others))
+        }
+        Ok(())
     }
 }

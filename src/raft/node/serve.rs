@@ -17,7 +17,6 @@ use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
-use kv_state::machine::command;
 use openraft::vote::RaftLeaderId;
 use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
@@ -422,21 +421,6 @@ impl Connection {
         let proposals = &read.proposals;
         if proposals.is_empty() || !proposals.iter().all(is_known) || read.membership.is_some() {
             return Err(damaged(io::ErrorKind::InvalidData.into()));
-        }
-        let commands = proposals.iter().filter_map(command::of);
-        let commands = commands.filter(|command| !command::stored(command).is_empty());
-        let commands: Vec<_> = commands.cloned().collect();
-        if !commands.is_empty() {
-            let load = self.on_main(async move |node| {
-                for command in &commands {
-                    // Preload the stored values that the command depends on. Ignore a damaged value: other members may
-                    // still be able to apply the command.
-                    let _ = node.load_stored(command, &node.limits().memory).await;
-                }
-            });
-            // Limit the preloading to half an election timeout, so that the forwarding member does not time out.
-            // Values that are still missing are loaded when the entry is applied.
-            let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
         let (mut proposals, no_space) = (read.proposals, self.node.lacks_space());
         if no_space {

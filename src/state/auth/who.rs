@@ -80,7 +80,6 @@ impl Who {
             from_etcd: false,
             from_etcd_3_4: false,
             generation: 0,
-            min_keys: 0,
         }
     }
 }

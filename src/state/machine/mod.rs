@@ -29,7 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use command::{Command, Reply, Unfilled};
 use drift::StateHash;
-use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::error::{ApiError, Error};
 use kv_api::etcdserverpb::{
     AlarmResponse, AlarmType, CompactionResponse, LeaseCheckpointResponse, LeaseGrantRequest,
     LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader,
@@ -347,10 +347,7 @@ impl Machine {
         } else {
             self.check_access(&who, command)
         };
-        let mut allowed = allowed.map_err(Error::from);
-        if header.is_some_and(|header| self.store.live_keys() < header.min_keys) {
-            allowed = allowed.and(Err(Unlisted::DeletionOvertaken.into()));
-        }
+        let allowed = allowed.map_err(Error::from);
         let reply =
             allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values));
         assert!(

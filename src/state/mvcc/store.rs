@@ -193,12 +193,6 @@ impl Store {
         self.index.bytes(self.records() as usize)
     }
 
-    /// Estimates how many keys of average length can be deleted in `bytes` of memory.
-    pub fn deletable_keys(&self, bytes: usize) -> u64 {
-        let length = self.index.bytes(0) / self.live_keys().max(1) as usize;
-        (bytes / deletion_bytes(length)) as u64
-    }
-
     /// The bytes that cached values take.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()

@@ -1301,32 +1301,6 @@ fn expiry_spares_a_lease_that_was_granted_again_with_the_same_id() {
 }
 
 #[test]
-fn a_large_deletion_is_rejected_after_another_one() {
-    let mut member = Member::new(Options::default());
-    let put = |key: &str| {
-        proposal(Command::Put(PutRequest {
-            key: key.into(),
-            ..PutRequest::default()
-        }))
-    };
-    let delete = |key: &str| {
-        let mut proposal = proposal(Command::DeleteRange(DeleteRangeRequest {
-            key: key.into(),
-            ..DeleteRangeRequest::default()
-        }));
-        let request = proposal.request.as_mut().expect("a request");
-        request.header.as_mut().expect("a header").min_keys = 2;
-        proposal
-    };
-    let outcomes = member.apply(&[put("a"), put("b"), delete("a"), delete("b")]);
-    let applied: Vec<bool> = outcomes
-        .iter()
-        .map(|outcome| outcome.reply.is_ok())
-        .collect();
-    assert_eq!(applied, [true, true, true, false]);
-}
-
-#[test]
 fn puts_on_many_leases_with_keys_in_many_permitted_ranges_are_accepted() {
     let put = |key: String, lease| PutRequest {
         key: key.into(),
