@@ -76,8 +76,7 @@ pub(crate) struct Peer {
 pub(crate) struct Batch(Arc<Shared>);
 
 struct Shared {
-    /// Unset until the first use if the batch comes from [`Batch::deferred`].
-    proposals: OnceLock<Vec<kvpb::Proposal>>,
+    proposals: Vec<kvpb::Proposal>,
     /// The encoded proposals, shared by the log record and the messages to all followers.
     encoded: OnceLock<Bytes>,
 }
@@ -85,22 +84,9 @@ struct Shared {
 impl Batch {
     pub(crate) fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
         Batch(Arc::new(Shared {
-            proposals: OnceLock::from(proposals),
+            proposals,
             encoded: OnceLock::new(),
         }))
-    }
-
-    /// Creates a batch that is decoded at its first use. `data` must be a record that [`decode`] has accepted.
-    pub(super) fn deferred(data: Bytes) -> Batch {
-        Batch(Arc::new(Shared {
-            proposals: OnceLock::new(),
-            encoded: OnceLock::from(data),
-        }))
-    }
-
-    #[cfg(test)]
-    pub(super) fn is_decoded(&self) -> bool {
-        self.0.proposals.get().is_some()
     }
 
     /// Returns the batch as it is encoded in a log record. The result is cached.
@@ -115,11 +101,7 @@ impl Batch {
     }
 
     pub(crate) fn proposals(&self) -> &[kvpb::Proposal] {
-        self.0.proposals.get_or_init(|| {
-            let data = self.0.encoded.get().expect("a deferred batch is encoded");
-            let read = kvpb::LogEntry::decode(data.clone());
-            read.expect("it was decoded before").proposals
-        })
+        &self.0.proposals
     }
 }
 

@@ -33,21 +33,16 @@ use openraft::vote::{RaftLeaderId, RaftVote};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use self::entry::{Batch, Entry, LogId, Membership, Payload, Peer, Types, Vote};
+use self::entry::{Entry, LogId, Membership, Payload, Peer, Types, Vote};
 
 /// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;
 
-/// One read from disk returns decoded proposals of at most this many bytes. Further ones are decoded at their first use.
-/// At startup, openraft reads 64 entries at once, and the transaction in each can take 14 MB.
+/// One read from disk ends once its decoded entries take this many bytes. A single transaction can take 14 MB.
 const DECODED_BYTES: usize = 16 << 20;
 
 /// Unapplied entries may take this many times `tail_bytes` of memory, but at most a sixteenth of the memory limit.
 const UNAPPLIED_TIMES: usize = 8;
-
-/// How many times an entry is looked up before it counts as lost. A lookup fails only if the entry is evicted from
-/// memory at that moment, which never happens a hundred times in a row.
-const LOOKUP_ATTEMPTS: usize = 100;
 
 /// The log of this member, shared by openraft's core, its readers and the node.
 pub(crate) struct Log {
@@ -82,6 +77,19 @@ struct State {
 }
 
 impl State {
+    /// Returns the part of `range` that the log has.
+    fn clip(&self, range: Range<u64>) -> Range<u64> {
+        let from = self.purged.map_or(self.start, |id| id.index() + 1);
+        let to = self.last.map_or(0, |id| id.index() + 1);
+        let start = range.start.max(from);
+        start..range.end.min(to).max(start)
+    }
+
+    fn first_in_memory(&self) -> u64 {
+        let oldest = self.tail.front();
+        oldest.map_or(u64::MAX, |(entry, _)| entry.log_id.index())
+    }
+
     fn reached(&self) -> kvpb::LogId {
         let last = self.last.as_ref().map(entry::log_id_record);
         last.unwrap_or_default().highest(self.truncated)
@@ -387,7 +395,7 @@ impl Log {
         max_bytes: usize,
     ) -> io::Result<Vec<Entry>> {
         let (log, Range { start, end }) = (self.clone(), range);
-        let (_, first_in_memory) = self.clip(start..end);
+        let first_in_memory = self.state.lock().first_in_memory();
         let read = blocking_if(start < first_in_memory, move || {
             log.entries(start..end, max_bytes)
         });
@@ -404,99 +412,66 @@ impl Log {
         Ok(entries)
     }
 
-    /// Returns the first entries of `range`, up to about `max_bytes`. Returns at least one if the log has any.
+    /// Returns the first entries of `range`, up to about `max_bytes`, either from memory or from disk. Returns at least
+    /// one if the log has any.
     fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        // Retry the lookup: it finds nothing if the entries are evicted from memory at that moment. The next attempt
-        // reads them from disk.
-        for _ in 0..LOOKUP_ATTEMPTS {
-            let (range, tail_start) = self.clip(range.clone());
-            let found = self.lookup(range.clone(), tail_start, max_bytes)?;
-            if !found.is_empty() || range.is_empty() {
-                return Ok(found);
-            }
-        }
-        let text = format!("log entries {range:?} are neither in memory nor on disk");
-        Err(io::Error::other(text))
-    }
-
-    fn lookup(
-        &self,
-        range: Range<u64>,
-        tail_start: u64,
-        max_bytes: usize,
-    ) -> io::Result<Vec<Entry>> {
-        let mut found = Vec::new();
-        let mut next = range.start;
-        let (mut bytes, mut decoded) = (0, 0);
-        while next < range.end.min(tail_start) && bytes < max_bytes {
-            let upto = range.end.min(tail_start);
-            let records = self.wal.read(next..upto, max_bytes - bytes);
-            let records = records.map_err(|fault| io::Error::other(fault.to_string()))?;
-            if records.first().map(|record| record.index) != Some(next) {
-                return Err(io::Error::other(format!("log entry {next} is missing")));
-            }
-            for record in &records {
-                bytes += record.data.len();
-                let mut entry = entry::decode(record)?;
-                decoded += record.data.len() + decoded_bytes(&entry);
-                if decoded > DECODED_BYTES && entry.payload.plain().is_some() {
-                    entry.payload.batch = Some(Batch::deferred(record.data.clone()));
-                }
-                found.push(entry);
-            }
-            next += records.len() as u64;
-        }
         let state = self.state.lock();
-        let first = state
-            .tail
-            .front()
-            .map_or(0, |(entry, _)| entry.log_id.index());
-        if next < range.end && next >= first && next >= tail_start {
-            let skip = (next - first) as usize;
-            let wanted = (range.end - next) as usize;
-            for (entry, size) in state.tail.iter().skip(skip).take(wanted) {
+        let (range, in_memory) = (state.clip(range), state.first_in_memory());
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        if range.is_empty() {
+            return Ok(found);
+        }
+        if range.start >= in_memory {
+            let wanted = (range.start - in_memory) as usize..(range.end - in_memory) as usize;
+            for (entry, size) in state.tail.range(wanted) {
+                found.push(entry.clone());
+                // The size counts keys and values twice.
+                bytes += size / 2;
                 if bytes >= max_bytes {
                     break;
                 }
-                // The size counts keys and values twice.
-                bytes += size / 2;
-                found.push(entry.clone());
+            }
+            return Ok(found);
+        }
+        drop(state);
+        // Only durable entries are evicted, so those before `in_memory` are on disk.
+        let records = self
+            .wal
+            .read(range.start..range.end.min(in_memory), max_bytes);
+        let records = records.map_err(|fault| io::Error::other(fault.to_string()))?;
+        if records.first().map(|record| record.index) != Some(range.start) {
+            return Err(io::Error::other(format!(
+                "log entry {} is missing",
+                range.start
+            )));
+        }
+        for record in &records {
+            let entry = entry::decode(record)?;
+            bytes += decoded_bytes(&entry);
+            found.push(entry);
+            if bytes >= DECODED_BYTES {
+                break;
             }
         }
-        let is_at = |(entry, index): (&Entry, u64)| entry.log_id.index() == index;
-        debug_assert!(found.iter().zip(range.start..).all(is_at));
         Ok(found)
     }
 
     /// Returns true if the log has every entry of `range`.
     pub(crate) fn has_all(&self, range: Range<u64>) -> bool {
-        self.clip(range.clone()).0 == range
-    }
-
-    /// Returns the part of `range` that the log has, and the index of the first entry in memory.
-    fn clip(&self, range: Range<u64>) -> (Range<u64>, u64) {
-        let state = self.state.lock();
-        let from = state.purged.map_or(state.start, |id| id.index() + 1);
-        let to = state.last.map_or(0, |id| id.index() + 1);
-        let front = state.tail.front();
-        let tail_start = front.map_or(u64::MAX, |(entry, _)| entry.log_id.index());
-        let start = range.start.max(from);
-        (start..range.end.min(to).max(start), tail_start)
+        self.state.lock().clip(range.clone()) == range
     }
 
     /// Every entry of `range` that the log has.
-    fn all_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
-        let (Range { start, end }, _) = self.clip(range);
-        let mut found = self.entries(start..end, usize::MAX)?;
-        while start + (found.len() as u64) < end {
-            let next = start + found.len() as u64;
-            let more = self.entries(next..end, usize::MAX)?;
-            if more.is_empty() {
-                break;
-            }
-            found.extend(more);
+    fn all_entries(&self, mut range: Range<u64>) -> io::Result<Vec<Entry>> {
+        let mut found = Vec::new();
+        loop {
+            let step = self.entries(range.clone(), SCAN_BYTES)?;
+            let Some(last) = step.last() else {
+                return Ok(found);
+            };
+            range.start = last.log_id.index() + 1;
+            found.extend(step);
         }
-        Ok(found)
     }
 
     fn truncate_after(&self, last: Option<LogId>) {

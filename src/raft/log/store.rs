@@ -45,7 +45,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (Range { start, end }, _) = self.log.clip(half_open(&range));
+        let Range { start, end } = self.log.state.lock().clip(half_open(&range));
         let log = self.log.clone();
         let steps = stream::try_unfold((start, log), move |(next, log)| async move {
             let entries = log.read(next..end, MESSAGE_BYTES).await?;

@@ -16,7 +16,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 
-use super::entry::Types;
+use super::entry::{Batch, Types};
 use super::store::LogStore;
 use super::*;
 use crate::log::entry::{Payload, Snapshot, SnapshotMeta, StoredMembership, log_id};
@@ -215,7 +215,7 @@ fn empty_operations(operations: usize) -> kvpb::Proposal {
 }
 
 #[tokio::test]
-async fn long_read_from_disk_decodes_later_transactions_at_their_first_use() {
+async fn read_from_disk_is_bounded_by_the_decoded_size() {
     let scratch = TempDir::new().expect("a directory");
     let mut store = open_in(&scratch, 0);
     let batch = Batch::new(vec![empty_operations(20_000)]);
@@ -223,10 +223,10 @@ async fn long_read_from_disk_decodes_later_transactions_at_their_first_use() {
         let entry = Entry::new(log_id(1, index), Payload::normal(batch.clone()));
         store.blocking_append([entry]).await.expect("no disk error");
     }
-    let read = store.try_get_log_entries(..).await.expect("all of them");
-    let read = |index: usize| read[index].payload.plain().expect("a batch");
-    assert!(read(0).is_decoded() && !read(25).is_decoded());
-    assert_eq!(read(25), &batch);
+    let step = store.log.read(0..30, usize::MAX).await.expect("no fault");
+    assert!((1..25).contains(&step.len()), "{} entries", step.len());
+    let all = store.try_get_log_entries(..).await.expect("all of them");
+    assert_eq!(all[25].payload.plain(), Some(&batch));
 }
 
 #[tokio::test]
