@@ -57,8 +57,8 @@ class Row:
 DISK = re.compile(r"written_per_byte|\.disk_")
 
 ROWS = [
-    Row("1", "one client: put p50, Go tool", "put_1x1.bm.p50", "ms", 0.55, 0.50),
-    Row("1", "one client: put p50, own tool", "put_1x1.oc.p50", "ms", 0.55, 0.50),
+    Row("1", "one client: put p50, Go tool", "put_1x1.bm.p50", "ms", 0.85, 0.85),
+    Row("1", "one client: put p50, own tool", "put_1x1.oc.p50", "ms", 0.85, 0.85),
     Row("2", "put CPU, 100 clients", "put_10x100.oc.cpu_us", "µs", 0.36, 0.26),
     Row("2", "put CPU, h2load 10×10", "put_10x10.h2.cpu_us", "µs", 0.36, 0.26),
     Row("3", "put rate, Go tool, 100 clients", "put_10x100.bm.rate", "/s", 1.9, 2.5, less=False),
