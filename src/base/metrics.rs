@@ -136,7 +136,7 @@ table! {
     WAL_WRITE_BYTES: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log");
     BACKEND_COMMIT: Histogram = histogram("etcd_disk_backend_commit_duration_seconds", "Time to commit a batch to the storage engine", DISK);
     BACKEND_DEFRAG: Histogram = histogram("etcd_disk_backend_defrag_duration_seconds", "Time to give unused space back", DEFRAG);
-    DEFRAG_BLOCKING: Histogram = histogram("etcd_disk_backend_defrag_blocking_duration_seconds", "Time that the storage engine is closed while unused space is given back", DISK);
+    DEFRAG_BLOCKING: Histogram = histogram("etcd_disk_backend_defrag_blocking_duration_seconds", "Time that a defragmentation blocks requests. It never does", DISK);
     BACKEND_SNAPSHOT: Histogram = histogram("etcd_disk_backend_snapshot_duration_seconds", "Time to stream the database", BACKUP);
     DEFRAG_INFLIGHT: IntGauge = gauge("etcd_disk_defrag_inflight", "1 while unused space is given back");
     SNAP_DB_FSYNC: Histogram = histogram("etcd_snap_db_fsync_duration_seconds", "Time to make a received database durable", DISK);

@@ -17,7 +17,7 @@ use kv_api::kvpb::{AuthRecord, LeaseRecord, Origin, UserRecord};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
 use kv_base::release::CLUSTER_VERSION;
-use kv_base::tables::{Batch, Budget, Engine, Pair, Result, Table, View};
+use kv_base::tables::{Batch, Budget, Memory, Pair, Result, Table, View};
 use kv_state::cluster::Cluster;
 use kv_state::lease::Lessor;
 use kv_state::machine::snapshot::Status;
@@ -25,8 +25,6 @@ use kv_state::mvcc::index::{Index, REVISION_LIMIT, Version};
 use kv_state::mvcc::record::Encoder;
 use kv_state::mvcc::{Revision, compact, record};
 use kv_state::{auth, lease};
-use kv_storage::engine;
-use kv_storage::engine::memory::Memory;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -81,7 +79,7 @@ pub struct Contents {
 pub fn is_database(path: &Path) -> bool {
     let mut head = [0; 20];
     let read = File::open(path).and_then(|file| file.read_exact_at(&mut head, 0));
-    read.is_ok() && engine::is_bbolt(&head)
+    read.is_ok() && kv_storage::disk::is_bbolt(&head)
 }
 
 /// Opens the database at `path`, and prevents etcd from opening it until the file is closed. Fails if etcd runs.
@@ -324,7 +322,7 @@ impl Database {
     /// Returns kv's tables without keys and members.
     pub fn small_tables(&self) -> Result<Memory> {
         let small = Memory::new();
-        small.commit(&self.small)?;
+        small.commit(&self.small);
         Ok(small)
     }
 

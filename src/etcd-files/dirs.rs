@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf, absolute};
 use kv_base::Fault;
 use kv_base::tables::Result;
 use kv_base::text::quote_for_shell;
+use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
-use kv_storage::{disk, engine};
 use tracing::info;
 
 use super::{DATABASE, SNAP_DIR, WAL_DIR, database, wal};
@@ -91,7 +91,7 @@ impl Dirs {
     /// the others.
     pub fn has_etcd_files(&self) -> bool {
         let snap = self.data.join(SNAP_DIR);
-        if !matches!(engine::find(&snap), Ok(None)) {
+        if kv_storage::tables::exists(&disk::RealDisk, &snap) {
             return false;
         }
         let is_snap = |path: &PathBuf| {

@@ -11,9 +11,9 @@ use kv_base::{Fault, disk_space};
 use kv_raft::Identity;
 use kv_runtime::telemetry;
 use kv_state::machine::{Context, founding};
+use kv_storage::disk;
 use kv_storage::disk::{Disk, RealDisk};
 use kv_storage::wal::Position;
-use kv_storage::{disk, engine};
 use tracing::{info, warn};
 
 use super::database::Contents;
@@ -28,7 +28,6 @@ const BASE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    pub engine: engine::Kind,
     pub rules: Rules,
     /// True with `--enable-v2`, so that clients may need the keys of the v2 API.
     pub needs_v2: bool,
@@ -87,10 +86,6 @@ fn explain(dirs: &Dirs, fault: Fault) -> Fault {
 }
 
 fn import(dirs: &Dirs, options: &Options) -> Result<()> {
-    if options.engine == engine::Kind::Memory {
-        let reason = "the memory engine cannot store it; use --storage-engine=sled or redb";
-        return Err(Fault::Misconfigured(reason.into()));
-    }
     check_target(dirs)?;
     let _locks = (
         disk::lock_dir(&dirs.data)?,
@@ -119,7 +114,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
     }
     announce(&directory, dirs);
-    let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
+    let contents = write(&directory, &unfinished).inspect_err(|_| {
         // Report the original error. The next start deletes any files that remain.
         remove_unfinished().ok();
     })?;
@@ -230,7 +225,7 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
 }
 
 /// Creates a complete member in `dirs`.
-fn write(directory: &Directory, dirs: &Dirs, engine: engine::Kind) -> Result<Contents> {
+fn write(directory: &Directory, dirs: &Dirs) -> Result<Contents> {
     let Directory {
         database,
         log,
@@ -242,7 +237,7 @@ fn write(directory: &Directory, dirs: &Dirs, engine: engine::Kind) -> Result<Con
         member_id: log.metadata.member_id,
     };
     let mut member =
-        kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), engine, identity, *applied)?;
+        kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), identity, *applied)?;
     let mut reported = Instant::now();
     let contents = database.read(&mut |records, share| {
         if reported.elapsed() >= PROGRESS_INTERVAL {

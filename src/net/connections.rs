@@ -11,8 +11,8 @@ use tracing::warn;
 
 use crate::flow::BUDGET;
 
-/// The number of file descriptors that connections must leave for files. A storage engine has about 80 files open, and
-/// an incoming snapshot adds a second engine.
+/// The least number of file descriptors that connections must leave for files. The tables have 120 files open at 2 GiB,
+/// and 32 more for each further GiB. An incoming snapshot adds as many.
 const RESERVED_FILES: u64 = 300;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.
@@ -26,10 +26,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 static OPEN: Mutex<Open> = Mutex::new(Open::new());
 
-/// Returns the connection limit: the limit of open files, minus the reserved ones.
+/// Returns the connection limit: the limit of open files, minus the reserved ones. A high limit reserves a sixteenth.
 pub fn connection_limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let limit = limit.saturating_sub(RESERVED_FILES).max(16);
+    let limit = limit.saturating_sub(RESERVED_FILES.max(limit / 16)).max(16);
     usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
 }
 

@@ -8,7 +8,7 @@ use kv_runtime::clock::{Clock, RealClock};
 use kv_runtime::threads::Threads;
 use kv_state::machine;
 use kv_storage::disk::{Disk, RealDisk};
-use kv_storage::{buffer, engine, wal};
+use kv_storage::wal;
 
 use super::config::Timing;
 use super::fatal::Fatal;
@@ -26,7 +26,6 @@ pub struct Options {
     pub rules: Rules,
     /// The etcd version that this member reports to its peers.
     pub version: String,
-    pub engine: engine::Kind,
     pub timing: Timing,
     /// How many entries are applied between two snapshots.
     pub snapshot_count: u64,
@@ -39,7 +38,7 @@ pub struct Options {
     /// The size limit of an encoded request.
     pub max_request_bytes: usize,
     pub machine: machine::Options,
-    pub tables: buffer::Options,
+    pub tables: kv_storage::tables::Options,
     /// How many bytes of recent changes are kept in memory for watchers.
     pub history_bytes: usize,
     /// How many bytes of the newest log entries are kept decoded in memory.
@@ -61,7 +60,6 @@ impl Default for Options {
             force_new_cluster: false,
             rules: Rules::default(),
             version: String::new(),
-            engine: engine::Kind::default(),
             timing: Timing::default(),
             snapshot_count: 10_000,
             snapshot_catchup_entries: 5000,
@@ -70,7 +68,7 @@ impl Default for Options {
             checkpoint_records: 50_000,
             max_request_bytes: 1_572_864,
             machine: machine::Options::default(),
-            tables: buffer::Options::default(),
+            tables: kv_storage::tables::Options::default(),
             history_bytes: 8 << 20,
             log_bytes: 8 << 20,
             segment_bytes: wal.segment_bytes,

@@ -46,7 +46,6 @@ use kv_cli::voice::Voice;
 use kv_net::rpc::body;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry, threads};
-use kv_storage::engine;
 use tracing::{error, warn};
 
 use self::flags::Refusal;
@@ -58,7 +57,6 @@ const MISUSED: u8 = 2;
 
 /// Runs the server. `args` is the command line, including the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    engine::prepare_process();
     telemetry::init();
     let voice = Voice::of(&args);
     #[expect(clippy::disallowed_methods, reason = "nothing is printed here")]

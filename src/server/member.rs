@@ -47,7 +47,7 @@ pub(crate) struct Member {
     /// database, and operators expect the same here.
     pub(crate) allocated: AtomicU64,
     /// Identifies the data set whose peak size is in `allocated`. Installing a snapshot changes this ID: see
-    /// [`Tables::id`](kv_storage::buffer::Tables::id).
+    /// [`Tables::id`](kv_storage::tables::Tables::id).
     pub(crate) allocated_by: AtomicU64,
     /// The highest revision whose compaction `--keep-history` has postponed.
     pub(crate) postponed: AtomicI64,
@@ -153,15 +153,15 @@ impl Member {
         Ok((hash, current))
     }
 
-    /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
-    pub(crate) async fn sizes(&self, client: &Arc<Account>) -> Result<(u64, u64), Error> {
-        let tables = self.node.tables().clone();
-        let (disk, live) = self.scans.run(client, move || tables.size()).await?;
-        Ok((self.allocated(disk.max(live)), live))
+    /// Returns the database size and the size in use, in bytes.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        let tables = self.node.tables();
+        let live = tables.live();
+        (self.allocated(tables.size().max(live)), live)
     }
 
     /// Records the current database `size` and returns the size to report: the peak since the last defragmentation.
-    pub(crate) fn allocated(&self, size: u64) -> u64 {
+    fn allocated(&self, size: u64) -> u64 {
         let tables = self.node.tables().id();
         if self.allocated_by.swap(tables, Ordering::Relaxed) != tables {
             // A snapshot has replaced the data, so the peak database size from before no longer applies.

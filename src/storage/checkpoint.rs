@@ -5,7 +5,7 @@
 //! that of the previous frame, so a missing, duplicated or reordered frame is detected.
 //!
 //! ```text
-//! header   "kv-index" | format u32 | cluster u64 | member u64 | engine u64 | applied u64 | CRC32C
+//! header   "kv-index" | format u32 | cluster u64 | member u64 | tables u64 | commits u64 | CRC32C
 //! block    length u32 | bytes | CRC32C
 //! end      a block of length 0, at the end of the file
 //! ```
@@ -37,15 +37,15 @@ const WINDOW_BYTES: usize = 1 << 20;
 pub struct Owner {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// The ID of the tables that the checkpoint describes. See [`Tables::id`](super::buffer::Tables::id).
-    pub engine: u64,
+    /// The ID of the tables that the checkpoint describes. See [`Tables::id`](crate::tables::Tables::id).
+    pub tables: u64,
 }
 
-fn header(owner: Owner, applied: u64) -> [u8; HEADER_BYTES] {
+fn header(owner: Owner, commits: u64) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(MAGIC);
     header[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-    let numbers = [owner.cluster_id, owner.member_id, owner.engine, applied];
+    let numbers = [owner.cluster_id, owner.member_id, owner.tables, commits];
     for (field, number) in header[12..44].chunks_exact_mut(8).zip(numbers) {
         field.copy_from_slice(&number.to_le_bytes());
     }
@@ -54,7 +54,7 @@ fn header(owner: Owner, applied: u64) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Returns the checksum of a checkpoint block. It continues `chain`, the checksum of the previous block or the header.
+/// Returns the checksum of a checkpoint block. It continues `chain`, the checksum of the previous block.
 fn checksum(chain: u32, block: &[u8]) -> u32 {
     let sum = crc32c::crc32c_append(chain, &(block.len() as u32).to_le_bytes());
     crc32c::crc32c_append(sum, block)
@@ -78,8 +78,8 @@ fn no_space(dir: &Path) -> Fault {
 }
 
 impl Writer {
-    /// Starts a checkpoint in `dir` of the state at log index `applied`.
-    pub fn create(disk: Arc<dyn Disk>, dir: &Path, owner: Owner, applied: u64) -> Result<Writer> {
+    /// Starts a checkpoint in `dir`.
+    pub fn create(disk: Arc<dyn Disk>, dir: &Path) -> Result<Writer> {
         // Some network file systems always report 0.
         let free = disk.free(dir).filter(|(free, _)| *free > 0);
         if free.is_some_and(|(free, size)| {
@@ -89,8 +89,6 @@ impl Writer {
         }
         let file = disk.open(&dir.join(UNFINISHED), true)?;
         file.set_len(0)?;
-        let header = header(owner, applied);
-        file.write_at(&header, 0)?;
         Ok(Writer {
             min_free: free.map_or(0, |(_, size)| disk_space::low(size) / 4 * 5),
             disk,
@@ -98,7 +96,7 @@ impl Writer {
             file,
             offset: HEADER_BYTES as u64,
             synced: 0,
-            chain: crc32c::crc32c(&header),
+            chain: 0,
         })
     }
 
@@ -130,17 +128,16 @@ impl Writer {
         }
     }
 
-    /// Writes the end marker of the checkpoint file, and syncs the file. A restart ignores the file until
-    /// [`Writer::publish`] renames it.
-    pub fn finish(&mut self) -> Result<()> {
+    /// Completes and syncs the file. After this many `commits`, the tables have all that it describes. A restart ignores
+    /// the file until [`Writer::publish`] renames it.
+    pub fn finish(&mut self, owner: Owner, commits: u64) -> Result<()> {
         self.frame(&[])?;
+        self.file.write_at(&header(owner, commits), 0)?;
         self.file.sync()
     }
 
     /// Renames the finished checkpoint so that the next start reads it. Returns its size. After an error, the rename
     /// may still have happened.
-    ///
-    /// The engine must already be durable up to the checkpoint's log index.
     pub fn publish(self) -> Result<u64> {
         let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(FILE));
         self.disk.rename(&from, &to)?;
@@ -160,7 +157,7 @@ pub struct Reader {
     path: PathBuf,
     file: Arc<dyn File>,
     length: u64,
-    applied: u64,
+    commits: u64,
     chain: u32,
     window: Vec<u8>,
     /// The read position in the read buffer, and the file offset at which that buffer ends.
@@ -193,16 +190,16 @@ impl Reader {
             )));
         }
         let (numbers, _) = found[12..44].as_chunks::<8>();
-        let applied = u64::from_le_bytes(numbers[3]);
-        if found != header(owner, applied) {
+        let commits = u64::from_le_bytes(numbers[3]);
+        if found != header(owner, commits) {
             return Err(damaged(&path, "it belongs to another data directory"));
         }
         Ok(Some(Reader {
             length: file.len()?,
             path,
             file,
-            applied,
-            chain: crc32c::crc32c(&found),
+            commits,
+            chain: 0,
             window: Vec::new(),
             at: 0,
             offset: HEADER_BYTES as u64,
@@ -214,9 +211,9 @@ impl Reader {
         &self.path
     }
 
-    /// The log index of the last entry that the checkpoint may include.
-    pub fn applied(&self) -> u64 {
-        self.applied
+    /// The number of commits that the tables must have.
+    pub fn commits(&self) -> u64 {
+        self.commits
     }
 
     /// Returns the next block; `None` after the last one.
@@ -309,18 +306,18 @@ mod tests {
     const OWNER: Owner = Owner {
         cluster_id: 1,
         member_id: 2,
-        engine: 3,
+        tables: 3,
     };
 
     fn written(blocks: &[Vec<u8>]) -> (Arc<dyn Disk>, PathBuf) {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let dir = PathBuf::from("/snap");
         disk.create_dir(&dir).expect("a directory");
-        let mut writer = Writer::create(disk.clone(), &dir, OWNER, 77).expect("a file");
+        let mut writer = Writer::create(disk.clone(), &dir).expect("a file");
         for block in blocks {
             writer.append(block).expect("written");
         }
-        writer.finish().expect("finished");
+        writer.finish(OWNER, 77).expect("finished");
         writer.publish().expect("published");
         (disk, dir)
     }
@@ -329,7 +326,7 @@ mod tests {
         let Some(mut reader) = Reader::open(disk, dir, owner)? else {
             return Ok(None);
         };
-        assert_eq!(reader.applied(), 77);
+        assert_eq!(reader.commits(), 77);
         let mut blocks = Vec::new();
         while let Some(block) = reader.block()? {
             blocks.push(block);
@@ -375,7 +372,7 @@ mod tests {
     #[test]
     fn unfinished_checkpoint_is_ignored() {
         let (disk, dir) = written(&blocks());
-        let mut writer = Writer::create(disk.clone(), &dir, OWNER, 99).expect("a file");
+        let mut writer = Writer::create(disk.clone(), &dir).expect("a file");
         writer.append(b"new").expect("written");
         drop(writer);
         assert_eq!(read(&*disk, &dir, OWNER).expect("sound"), Some(blocks()));
@@ -405,7 +402,7 @@ mod tests {
     fn other_owner_and_newer_format_are_rejected() {
         let (disk, dir) = written(&blocks());
         for owner in [
-            Owner { engine: 9, ..OWNER },
+            Owner { tables: 9, ..OWNER },
             Owner {
                 cluster_id: 9,
                 ..OWNER
@@ -438,7 +435,7 @@ mod tests {
             disk.set_capacity(Some(1 << 30));
             disk.set_others((1024 - free_mib) << 20);
             disk.create_dir(dir).expect("a directory");
-            let mut writer = Writer::create(Arc::new(disk.clone()), dir, OWNER, 1).expect("a file");
+            let mut writer = Writer::create(Arc::new(disk.clone()), dir).expect("a file");
             while writer.append(&[1; 40_000]).is_ok() {}
             let (free, _) = disk.free(dir).expect("a size");
             assert!(left_mib.contains(&(free >> 20)), "{free}");

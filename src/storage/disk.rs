@@ -12,15 +12,14 @@ use std::{fs, io};
 
 use kv_base::Fault;
 use kv_base::tables::Result;
-use rustix::fs::{Advice, FallocateFlags};
+use rustix::fs::FallocateFlags;
 
-use super::engine;
-use super::engine::{Kind, OpenEngine};
+use crate::catalog::{Catalog, Sled};
 
 /// The name of the lock file that is used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";
 
-/// The directory and file operations that the log and snapshots need.
+/// The directory and file operations that the log and the tables need.
 pub trait Disk: Send + Sync + 'static {
     /// Durably creates the directory and its missing parents. Existing directories are not changed.
     fn create_dir(&self, path: &Path) -> Result<()>;
@@ -34,18 +33,10 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, path: &Path) -> Result<()>;
     /// Makes creations, renames and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Opens or creates the engine `kind` in the directory `dir`. Unless `checked` is set, its pages are not verified:
-    /// see [`engine::open_unchecked`].
-    fn open_engine(&self, kind: Kind, dir: &Path, checked: bool) -> Result<OpenEngine> {
-        if checked {
-            engine::open(kind, dir)
-        } else {
-            engine::open_unchecked(kind, dir)
-        }
+    /// Opens or creates the catalog in the directory `dir`.
+    fn open_catalog(&self, dir: &Path) -> Result<Box<dyn Catalog>> {
+        Ok(Box::new(Sled::open(dir)?))
     }
-    /// Evicts a file, or all files below a directory, from the page cache, so that the next read goes to the device.
-    /// Best effort.
-    fn drop_cached(&self, _path: &Path) {}
     /// The available and the total bytes of the file system that contains `dir`, if known.
     fn free(&self, _dir: &Path) -> Option<(u64, u64)> {
         None
@@ -102,13 +93,25 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
 
 /// Atomically and durably replaces the contents of the file `name` in `dir`.
 pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> Result<()> {
+    replace_file(disk, dir, name, text.as_bytes())
+}
+
+pub(crate) fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let unfinished = dir.join(format!("{name}.tmp"));
     let file = disk.open(&unfinished, true)?;
     file.set_len(0)?;
-    file.write_at(text.as_bytes(), 0)?;
+    file.write_at(bytes, 0)?;
     file.sync()?;
     disk.rename(&unfinished, &dir.join(name))?;
     disk.sync_dir(dir)
+}
+
+/// The magic number in the meta pages of an etcd database.
+pub const BBOLT_MAGIC: u32 = 0xED0C_DAED;
+
+/// Returns true if `head` is the start of an etcd database: a page header, then the magic number of a meta page.
+pub fn is_bbolt(head: &[u8]) -> bool {
+    head.get(16..20) == Some(&BBOLT_MAGIC.to_le_bytes())
 }
 
 /// Returns true for a "not found" error.
@@ -176,22 +179,6 @@ impl Disk for RealDisk {
         fs::File::open(dir)
             .and_then(|dir| dir.sync_all())
             .map_err(|error| Fault::io("sync directory", dir, error))
-    }
-
-    fn drop_cached(&self, path: &Path) {
-        let Ok(found) = fs::symlink_metadata(path) else {
-            return;
-        };
-        if found.is_dir() {
-            let inside = self.list(path).unwrap_or_default();
-            inside.iter().for_each(|path| self.drop_cached(path));
-        } else if found.is_file()
-            && let Ok(file) = fs::File::open(path)
-        {
-            // Sync first, because dirty pages cannot be evicted.
-            file.sync_data().ok();
-            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).ok();
-        }
     }
 
     fn free(&self, dir: &Path) -> Option<(u64, u64)> {
@@ -324,7 +311,6 @@ mod tests {
         let file = RealDisk.open(&dir.join("a/b/f"), true).unwrap();
         file.allocate(4096).unwrap();
         file.write_at(b"hello", 4094).unwrap();
-        RealDisk.drop_cached(&dir);
         let mut buffer = [0; 8];
         assert_eq!(file.read_at(&mut buffer, 4093).unwrap(), 6);
         assert_eq!(&buffer[..6], b"\0hello");

@@ -55,7 +55,7 @@ async fn forwards_unary_and_streaming_calls() {
         while let Some(piece) = snapshot.next().await.expect("a whole snapshot") {
             file.extend(piece.blob);
         }
-        assert_eq!(kv_storage::engine::is_bbolt(&file), is_bbolt);
+        assert_eq!(kv_storage::disk::is_bbolt(&file), is_bbolt);
     }
     let refused = client.kv().put(PutRequest::default()).await;
     let refused = refused.expect_err("no key").to_string();

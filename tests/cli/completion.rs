@@ -50,7 +50,6 @@ fn each_program_completes_commands_flags_and_values() {
         ("etcdctl get -w y", &[]),
         ("etcdctl doc", &[]),
         ("kv get --decode ", &["auto", "none"]),
-        ("kv server --storage-engine ", &["memory", "redb", "sled"]),
         ("kv server --data-dir da", &["data/"]),
         ("etcd --wal-d", &["--wal-dir"]),
         ("etcd --wal-dir=data/", &["--wal-dir=data/member/"]),

@@ -10,15 +10,14 @@ use aws_lc_rs::digest;
 use kv_api::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use kv_api::kvpb::{ClusterVersionSetRequest, Origin, Vote};
 use kv_base::tables;
-use kv_base::tables::{Batch, Engine, Table};
+use kv_base::tables::{Memory, Table};
 use kv_runtime::testing::transcript;
 use kv_state::machine::snapshot::Export;
 use kv_state::machine::{Command, Context, Machine, Options, command};
-use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
-use kv_storage::engine::memory::Memory;
+use kv_storage::tables::Tables;
+use kv_storage::wal;
 use kv_storage::wal::Wal;
-use kv_storage::{buffer, engine, wal};
 use prost::Message;
 
 use crate::harness::{Server, TempDir, binary, wait_for_moment};
@@ -71,9 +70,7 @@ fn save(path: &Path, steps: &[&str]) {
         };
         let proposal = command::proposal(index, None, command, Origin::default());
         let effect = machine.apply(context, &[proposal], None).expect("no fault");
-        engine
-            .commit(&effect.writes)
-            .expect("memory takes everything");
+        engine.commit(&effect.writes);
     }
     let mut export = Export::begin(&machine);
     let mut bytes = Vec::new();
@@ -99,21 +96,11 @@ fn describe(data_dir: &Path) -> String {
     log.close().expect("a sound log");
     let vote = Vote::decode(found.vote.expect("a vote")).expect("a vote");
     let snap = data_dir.join("member/snap");
-    let kind = engine::find(&snap).expect("readable").expect("an engine");
-    let tables = Tables::open(
-        engine::open(kind, &snap).expect("a sound engine"),
-        buffer::Options::default(),
-        Box::new(|| u64::MAX),
-        Box::new(|fault| panic!("{fault}")),
-    );
-    let tables = tables.expect("sound tables");
+    let tables = Tables::open_offline(&snap).expect("sound tables");
     tables.check().expect("sound tables");
     let machine = Machine::restore(&tables, &Options::default()).expect("sound tables");
     let mut sum = digest::Context::new(&digest::SHA256);
-    for table in Table::ALL
-        .into_iter()
-        .filter(|table| *table != Table::Storage)
-    {
+    for table in Table::ALL {
         for (key, value) in tables::whole_table(&tables, table).expect("readable") {
             sum.update(&[table as u8]);
             sum.update(&key);
@@ -127,7 +114,7 @@ fn describe(data_dir: &Path) -> String {
     });
     let applied = machine.applied().expect("an entry");
     format!(
-        "{kind}: member {:x} of cluster {:x}\n\
+        "member {:x} of cluster {:x}\n\
          applied {}.{}, purged {:?}, last {:?}, vote in term {}\n\
          revision {}, compacted {}, {} keys\n\
          tables {}, state {:x}\n{}",
@@ -268,70 +255,63 @@ fn restore(file: &Path, server: &Server, flags: &[&str]) -> String {
     run(TempDir::new("utl").path(), &[&words[..], flags].concat())
 }
 
-fn with_engines(test: impl Fn(&str)) {
-    ["sled", "redb"].into_iter().for_each(test);
-}
-
 #[test]
 fn a_restored_member_serves_what_was_saved() {
-    with_engines(|engine| {
-        let dir = TempDir::new("utl-restore");
-        let file = dir.path().join("snap.db");
-        let engine = format!("--storage-engine={engine}");
-        let before = dir.path().join("before");
-        fs::create_dir(&before).expect("a directory");
-        let mut old = Server::start(&before, &[&engine]);
-        for words in ["put a 1", "put a 2", "put b 3", "lease grant 1000"] {
-            assert!(!ctl(&old, words).contains('!'), "{words}");
-        }
-        let saved = ctl(&old, &format!("snapshot save {}", file.display()));
-        assert!(saved.starts_with("Snapshot saved"), "{saved}");
-        assert_eq!(ctl(&old, "put late 1"), "OK\n");
-        let hash = ctl(&old, "endpoint hashkv --rev 4").replace(&old.client_url(), "");
-        let leases = ctl(&old, "lease list");
+    let dir = TempDir::new("utl-restore");
+    let file = dir.path().join("snap.db");
+    let before = dir.path().join("before");
+    fs::create_dir(&before).expect("a directory");
+    let mut old = Server::start(&before, &[]);
+    for words in ["put a 1", "put a 2", "put b 3", "lease grant 1000"] {
+        assert!(!ctl(&old, words).contains('!'), "{words}");
+    }
+    let saved = ctl(&old, &format!("snapshot save {}", file.display()));
+    assert!(saved.starts_with("Snapshot saved"), "{saved}");
+    assert_eq!(ctl(&old, "put late 1"), "OK\n");
+    let hash = ctl(&old, "endpoint hashkv --rev 4").replace(&old.client_url(), "");
+    let leases = ctl(&old, "lease list");
 
-        // The data directory of a running member is locked.
-        let db = old.data_dir().join("member/snap/db");
-        let db = db.to_string_lossy();
-        let data = old.data_dir().display().to_string();
-        for words in [&["hashkv", &db][..], &["defrag", "--data-dir", &data]] {
-            let busy = run(dir.path(), &[&["utl", "--timeout=1ms"], words].concat());
-            assert!(
-                busy.starts_with("! panic: failed to open database\n"),
-                "{busy}"
-            );
-            assert!(busy.contains("is in use by another process"), "{busy}");
-            assert!(busy.ends_with("[2]\n"), "{busy}");
-        }
-        old.stop();
-
-        let mut new = Server::prepare(dir.path(), &[&engine]);
-        assert_eq!(restore(&file, &new, &[&engine]), "");
-        new.restart();
-        assert_eq!(ctl(&new, "get a --rev=2"), "a\n1\n");
-        assert_eq!(ctl(&new, "get a --from-key"), "a\n2\nb\n3\n");
-        let restored = ctl(&new, "endpoint hashkv --rev 4").replace(&new.client_url(), "");
-        assert_eq!(restored, hash);
-        assert_eq!(ctl(&new, "lease list"), leases);
-        assert_eq!(ctl(&new, "put c 1"), "OK\n");
-        // The restored data also survives a restart.
-        new.stop();
-        new.restart();
-        assert_eq!(ctl(&new, "get c"), "c\n1\n");
-        new.stop();
-
-        // The offline commands also work on the database of a stopped member.
-        let db = new.data_dir().join("member/snap/db");
-        let status = run(
-            dir.path(),
-            &["utl", "snapshot", "status", &db.to_string_lossy()],
+    // The data directory of a running member is locked.
+    let db = old.data_dir().join("member/snap/db");
+    let db = db.to_string_lossy();
+    let data = old.data_dir().display().to_string();
+    for words in [&["hashkv", &db][..], &["defrag", "--data-dir", &data]] {
+        let busy = run(dir.path(), &[&["utl", "--timeout=1ms"], words].concat());
+        assert!(
+            busy.starts_with("! panic: failed to open database\n"),
+            "{busy}"
         );
-        assert!(status.contains(", 5, 3, "), "{status}");
-        let data = new.data_dir().display().to_string();
-        assert_eq!(run(dir.path(), &["utl", "defrag", "--data-dir", &data]), "");
-        new.restart();
-        assert_eq!(ctl(&new, "get c"), "c\n1\n");
-    });
+        assert!(busy.contains("is in use by another process"), "{busy}");
+        assert!(busy.ends_with("[2]\n"), "{busy}");
+    }
+    old.stop();
+
+    let mut new = Server::prepare(dir.path(), &[]);
+    assert_eq!(restore(&file, &new, &[]), "");
+    new.restart();
+    assert_eq!(ctl(&new, "get a --rev=2"), "a\n1\n");
+    assert_eq!(ctl(&new, "get a --from-key"), "a\n2\nb\n3\n");
+    let restored = ctl(&new, "endpoint hashkv --rev 4").replace(&new.client_url(), "");
+    assert_eq!(restored, hash);
+    assert_eq!(ctl(&new, "lease list"), leases);
+    assert_eq!(ctl(&new, "put c 1"), "OK\n");
+    // The restored data also survives a restart.
+    new.stop();
+    new.restart();
+    assert_eq!(ctl(&new, "get c"), "c\n1\n");
+    new.stop();
+
+    // The offline commands also work on the database of a stopped member.
+    let db = new.data_dir().join("member/snap/db");
+    let status = run(
+        dir.path(),
+        &["utl", "snapshot", "status", &db.to_string_lossy()],
+    );
+    assert!(status.contains(", 5, 3, "), "{status}");
+    let data = new.data_dir().display().to_string();
+    assert_eq!(run(dir.path(), &["utl", "defrag", "--data-dir", &data]), "");
+    new.restart();
+    assert_eq!(ctl(&new, "get c"), "c\n1\n");
 }
 
 /// A member acknowledges a write once it is in the WAL, and writes it to the tables later.
@@ -410,7 +390,7 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
     save(&file, &steps);
     let mut server = Server::prepare(dir.path(), &[]);
     let url = server.peer_url();
-    let engine: PathBuf = server.data_dir().join("member/snap/db.format");
+    let tables: PathBuf = server.data_dir().join("member/snap/db");
     let restore_and_kill = || {
         let mut restoring = Process::new(binary())
             .args(["utl", "snapshot", "restore"])
@@ -421,7 +401,7 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
             .stderr(Stdio::null())
             .spawn()
             .expect("the program runs");
-        wait_for_moment("the restore creates the engine", || engine.exists());
+        wait_for_moment("the restore creates the tables", || tables.exists());
         restoring.kill().expect("a process to kill");
         restoring.wait().expect("a process to reap")
     };
@@ -445,35 +425,28 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
     assert!(status.contains("they are incomplete"), "{status}");
 }
 
-/// Checksums cover only the data that is present, so a missing record must be detected separately.
 #[test]
 fn database_with_a_missing_record_is_rejected() {
-    with_engines(|engine| {
-        let dir = TempDir::new("utl-pair");
-        save(&dir.path().join("snap.db"), &["a=1", "b=2"]);
-        let flag = format!("--storage-engine={engine}");
-        let restore = ["utl", "snapshot", "restore", "snap.db", &flag];
-        assert_eq!(run(dir.path(), &restore), "");
-        {
-            let snap = dir.path().join("default.etcd/member/snap");
-            let kind = engine.parse().expect("an engine");
-            let engine = engine::open(kind, &snap).expect("a sound engine");
-            let all = engine.scan(Table::Revisions, b"", None, 1);
-            let (key, _) = all.expect("readable").remove(0);
-            let mut batch = Batch::default();
-            batch.delete(Table::Revisions, key);
-            engine.commit(&batch).expect("written");
-            engine.flush().expect("flushed");
-        }
-        for words in [
-            "snapshot status",
-            "snapshot restore --skip-hash-check --data-dir new",
-            "hashkv",
-        ] {
-            let words = ["utl"].into_iter().chain(words.split(' '));
-            let words: Vec<&str> = words.chain(["default.etcd/member/snap/db"]).collect();
-            let output = run(dir.path(), &words);
-            assert!(output.contains(" bytes, expected "), "{engine}: {output}");
-        }
-    });
+    let dir = TempDir::new("utl-pair");
+    save(&dir.path().join("snap.db"), &["a=1", "b=2"]);
+    let restore = ["utl", "snapshot", "restore", "snap.db"];
+    assert_eq!(run(dir.path(), &restore), "");
+    let segment = dir
+        .path()
+        .join("default.etcd/member/snap/db/00000001.segment");
+    let bytes = fs::read(&segment).expect("a segment");
+    fs::write(&segment, &bytes[..bytes.len() - 20]).expect("a shorter segment");
+    for words in [
+        "snapshot status",
+        "snapshot restore --skip-hash-check --data-dir new",
+        "hashkv",
+    ] {
+        let words = ["utl"].into_iter().chain(words.split(' '));
+        let words: Vec<&str> = words.chain(["default.etcd/member/snap/db"]).collect();
+        let output = run(dir.path(), &words);
+        assert!(
+            output.contains("00000001.segment: it is truncated"),
+            "{output}"
+        );
+    }
 }

@@ -8,11 +8,10 @@ use kv_api::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest,
 };
 use kv_api::kvpb::{LeaseCheckpointRequest, LeaseRecord, Membership, membership};
-use kv_base::tables::Engine;
+use kv_base::tables::Memory;
 use kv_etcd_files::export::Export;
 use kv_state::machine::{Command, Context, Machine, command};
-use kv_storage::engine::is_bbolt;
-use kv_storage::engine::memory::Memory;
+use kv_storage::disk::is_bbolt;
 use prost::Message;
 
 use crate::harness::shell::{run, text};
@@ -188,7 +187,7 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
         ..Context::default()
     };
     let writes = machine.skip(first, Some(&membership), 0);
-    view.commit(&writes).expect("memory");
+    view.commit(&writes);
     for (index, command) in (2..).zip(commands) {
         let context = Context {
             index,
@@ -196,7 +195,7 @@ fn exported(commands: impl IntoIterator<Item = Command>) -> Vec<u8> {
         };
         let proposal = command::proposal(index, None, command, Default::default());
         let effect = machine.apply(context, &[proposal], None).expect("no fault");
-        view.commit(&effect.writes).expect("memory");
+        view.commit(&effect.writes);
     }
     let dir = TempDir::new("export-state");
     let export = Export {

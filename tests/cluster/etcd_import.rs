@@ -137,7 +137,6 @@ fn imported_member_answers_like_etcd_3_7() {
 fn bumped_revision_is_imported() {
     let fixture = Fixture::new("3.7");
     let mut server = fixture.server("bumped");
-    server.add_flag("--storage-engine=redb".into());
     server.restart();
     fixture.compare(&server, "bumped");
 }

@@ -137,13 +137,8 @@ fn flip(dir: &Path) -> String {
     format!("bit {bit} at {offset} of {}", name.display())
 }
 
-fn try_flip(
-    engine: &str,
-    saved: &Path,
-    dir: &Path,
-    expected: &[Vec<KeyValue>],
-) -> (Outcome, String) {
-    let mut server = Server::prepare(dir, &[&format!("--storage-engine={engine}")]);
+fn try_flip(saved: &Path, dir: &Path, expected: &[Vec<KeyValue>]) -> (Outcome, String) {
+    let mut server = Server::prepare(dir, &[]);
     copy(saved, &server.data_dir());
     let what = flip(&server.data_dir());
     server.spawn();
@@ -160,13 +155,14 @@ fn try_flip(
     (outcome, what)
 }
 
-fn flip_bits(engine: &str) {
+#[test]
+fn flipped_bits_are_never_served() {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
         Some(text.parse::<u64>().expect("a number"))
     };
     let flips = number("KV_FLIPS").unwrap_or(16);
-    println!("engine {engine}, {flips} flips");
+    println!("{flips} flips");
     fastrand::seed(test_seed());
     let dir = TempDir::new("flips");
     for part in ["whole", "flipped"] {
@@ -174,11 +170,7 @@ fn flip_bits(engine: &str) {
     }
     let mut server = Server::start(
         &dir.path().join("whole"),
-        &[
-            &format!("--storage-engine={engine}"),
-            "--snapshot-count=200",
-            "--index-checkpoint-records=100",
-        ],
+        &["--snapshot-count=200", "--index-checkpoint-records=100"],
     );
     block_on(async { load(server.channel()).await });
     let expected = block_on(async { read_all(server.channel()).await }).expect("an answer");
@@ -191,7 +183,7 @@ fn flip_bits(engine: &str) {
     let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();
     for round in 0..flips {
         let saved = if round % 2 == 0 { &killed } else { &stopped };
-        let (outcome, what) = try_flip(engine, saved, &dir.path().join("flipped"), &expected);
+        let (outcome, what) = try_flip(saved, &dir.path().join("flipped"), &expected);
         if std::env::var_os("KV_FLIPS_REPORT").is_some() {
             println!("{outcome:?}: {what}");
         } else {
@@ -200,16 +192,6 @@ fn flip_bits(engine: &str) {
         *outcomes.entry(outcome).or_default() += 1;
     }
     println!("{flips} flips: {outcomes:?}");
-}
-
-#[test]
-fn flipped_bits_are_never_served_on_sled() {
-    flip_bits("sled");
-}
-
-#[test]
-fn flipped_bits_are_never_served_on_redb() {
-    flip_bits("redb");
 }
 
 /// Writes a checkpoint at each stop, so that the next start does not read the records.

@@ -22,8 +22,6 @@ use tonic::{Code, Status};
 use crate::harness::files::{corrupt_files, files_below};
 use crate::harness::{Server, TempDir, ask_until, block_on, wait_until};
 
-const ENGINES: [&str; 2] = ["sled", "redb"];
-
 /// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
     block_on(async {
@@ -137,50 +135,46 @@ fn flip_bit(path: &Path, offset: u64) {
 
 #[test]
 fn wal_corruption_is_reported_with_the_file_name() {
-    for engine in ENGINES {
-        let dir = TempDir::new("wal-flip");
-        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={engine}")]);
-        assert_eq!(fill(&server, 0, 300, 100).0, 300);
-        server.kill();
-        let segment = newest_wal(&server);
-        // Flip a bit in the middle of the log: the 300 entries have over 100 bytes each, so valid entries follow this
-        // offset.
-        flip_bit(&segment, 12_345);
-        let before = contents(&server.data_dir());
-        let name = segment
-            .file_name()
-            .expect("a name")
-            .to_string_lossy()
-            .into_owned();
-        assert_refused(&mut server, &[&name, "damaged"]);
-        assert_untouched(&server.data_dir(), &before);
-        flip_bit(&segment, 12_345);
-        server.restart();
-        assert_eq!(count(&server), 300);
-    }
+    let dir = TempDir::new("wal-flip");
+    let mut server = Server::start(dir.path(), &[]);
+    assert_eq!(fill(&server, 0, 300, 100).0, 300);
+    server.kill();
+    let segment = newest_wal(&server);
+    // Flip a bit in the middle of the log: the 300 entries have over 100 bytes each, so valid entries follow this
+    // offset.
+    flip_bit(&segment, 12_345);
+    let before = contents(&server.data_dir());
+    let name = segment
+        .file_name()
+        .expect("a name")
+        .to_string_lossy()
+        .into_owned();
+    assert_refused(&mut server, &[&name, "damaged"]);
+    assert_untouched(&server.data_dir(), &before);
+    flip_bit(&segment, 12_345);
+    server.restart();
+    assert_eq!(count(&server), 300);
 }
 
 #[test]
-fn truncated_engine_file_is_refused() {
-    for engine in ENGINES {
-        let dir = TempDir::new("engine-cut");
-        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={engine}")]);
-        assert_eq!(fill(&server, 0, 500, 1000).0, 500);
-        server.stop();
-        let largest = files_below(&server.data_dir().join("member/snap"))
-            .into_iter()
-            .max_by_key(|path| fs::metadata(path).expect("a file").len())
-            .expect("an engine file");
-        let len = fs::metadata(&largest).expect("a file").len();
-        let file = fs::File::options()
-            .write(true)
-            .open(&largest)
-            .expect("a file to cut");
-        file.set_len(len / 2).expect("a shorter file");
-        let before = values(&server.data_dir());
-        assert_refused(&mut server, &["member/snap/db"]);
-        assert_same(&before, &values(&server.data_dir()));
-    }
+fn truncated_segment_is_refused() {
+    let dir = TempDir::new("segment-cut");
+    let mut server = Server::start(dir.path(), &[]);
+    assert_eq!(fill(&server, 0, 500, 1000).0, 500);
+    server.stop();
+    let segment = files_below(&server.data_dir().join("member/snap"))
+        .into_iter()
+        .find(|path| path.extension().is_some_and(|kind| kind == "segment"))
+        .expect("a segment");
+    let len = fs::metadata(&segment).expect("a file").len();
+    let file = fs::File::options()
+        .write(true)
+        .open(&segment)
+        .expect("a file to cut");
+    file.set_len(len / 2).expect("a shorter file");
+    let before = values(&server.data_dir());
+    assert_refused(&mut server, &["member/snap/db"]);
+    assert_same(&before, &values(&server.data_dir()));
 }
 
 #[test]
@@ -206,20 +200,6 @@ fn data_of_another_program_is_refused_and_left_alone() {
         let before = contents(&server.data_dir());
         assert_refused(&mut server, &[file]);
         assert_untouched(&server.data_dir(), &before);
-    }
-}
-
-#[test]
-fn engine_is_not_opened_by_another_engine() {
-    for (first, second) in [("sled", "redb"), ("redb", "sled")] {
-        let dir = TempDir::new("other-engine");
-        let mut server = Server::start(dir.path(), &[&format!("--storage-engine={first}")]);
-        assert_eq!(fill(&server, 0, 10, 10).0, 10);
-        server.stop();
-        let mut other = Server::prepare(dir.path(), &[&format!("--storage-engine={second}")]);
-        assert_refused(&mut other, &["member/snap/db", first]);
-        server.restart();
-        assert_eq!(count(&server), 10);
     }
 }
 
@@ -327,12 +307,12 @@ async fn defragment(server: &Server) -> Result<(), Status> {
 }
 
 /// Prepares a server whose data is on a disk of this size.
-fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBuf, Server) {
+fn on_small_disk(dir: &Path, mebibytes: u32) -> (SmallDisk, PathBuf, Server) {
     let small = dir.join("small");
     fs::create_dir(&small).expect("a mount point");
     let disk = SmallDisk::new(&small, mebibytes);
     let data = format!("--data-dir={}", small.join("data").display());
-    let flags = [data.as_str(), &format!("--storage-engine={engine}")];
+    let flags = [data.as_str()];
     let server = Server::prepare(dir, &flags).behind(disk.enter());
     let filler = disk.outside_path(&small).join("filler");
     (disk, filler, server)
@@ -348,39 +328,37 @@ fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
 
 #[test]
 fn a_full_disk_refuses_writes_and_loses_nothing() {
-    for engine in ENGINES {
-        let dir = TempDir::new("full");
-        let (_disk, filler, mut server) = on_small_disk(dir.path(), engine, 128);
-        server.restart();
-        assert_eq!(fill(&server, 0, 98, 10_000).0, 98);
-        block_on(defragment(&server)).expect("flushed");
-        assert_eq!(fill(&server, 98, 100, 10_000).0, 2);
-        fill_disk(&filler);
-        // The member restarts if it cannot flush the last puts. Until it is back, connections fail.
-        let refusal = wait_until("a refusal", || {
-            put_until(&server, false).filter(|status| status.code() == Code::ResourceExhausted)
-        });
-        let is_right = refusal.message().ends_with("database space exceeded");
-        assert!(is_right, "{engine}: {refusal}");
+    let dir = TempDir::new("full");
+    let (_disk, filler, mut server) = on_small_disk(dir.path(), 128);
+    server.restart();
+    assert_eq!(fill(&server, 0, 98, 10_000).0, 98);
+    block_on(defragment(&server)).expect("flushed");
+    assert_eq!(fill(&server, 98, 100, 10_000).0, 2);
+    fill_disk(&filler);
+    // The member restarts if it cannot flush the last puts. Until it is back, connections fail.
+    let refusal = wait_until("a refusal", || {
+        put_until(&server, false).filter(|status| status.code() == Code::ResourceExhausted)
+    });
+    let is_right = refusal.message().ends_with("database space exceeded");
+    assert!(is_right, "{refusal}");
 
-        server.kill();
-        server.restart();
-        assert_eq!(count(&server), 100, "{engine}");
-        block_on(async {
-            let deleted = delete(&server, vec![0], vec![0]).await;
-            assert_eq!(deleted.deleted, 100, "{engine}");
-            compact(&server, deleted.header.expect("a header").revision).await;
-            defragment(&server).await.expect("defragmented");
-        });
-        fs::remove_file(&filler).expect("space again");
-        put_until(&server, true);
-    }
+    server.kill();
+    server.restart();
+    assert_eq!(count(&server), 100);
+    block_on(async {
+        let deleted = delete(&server, vec![0], vec![0]).await;
+        assert_eq!(deleted.deleted, 100);
+        compact(&server, deleted.header.expect("a header").revision).await;
+        defragment(&server).await.expect("defragmented");
+    });
+    fs::remove_file(&filler).expect("space again");
+    put_until(&server, true);
 }
 
 #[test]
 fn member_without_any_disk_space_waits_at_its_start() {
     let dir = TempDir::new("no-space");
-    let (disk, filler, mut server) = on_small_disk(dir.path(), "sled", 64);
+    let (disk, filler, mut server) = on_small_disk(dir.path(), 64);
     server.restart();
     assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
     server.kill();
@@ -401,47 +379,45 @@ fn member_without_any_disk_space_waits_at_its_start() {
 
 #[test]
 fn disk_filled_by_data_has_space_for_a_compaction() {
-    for engine in ENGINES {
-        let dir = TempDir::new("compaction");
-        let (_disk, _, mut server) = on_small_disk(dir.path(), engine, 64);
-        server.restart();
-        block_on(async {
-            let mut random = fastrand::Rng::with_seed(1);
-            let kv = KvClient::new(server.channel());
-            let mut keys = 0;
-            loop {
-                // Every second put overwrites the same key, so that a compaction has versions to delete.
-                let puts = (0..100).map(|n| PutRequest {
-                    key: format!("key-{}", if n % 2 == 0 { 0 } else { keys + n }).into(),
-                    value: std::iter::repeat_with(|| random.u8(..))
-                        .take(1000)
-                        .collect(),
-                    ..Default::default()
-                });
-                let puts = puts.map(|put| {
-                    let mut kv = kv.clone();
-                    async move { kv.put(put).await }
-                });
-                if join_all(puts).await.iter().any(Result::is_err) {
-                    break;
-                }
-                keys += 100;
+    let dir = TempDir::new("compaction");
+    let (_disk, _, mut server) = on_small_disk(dir.path(), 64);
+    server.restart();
+    block_on(async {
+        let mut random = fastrand::Rng::with_seed(1);
+        let kv = KvClient::new(server.channel());
+        let mut keys = 0;
+        loop {
+            // Every second put overwrites the same key, so that a compaction has versions to delete.
+            let puts = (0..100).map(|n| PutRequest {
+                key: format!("key-{}", if n % 2 == 0 { 0 } else { keys + n }).into(),
+                value: std::iter::repeat_with(|| random.u8(..))
+                    .take(1000)
+                    .collect(),
+                ..Default::default()
+            });
+            let puts = puts.map(|put| {
+                let mut kv = kv.clone();
+                async move { kv.put(put).await }
+            });
+            if join_all(puts).await.iter().any(Result::is_err) {
+                break;
             }
-            let versions = delete(&server, b"key-0".into(), Vec::new()).await;
-            compact(&server, versions.header.expect("a header").revision).await;
-            let all = delete(&server, vec![0], vec![0]).await;
-            compact(&server, all.header.expect("a header").revision).await;
-            defragment(&server).await.expect("defragmented");
-        });
-        put_until(&server, true);
-        assert!(!server.log().contains("restarting this member"), "{engine}");
-    }
+            keys += 100;
+        }
+        let versions = delete(&server, b"key-0".into(), Vec::new()).await;
+        compact(&server, versions.header.expect("a header").revision).await;
+        let all = delete(&server, vec![0], vec![0]).await;
+        compact(&server, all.header.expect("a header").revision).await;
+        defragment(&server).await.expect("defragmented");
+    });
+    put_until(&server, true);
+    assert!(!server.log().contains("restarting this member"));
 }
 
 #[test]
 fn follower_with_a_full_disk_restarts_and_catches_up() {
     let dir = TempDir::new("full-follower");
-    let (_disk, filler, mut small) = on_small_disk(dir.path(), "sled", 200);
+    let (_disk, filler, mut small) = on_small_disk(dir.path(), 200);
     small.add_flag("--name=m2".into());
     let [first, second] = [0, 1].map(|number| Server::prepare_member(dir.path(), number, &[]));
     let servers = Server::found(vec![first, second, small]);

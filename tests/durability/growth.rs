@@ -87,7 +87,8 @@ async fn step(server: &Server, keys: usize, writes: usize) {
     }
 }
 
-fn assert_no_growth(engine: &str) {
+#[test]
+fn overwrites_do_not_grow_memory_or_disk() {
     let number = |name: &str, default: usize| {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
     };
@@ -95,7 +96,6 @@ fn assert_no_growth(engine: &str) {
     let keys = number("KV_GROWTH_KEYS", 2000);
     let dir = TempDir::new("growth");
     let flags = [
-        &format!("--storage-engine={engine}"),
         "--auto-compaction-mode=periodic",
         "--auto-compaction-retention=1s",
         "--value-cache-bytes=16777216",
@@ -106,7 +106,7 @@ fn assert_no_growth(engine: &str) {
         .enable_all()
         .build()
         .expect("a runtime");
-    println!("engine {engine}: {writes} writes over {keys} keys");
+    println!("{writes} writes over {keys} keys");
     let mut sizes = Vec::new();
     for number in 1..=STEPS {
         let start = Instant::now();
@@ -147,14 +147,4 @@ fn assert_no_growth(engine: &str) {
         answer.expect("a count").into_inner().count
     });
     assert_eq!(count, keys as i64);
-}
-
-#[test]
-fn overwrites_do_not_grow_on_sled() {
-    assert_no_growth("sled");
-}
-
-#[test]
-fn overwrites_do_not_grow_on_redb() {
-    assert_no_growth("redb");
 }

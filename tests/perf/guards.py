@@ -164,7 +164,7 @@ def under_callgrind(kv):
     with tempfile.TemporaryDirectory(dir=STORED.parents[2] / "target") as directory:
         # The engine works by the clock, behind the acknowledged puts: a slow machine would count more of it.
         # With syncs, the count varies more between runs.
-        server = Callgrind(Spec("kv", [kv, "server", "--storage-engine=memory", "--unsafe-no-fsync"], ""), directory)
+        server = Callgrind(Spec("kv", [kv, "server", "--backend-batch-interval=1h", "--unsafe-no-fsync"], ""), directory)
         try:
             server.start()
             channel = server.channel()

@@ -19,7 +19,6 @@ use kv_raft::{
 use kv_server::testing::embedded;
 use kv_server::testing::embedded::Embedded;
 use kv_state::mvcc::EventType;
-use kv_storage::buffer;
 use kv_storage::disk::Disk;
 use kv_storage::testing::sim_disk::SimDisk;
 use parking_lot::Mutex;
@@ -299,9 +298,10 @@ fn settings(host: Host, initial: &Initial) -> (kv_server::config::Config, kv_raf
         snapshot_catchup_entries: 50,
         kept_log_bytes: 4 * SEGMENT_BYTES,
         checkpoint_records: 100,
-        tables: buffer::Options {
+        tables: kv_storage::tables::Options {
             interval: Duration::from_millis(300),
-            ..buffer::Options::default()
+            min_file_bytes: 4 << 10,
+            ..kv_storage::tables::Options::default()
         },
         history_bytes: 4 << 10,
         log_bytes: 16 << 10,

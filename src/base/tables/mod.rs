@@ -2,12 +2,13 @@
 //! that change them.
 
 pub mod loader;
+mod memory;
 
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::memory::Memory;
 use crate::Fault;
 
 pub type Result<T> = std::result::Result<T, Fault>;
@@ -15,7 +16,7 @@ pub type Result<T> = std::result::Result<T, Fault>;
 /// A key and its value.
 pub type Pair = (Bytes, Bytes);
 
-/// The tables of a member. The tag is the first byte of every key in the engine.
+/// The tables of a member. The tag identifies the table in files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
@@ -28,14 +29,12 @@ pub enum Table {
     Alarms = b'a',
     Users = b'u',
     Roles = b'r',
-    /// The storage layer's own metadata. It describes the local files and is not part of snapshots.
-    Storage = b's',
     /// The tree of etcd's v2 API, and its recent events.
     V2 = b'2',
 }
 
 impl Table {
-    pub const ALL: [Table; 9] = [
+    pub const ALL: [Table; 8] = [
         Table::Meta,
         Table::Revisions,
         Table::Leases,
@@ -43,7 +42,6 @@ impl Table {
         Table::Alarms,
         Table::Users,
         Table::Roles,
-        Table::Storage,
         Table::V2,
     ];
 
@@ -57,17 +55,9 @@ impl Table {
             Table::Alarms => 4,
             Table::Users => 5,
             Table::Roles => 6,
-            Table::Storage => 7,
-            Table::V2 => 8,
+            Table::V2 => 7,
         }
     }
-}
-
-/// The largest page of [`Table::Revisions`] whose records have at most `record_bytes` each. In the default engine, a page
-/// has 8 pairs of up to 32 KiB, and a pair packs 16 records of up to 1 KiB.
-pub fn page_bytes(record_bytes: u64) -> u64 {
-    let packed = 16 * record_bytes.min(1024);
-    8 * packed.max(record_bytes.min(32 << 10))
 }
 
 /// Limits for a scan. The scan ends with the pair that reaches either limit.
@@ -87,6 +77,16 @@ impl Budget {
     pub fn spend(&mut self, key: &[u8], value: &[u8]) {
         self.pairs = self.pairs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(key.len() + value.len());
+    }
+
+    /// Takes sorted `pairs` until this budget is used up, or the key `to` is reached.
+    pub fn take(mut self, pairs: impl Iterator<Item = Pair>, to: Option<&[u8]>) -> Vec<Pair> {
+        let wanted = pairs.take_while(|(key, value)| {
+            let is_wanted = !self.is_spent() && to.is_none_or(|to| key < to);
+            self.spend(key, value);
+            is_wanted
+        });
+        wanted.collect()
     }
 
     /// Returns true if a scan that returned `pairs` used up this budget, so more pairs may follow.
@@ -216,42 +216,6 @@ impl Batch {
     }
 }
 
-/// The existing pairs that a batch deleted: their number, and the bytes of their keys and values.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Removed {
-    pub pairs: u64,
-    pub bytes: u64,
-}
-
-impl Removed {
-    pub fn add(&mut self, key: &[u8], value_bytes: usize) {
-        self.pairs += 1;
-        self.bytes += (key.len() + value_bytes) as u64;
-    }
-}
-
-/// An ordered byte store with all tables in one key space. A commit is atomic; only a flush makes it durable.
-///
-/// Engines treat values as opaque bytes. The write buffer adds and verifies the checksums.
-pub trait Engine: View + Send + Sync + 'static {
-    /// The location of the engine's files, for messages.
-    fn path(&self) -> &Path;
-
-    /// Applies all writes of `batch`, or none. Concurrent readers may see only some of them. Returns what the
-    /// deletions removed.
-    fn commit(&self, batch: &Batch) -> Result<Removed>;
-
-    /// Returns once every earlier commit would survive a power loss. Nothing else makes a commit durable. Only the
-    /// committing thread may call this, because several commits can form one atomic change.
-    fn flush(&self) -> Result<()>;
-
-    /// Returns the bytes on disk, live and garbage.
-    fn size(&self) -> Result<u64>;
-
-    /// Returns unused space to the file system. Commits may block meanwhile, reads do not.
-    fn compact(&self) -> Result<()>;
-}
-
 impl<V: View + ?Sized> View for Arc<V> {
     fn note_damage(&self, fault: &Fault) {
         (**self).note_damage(fault);
@@ -269,27 +233,5 @@ impl<V: View + ?Sized> View for Arc<V> {
         budget: Budget,
     ) -> Result<Vec<Pair>> {
         (**self).scan_page(table, from, to, budget)
-    }
-}
-
-impl<E: Engine + ?Sized> Engine for Arc<E> {
-    fn path(&self) -> &Path {
-        (**self).path()
-    }
-
-    fn commit(&self, batch: &Batch) -> Result<Removed> {
-        (**self).commit(batch)
-    }
-
-    fn flush(&self) -> Result<()> {
-        (**self).flush()
-    }
-
-    fn size(&self) -> Result<u64> {
-        (**self).size()
-    }
-
-    fn compact(&self) -> Result<()> {
-        (**self).compact()
     }
 }

@@ -34,7 +34,6 @@ const SETS: &[(&str, &[&str])] = &[
         "--sort-by",
         &["CREATE", "KEY", "MODIFY", "VALUE", "VERSION"],
     ),
-    ("--storage-engine", &["sled", "redb"]),
     ("--tls-max-version", &["TLS1.2", "TLS1.3"]),
     ("--tls-min-version", &["TLS1.2", "TLS1.3"]),
     ("permission type", &["read", "write", "readwrite"]),

@@ -16,7 +16,7 @@
 pub(crate) mod read;
 pub(crate) mod write;
 
-pub(crate) const MAGIC: u32 = kv_storage::engine::BBOLT_MAGIC;
+pub(crate) const MAGIC: u32 = kv_storage::disk::BBOLT_MAGIC;
 pub(crate) const VERSION: u32 = 2;
 
 pub(crate) const PAGE_HEADER_BYTES: usize = 16;

@@ -372,9 +372,9 @@ mod tests {
     use kv_api::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
     use kv_api::kvpb::internal_raft_request::Command;
     use kv_api::txn::MAX_DEPTH;
+    use kv_base::tables::Memory;
     use kv_state::machine::{Context, Machine, Options, Reply};
     use kv_state::mvcc::txn;
-    use kv_storage::engine::memory::Memory;
 
     use super::*;
 

@@ -3,6 +3,7 @@
 use kv_api::error::ApiError;
 use kv_api::etcdserverpb::alarm_request::AlarmAction;
 use kv_api::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use kv_runtime::blocking::blocking;
 use kv_state::auth::Caller;
 use kv_state::machine::Command;
 use tokio::sync::mpsc;
@@ -51,7 +52,12 @@ impl Node {
         if self.has_alarm(AlarmType::Nospace, member_id) {
             return true;
         }
-        if fits() || self.measure_flushed(permit.ok()).await.is_ok() && fits() {
+        let tables = self.tables().clone();
+        let flush = move || {
+            let _permit = permit;
+            tables.flush()
+        };
+        if fits() || blocking(flush).await.is_ok() && fits() {
             return false;
         }
         warn!(

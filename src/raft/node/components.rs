@@ -52,7 +52,6 @@ impl Components {
             fatal: environment.fatal.clone(),
         });
         let space = Space {
-            engine: options.engine,
             disk: environment.disk.clone(),
             dir: opened.dir.snap.clone(),
             free_space: opened.free_space.clone(),

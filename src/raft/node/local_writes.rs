@@ -8,7 +8,6 @@ use kv_api::kvpb::LeaseCheckpointRequest;
 use kv_base::{Uptime, metrics};
 use kv_state::lease::LeaseId;
 use kv_state::mvcc::{HashKv, Progress};
-use kv_storage::buffer::deletions_per_flush;
 
 use super::Node;
 
@@ -25,9 +24,7 @@ impl Node {
             return (Progress::More, machine.store.compaction_finished());
         }
         let held = Instant::now();
-        let (batch, progress) = machine
-            .store
-            .compact_at_most(records.min(deletions_per_flush()));
+        let (batch, progress) = machine.store.compact_at_most(records);
         metrics::DB_COMPACTION_KEYS.inc_by(batch.writes.len() as u64);
         let applied = machine.applied().map_or(0, |applied| applied.index);
         // Write the batch before the lock is released, so that it stays in order with the writes of applied entries.
@@ -38,25 +35,19 @@ impl Node {
         (progress, machine.store.compaction_finished())
     }
 
-    /// Deletes up to `records` tombstones that an older index checkpoint needed. Returns false if none can be deleted
-    /// now.
-    pub fn release_tombstones(&self, records: usize) -> bool {
+    /// Deletes some tombstones that an older index checkpoint needed. Returns false if none can be deleted now.
+    pub fn release_tombstones(&self) -> bool {
         let mut machine = self.machine_mut();
         if !self.tables().has_capacity() {
             return false;
         }
-        let batch = machine.store.release_held(records.min(RELEASED_AT_ONCE));
+        let batch = machine.store.release_held(RELEASED_AT_ONCE);
         let (applied, has_deleted) = (
             machine.applied().map_or(0, |applied| applied.index),
             !batch.is_empty(),
         );
         self.tables().write(batch, applied);
         has_deleted
-    }
-
-    /// See [`kv_state::mvcc::Store::take_flush`].
-    pub fn take_flush(&self) -> bool {
-        self.machine_mut().store.take_flush(deletions_per_flush())
     }
 
     /// Stores the hash of a pending compaction, which members compare to detect corruption.

@@ -86,8 +86,8 @@ struct Inner {
     log: Arc<Log>,
     state: Arc<State>,
     installer: Arc<Installer>,
-    /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
-    checkpoint: Option<CheckpointConfig>,
+    /// Where the index checkpoint is kept.
+    checkpoint: CheckpointConfig,
     role: Arc<Role>,
     links: Arc<Links>,
     peers: Arc<Peers>,
@@ -345,31 +345,24 @@ impl Node {
         tasks.spawn("read index", self.clone().confirm_reads(startup.reads));
         tasks.spawn_consensus("publish leader", self.clone().publish_leader());
         tasks.spawn("promote lessor", self.clone().time_leases_while_leading());
-        // An in-memory engine is rebuilt from the log at each start, so its log is never purged.
-        if inner.checkpoint.is_some() {
-            tasks.spawn("purge log", purger.run());
-        }
-        let measure = inner.state.clone().keep_measured(inner.fatal.clone());
-        tasks.spawn("measure size", measure);
-        if let Some(checkpointer) = self.checkpointer() {
-            tasks.spawn_graceful("checkpoint", checkpointer.run());
-        }
+        tasks.spawn("purge log", purger.run());
+        tasks.spawn_graceful("checkpoint", self.checkpointer().run());
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);
         let schedule = components.applier.schedule.clone();
         tasks.spawn("free space", self.clone().watch_free_space(schedule));
     }
 
-    /// Returns the task that maintains the index checkpoint, if the engine is persistent.
-    pub(crate) fn checkpointer(&self) -> Option<Checkpointer> {
+    /// Returns the task that maintains the index checkpoint.
+    fn checkpointer(&self) -> Checkpointer {
         let inner = &self.0;
-        Some(Checkpointer {
-            place: inner.checkpoint.clone()?,
+        Checkpointer {
+            place: inner.checkpoint.clone(),
             state: inner.state.clone(),
             installer: inner.installer.clone(),
             fatal: inner.fatal.clone(),
             stop: inner.tasks.stop.clone(),
-        })
+        }
     }
 
     pub(crate) fn tasks(&self) -> &Tasks {
@@ -390,9 +383,7 @@ impl Node {
         let closed = blocking(move || {
             // Drop any partly received snapshot, because it holds the directory lock.
             drop(installer.incoming.begin());
-            if let Some(checkpointer) = checkpointer {
-                checkpointer.close();
-            }
+            checkpointer.close();
             [tables.close(), log.close()]
         });
         for fault in closed.await.into_iter().filter_map(Result::err) {

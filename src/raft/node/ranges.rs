@@ -21,7 +21,7 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, Machine, command};
 use kv_state::mvcc::txn::Fill;
 use kv_state::mvcc::{Chunks, Found, RangeScan, Stored, Values, txn};
-use kv_storage::buffer::SLOW_READ_RECORDS;
+use kv_storage::tables::SLOW_READ_RECORDS;
 use prost::Message;
 use tokio::sync::Semaphore;
 
@@ -450,7 +450,7 @@ impl Node {
         }
         let (limits, start) = (&self.0.limits, self.0.clock.uptime().0);
         let until = &limits.diverted_until;
-        if self.tables().is_slow_read(missing)
+        if missing >= SLOW_READ_RECORDS
             || start < Duration::from_micros(until.load(Ordering::Relaxed))
         {
             return limits.disk.run(client, work).await;

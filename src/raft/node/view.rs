@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use kv_api::kvpb::LogId;
 use kv_base::Fault;
-use kv_runtime::blocking::blocking;
 use kv_runtime::clock::Clock;
 use kv_runtime::supervisor::Supervisor;
 use kv_runtime::threads::Threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
-use kv_storage::buffer::Tables;
+use kv_storage::tables::Tables;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Semaphore, watch};
 
 use super::Node;
 use crate::config::Timing;
@@ -229,31 +228,12 @@ impl Node {
 
     /// Returns the size of the data in bytes, as it counts against the quota.
     pub fn size(&self) -> u64 {
-        self.0.state.size()
+        self.0.state.tables.size()
     }
 
     /// Returns true if the data has grown from `before` bytes towards the quota, while a compaction waits.
     pub fn has_urgent_compaction(&self, before: u64) -> bool {
         self.tables().live() > before && self.0.state.urgent_compaction(before).is_some()
-    }
-
-    /// Measures the tables on disk now, so that the quota reflects space that was just freed.
-    pub async fn measure_size(&self) -> Result<(), Fault> {
-        let state = self.0.state.clone();
-        blocking(move || state.measure()).await
-    }
-
-    /// Like [`Node::measure_size`], but flushes first, so that all writes and deletions so far count.
-    pub(super) async fn measure_flushed(
-        &self,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Result<(), Fault> {
-        let state = self.0.state.clone();
-        blocking(move || {
-            let _permit = permit;
-            state.tables.flush().and_then(|()| state.measure())
-        })
-        .await
     }
 
     /// Returns the match index of each member. Empty unless this member leads.

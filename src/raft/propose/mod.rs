@@ -22,7 +22,7 @@ use kv_api::error::ApiError;
 use kv_api::kvpb;
 use kv_runtime::clock::Clock;
 use kv_state::machine::command;
-use kv_storage::buffer::Tables;
+use kv_storage::tables::Tables;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
 use openraft::impls::OneshotResponder;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use kv_base::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
-use kv_storage::{disk, engine, successor};
+use kv_storage::{disk, successor};
 use tracing::{info, warn};
 
 use crate::identity::Identity;
@@ -203,7 +203,7 @@ fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
     let read = disk
         .open(path, false)
         .and_then(|file| file.read_at(&mut head, 0));
-    read.is_ok_and(|length| engine::is_bbolt(&head[..length]))
+    read.is_ok_and(|length| kv_storage::disk::is_bbolt(&head[..length]))
 }
 
 /// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`

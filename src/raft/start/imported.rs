@@ -9,10 +9,10 @@ use std::sync::Arc;
 use kv_api::kvpb::LogEntry;
 use kv_base::Fault;
 use kv_base::tables::Batch;
-use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
+use kv_storage::tables::Tables;
+use kv_storage::wal;
 use kv_storage::wal::{Position, Wal};
-use kv_storage::{engine, wal};
 use openraft::vote::{RaftLeaderId, RaftVote};
 use prost::Message;
 
@@ -45,13 +45,12 @@ impl Imported {
     pub fn create(
         data_dir: &Path,
         wal_dir: Option<&Path>,
-        engine: engine::Kind,
         identity: Identity,
         applied: Position,
     ) -> Result<Imported, Fault> {
         let dir = DataDir::open(&RealDisk, data_dir, wal_dir)?;
         let log = create_log(&dir.wal, identity, applied)?;
-        let tables = Tables::open_offline(engine::open(engine, &dir.snap)?)?;
+        let tables = Tables::open_offline(&dir.snap)?;
         Ok(Imported {
             member_id: identity.member_id,
             applied,

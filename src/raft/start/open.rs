@@ -1,17 +1,16 @@
 //! Opens a member's log, engine and state machine, and checks that they belong together.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kv_base::Fault;
 use kv_state::machine::Machine;
-use kv_storage::buffer::Tables;
 use kv_storage::disk::Disk;
 use kv_storage::free_space::FreeSpace;
+use kv_storage::tables::Tables;
 use kv_storage::wal::{Recovered, Wal};
-use kv_storage::{engine, prefetch, successor, wal};
+use kv_storage::{successor, wal};
 use tracing::{info, warn};
 
 use super::data_dir::DataDir;
@@ -32,8 +31,8 @@ pub(crate) struct Opened {
     pub(crate) plan: Option<Plan>,
     pub(crate) log: Arc<Log>,
     pub(crate) state: Arc<State>,
-    /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
-    pub(crate) checkpoint: Option<CheckpointConfig>,
+    /// Where the index checkpoint is kept.
+    pub(crate) checkpoint: CheckpointConfig,
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub(crate) ahead_of_log: u64,
     pub(crate) free_space: Arc<FreeSpace>,
@@ -66,19 +65,27 @@ impl Opened {
         let plan = plan_for(options, &recovered, identity, planned)?;
         let log = Log::new(wal, &recovered, identity.member_id, options.log_bytes)
             .map_err(|error| Fault::damaged("the log", error.to_string()))?;
-        let needs_data = options.engine != engine::Kind::Memory && log.bounds().1.is_some();
-        if needs_data && !dir.has_data {
+        if log.bounds().1.is_some() && !dir.has_data {
             return Err(lost_data(options, &dir));
         }
         let was_replaced = successor::recover(&**disk, &dir.snap)?;
         let free_space = Arc::new(FreeSpace::new(disk.clone(), &dir.member, &dir.wal, true));
         // Allocate the reserve of disk space before anything else takes that space.
         free_space.measure(0);
-        let tables = open_tables(options, environment, &dir, &log, &free_space)?;
-        let (machine, checkpoint) = restore_machine(options, disk, &dir, identity, &tables)?;
+        let tables = open_tables(options, environment, &dir, &log)?;
+        pair::check(&**disk, &dir)?;
+        data_dir::note_owner(&**disk, &dir.snap, identity);
+        let checkpoint = CheckpointConfig {
+            disk: disk.clone(),
+            dir: dir.snap.clone(),
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            min_records: options.checkpoint_records,
+        };
+        let machine = checkpoint.restore(&tables, &options.machine)?;
         let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
         let (history, now) = (options.history_bytes, environment.clock.uptime());
-        let state = State::new(identity.member_id, machine, tables, history, now)?;
+        let state = State::new(identity.member_id, machine, tables, history, now);
         Ok(Opened {
             identity,
             plan,
@@ -180,35 +187,6 @@ impl Opened {
     }
 }
 
-/// Restores the state machine from the engine, and checks that the engine's last flush was complete. Also returns the
-/// checkpoint's configuration, if the engine is persistent.
-fn restore_machine(
-    options: &Options,
-    disk: &Arc<dyn Disk>,
-    dir: &DataDir,
-    identity: Identity,
-    tables: &Arc<Tables>,
-) -> Result<(Machine, Option<CheckpointConfig>), Fault> {
-    let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointConfig {
-        disk: disk.clone(),
-        dir: dir.snap.clone(),
-        cluster_id: identity.cluster_id,
-        member_id: identity.member_id,
-        min_records: options.checkpoint_records,
-    });
-    if checkpoint.is_some() {
-        pair::check(&**disk, dir)?;
-        data_dir::note_owner(&**disk, &dir.snap, identity);
-    }
-    let machine = match &checkpoint {
-        Some(place) => place.restore(tables, &options.machine, false)?,
-        None => Machine::restore_from(None, prefetch::loader(&**tables), &options.machine)?,
-    };
-    let applied = machine.applied().as_ref().map(entry::log_id_from);
-    check_complete_flush(&dir.snap, applied, tables.flushed())?;
-    Ok((machine, checkpoint))
-}
-
 /// Checks that the log matches the state machine, and sets the log's applied index. `was_replaced` is true if a
 /// snapshot has replaced the engine. Returns the value of [`Opened::ahead_of_log`].
 fn align_log(
@@ -234,27 +212,21 @@ fn align_log(
     Ok(ahead_of_log.map_or(0, |id| id.index()))
 }
 
-/// Opens the engine and its write buffer, which flushes only what is durable in the log.
+/// Opens the tables, which flush only what is durable in the log.
 fn open_tables(
     options: &Options,
     environment: &Environment,
     dir: &DataDir,
     log: &Arc<Log>,
-    free_space: &Arc<FreeSpace>,
 ) -> Result<Arc<Tables>, Fault> {
-    let disk = &environment.disk;
-    // Skip the engine's own full integrity check if an index checkpoint exists. The checkpoint lists the key-value
-    // pairs that must exist, and `CheckpointConfig::restore` and the background audit verify them.
-    let verify_engine = !kv_storage::checkpoint::exists(&**disk, &dir.snap)?;
-    let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
     let tables = Tables::open(
-        engine,
+        environment.disk.clone(),
+        &dir.snap,
         options.tables.clone(),
         Box::new(move || log.durable()),
         Box::new(move |fault| fatal.stop(&fault)),
     )?;
-    tables.pause_while_unwritable(free_space.clone());
     Ok(Arc::new(tables))
 }
 
@@ -283,24 +255,6 @@ fn open_wal(
         warn!(path = %dir.wal.display(), "repaired WAL");
     }
     Ok(opened)
-}
-
-/// Fails if the engine's last flush was incomplete. A flush writes the applied index first and a record with the number
-/// of pairs last. After a complete flush, both name the same log index: `applied` and `recorded`.
-pub(super) fn check_complete_flush(
-    engine: &Path,
-    applied: Option<entry::LogId>,
-    recorded: u64,
-) -> Result<(), Fault> {
-    let applied = applied.map_or(0, |id| id.index());
-    if applied == recorded {
-        Ok(())
-    } else {
-        Err(Fault::damaged(
-            engine.display().to_string(),
-            format!("it has applied entry {applied}, but its records end at {recorded}"),
-        ))
-    }
 }
 
 /// Returns the error for data without a log. If the `pair` file is still in the log's directory, the log is lost.

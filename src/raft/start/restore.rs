@@ -16,10 +16,10 @@ use kv_base::tables::Batch;
 use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_state::machine::{Context, founding};
-use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
+use kv_storage::prefetch;
+use kv_storage::tables::Tables;
 use kv_storage::wal::Position;
-use kv_storage::{engine, prefetch};
 use tracing::info;
 
 use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
@@ -39,7 +39,6 @@ pub struct Restore {
     /// Directory of the log, if not inside the data directory.
     pub wal_dir: Option<PathBuf>,
     pub initial: Initial,
-    pub engine: engine::Kind,
     /// How many revisions the restore adds to the snapshot's last revision (`--bump-revision`). If not zero, all
     /// earlier revisions are marked as compacted.
     pub skipped: u64,
@@ -168,7 +167,7 @@ impl Planned {
             index: self.plan.members.len() as u64,
         };
         self.write_log(&dir.wal, identity, start)?;
-        let tables = Tables::open_offline(engine::open(self.restore.engine, &dir.snap)?)?;
+        let tables = Tables::open_offline(&dir.snap)?;
         info!("Trimming membership information from the backend...");
         let mut batches = 0;
         let found = snapshot(&mut |mut records| {

@@ -7,17 +7,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View};
+use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_base::{Fault, tables};
 use kv_state::machine::{Context, Machine};
-use kv_storage::buffer::Tables;
 use kv_storage::disk::RealDisk;
-use kv_storage::engine::memory::Memory;
+use kv_storage::tables::Tables;
 use kv_storage::wal::{Position, Wal};
-use kv_storage::{engine, prefetch, successor, wal};
+use kv_storage::{prefetch, successor, wal};
 
 use super::data_dir::DataDir;
-use super::open::check_complete_flush;
 use super::{data_dir, pair};
 use crate::identity::Identity;
 use crate::log::entry;
@@ -41,7 +39,7 @@ impl Stopped {
         let refused =
             |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", path.display()));
         let (_, wal, snap) = data_dir::member_dirs(path, wal_dir);
-        if engine::find(&snap)?.is_none() {
+        if !kv_storage::tables::exists(&RealDisk, &snap) {
             return Err(refused(
                 "it has no data of kv; pass the member's --data-dir",
             ));
@@ -66,17 +64,14 @@ impl Stopped {
         })
     }
 
-    /// Returns the state after the last entry of the log, and its tables.
-    pub fn load(&self) -> Result<(Machine, impl View + use<>), Fault> {
+    /// Returns the state after the last entry of the log, its tables, and about how many bytes they have.
+    pub fn load(&self) -> Result<(Machine, impl View + use<>, u64), Fault> {
         let snap = &self.dir.snap;
         let was_replaced = successor::recover(&RealDisk, snap)?;
-        let engine = engine::open(engine::find(snap)?.unwrap_or_default(), snap)?;
-        let tables = Tables::open_offline(engine)?;
-        tables.check()?;
+        let tables = Tables::open_offline(snap)?;
         let mut machine =
             Machine::restore_from(None, prefetch::loader(&tables), &Default::default())?;
         let applied = machine.applied().as_ref().map(entry::log_id_from);
-        check_complete_flush(snap, applied, tables.flushed())?;
         let log_id = |at: Position| entry::log_id(at.term, at.index);
         let (last, purged) = (Some(log_id(self.last)), self.purged.map(log_id));
         let term_at = |index| Ok(self.read(index)?[0].term);
@@ -93,10 +88,11 @@ impl Stopped {
         while next(&machine) <= self.last.index {
             for record in self.read(next(&machine))? {
                 let writes = apply(&mut machine, &view, &record)?;
-                view.memory.commit(&writes)?;
+                view.memory.commit(&writes);
             }
         }
-        Ok((machine, view))
+        let bytes = view.stored.live();
+        Ok((machine, view, bytes))
     }
 
     /// Reads the next batch of log entries, starting at `index`. Fails if the log does not have that entry.
@@ -143,14 +139,14 @@ impl Overlay {
         let mut copy = Batch::default();
         for table in Table::ALL
             .into_iter()
-            .filter(|table| ![Table::Revisions, Table::Storage].contains(table))
+            .filter(|table| *table != Table::Revisions)
         {
             for (key, value) in tables::whole_table(&stored, table)? {
                 copy.put(table, key, value);
             }
         }
         let memory = Memory::new();
-        memory.commit(&copy)?;
+        memory.commit(&copy);
         Ok(Overlay { stored, memory })
     }
 }

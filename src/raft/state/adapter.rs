@@ -14,7 +14,7 @@ use futures_util::{Stream, TryStreamExt};
 use kv_base::Fault;
 use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
-use kv_storage::buffer::Tables;
+use kv_storage::tables::Tables;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::runtime::Handle;

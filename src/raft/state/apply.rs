@@ -162,7 +162,7 @@ impl Applier {
             index: entry.log_id.index(),
             term: entry::term(&entry.log_id),
             now: self.clock.uptime(),
-            size: self.state.size(),
+            size: self.state.tables.size(),
         };
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {

@@ -1,23 +1,20 @@
-//! Maintains the index checkpoint: loads it at startup, and rewrites it when enough has changed. Records that were not
-//! read at startup are verified in the background.
+//! Maintains the index checkpoint: loads it at startup, and rewrites it when enough has changed.
 //!
-//! A checkpoint is never ahead of the engine: it is published only after the engine has flushed all entries that it
-//! covers. An unusable checkpoint is logged and deleted at once, and the start reads all records instead.
+//! A checkpoint is never ahead of the tables: it is published only after they have flushed all entries that it covers.
+//! An unusable checkpoint is logged and deleted at once, and the start reads all records instead.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_base::tables::{Table, View};
-use kv_base::{Fault, tables, text};
+use kv_base::{Fault, text};
 use kv_runtime::blocking::blocking;
 use kv_state::machine::{Machine, Options};
-use kv_state::mvcc::audit::Next;
-use kv_state::mvcc::{Audit, Checkpoint, Loaded, Store};
-use kv_storage::buffer::Tables;
+use kv_state::mvcc::{Checkpoint, Loaded, Store};
 use kv_storage::checkpoint::{Owner, Reader, Writer};
 use kv_storage::disk::Disk;
+use kv_storage::tables::Tables;
 use kv_storage::{checkpoint, prefetch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -51,7 +48,7 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 /// because a checkpoint blocks compaction.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
 
-// Checkpoints are written, and records are verified, in short slices of work. The pause after a slice is this multiple
+// Checkpoints are written in short slices of work. The pause after a slice is this multiple
 // of the slice's duration. The urgent factor applies if a compaction is waiting, or if heavy writes would make the
 // checkpoint outdated before it is done.
 const PAUSE_PER_SLICE: u32 = 4;
@@ -74,24 +71,14 @@ impl CheckpointConfig {
         Owner {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
-            engine: tables.id(),
+            tables: tables.id(),
         }
     }
 
     /// Restores the machine: from the checkpoint and the records after it, or else from every record.
-    pub(crate) fn restore(
-        &self,
-        tables: &Tables,
-        options: &Options,
-        reads_all: bool,
-    ) -> Result<Machine, Fault> {
+    pub(crate) fn restore(&self, tables: &Tables, options: &Options) -> Result<Machine, Fault> {
         let start = Instant::now();
-        let loaded = if reads_all {
-            Ok(None)
-        } else {
-            self.load(tables)
-        };
-        let loaded = match loaded {
+        let loaded = match self.load(tables) {
             Ok(loaded) => loaded,
             Err(Fault::Unsupported(reason)) => return Err(Fault::Unsupported(reason)),
             Err(fault) => {
@@ -104,18 +91,7 @@ impl CheckpointConfig {
         };
         let upto = loaded.as_ref().map(Loaded::revision);
         let read = start.elapsed();
-        let counted = tables.pairs();
-        if let Some((_, others)) = counted {
-            check_others(tables, others)?;
-        }
         let machine = Machine::restore_from(loaded, prefetch::loader(tables), options)?;
-        let records = machine.store.records();
-        if let (None, Some((revisions, _))) = (upto, counted)
-            && records != revisions
-        {
-            let reason = format!("found {records} records, expected {revisions}");
-            return Err(Fault::damaged("table of revisions", reason));
-        }
         if let Some(upto) = upto {
             info!(
                 "checkpoint-revision" = upto,
@@ -137,36 +113,15 @@ impl CheckpointConfig {
         let Some(mut reader) = Reader::open(&*self.disk, &self.dir, owner)? else {
             return Ok(None);
         };
-        if reader.applied() > tables.flushed() {
+        if reader.commits() > tables.commits() {
             let reason = format!(
-                "it covers log entry {}, but the engine ends at entry {}",
-                reader.applied(),
-                tables.flushed()
+                "it needs commit {} of the tables, but they end at commit {}",
+                reader.commits(),
+                tables.commits()
             );
             return Err(Fault::damaged(reader.path().display().to_string(), reason));
         }
         Loaded::read(&mut || reader.block(), tables).map(Some)
-    }
-}
-
-/// Fails unless the tables other than `Revisions` and `Storage` have `expected` key-value pairs in total. Checksums
-/// alone would not detect a missing pair.
-fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
-    let mut found = 0;
-    for table in Table::ALL {
-        if !matches!(table, Table::Revisions | Table::Storage) {
-            for page in tables::pages(tables, table) {
-                found += page?.len() as u64;
-            }
-        }
-    }
-    if found == expected {
-        Ok(())
-    } else {
-        Err(Fault::damaged(
-            "the small tables",
-            format!("found {found} pairs, expected {expected}"),
-        ))
     }
 }
 
@@ -213,8 +168,6 @@ struct Schedule {
     /// True if a compaction may cancel the next checkpoint. Never true twice in a row, because compactions may never
     /// stop.
     yields: bool,
-    /// True if the last checkpoint was written after damage was found. The next start then skips the damaged records.
-    covers_damage: bool,
 }
 
 impl Schedule {
@@ -227,7 +180,6 @@ impl Schedule {
             again: now,
             rested: now,
             yields: true,
-            covers_damage: false,
         }
     }
 
@@ -254,17 +206,7 @@ impl Schedule {
     }
 }
 
-/// The stored records that the start did not read, and whose checksums still have to be verified.
-#[derive(Clone, Copy)]
-struct Unread {
-    /// The ID of the engine that holds the records: see [`Tables::id`].
-    engine: u64,
-    /// The first and the last revision of the records that still have to be verified.
-    from: i64,
-    last: i64,
-}
-
-/// The background task that writes checkpoints and verifies records.
+/// The background task that writes checkpoints.
 pub(crate) struct Checkpointer {
     pub(crate) place: CheckpointConfig,
     pub(crate) state: Arc<State>,
@@ -277,29 +219,20 @@ impl Checkpointer {
     pub(crate) async fn run(self) {
         let checkpointer = Arc::new(self);
         let mut schedule = Schedule::new(checkpointer.place.min_records);
-        let mut unread = checkpointer.unread();
         while !checkpointer.stop.is_cancelled() {
             let work = {
                 let checkpointer = checkpointer.clone();
                 move || -> Result<_, Fault> {
                     checkpointer.installer.follow_log()?;
-                    let audited = checkpointer.audit(unread);
-                    if checkpointer.is_due(&mut schedule) {
+                    let stats = StoreStats::at(&checkpointer.machine().read().store);
+                    if schedule.due(Instant::now(), &stats) {
                         checkpointer.write_or_warn(PAUSE_PER_SLICE, &mut schedule);
                     }
-                    Ok((schedule, audited))
+                    Ok(schedule)
                 }
             };
-            let audited = blocking(work).await.and_then(|(next, audited)| {
-                schedule = next;
-                audited
-            });
-            match audited {
-                Ok(left) => unread = left,
-                Err(fault) if fault.is_damage() => {
-                    checkpointer.state.tables.note_damage(&fault);
-                    unread = None;
-                }
+            match blocking(work).await {
+                Ok(next) => schedule = next,
                 Err(fault) => return checkpointer.fatal.stop(&fault),
             }
             tokio::select! {
@@ -313,8 +246,7 @@ impl Checkpointer {
     pub(crate) fn close(&self) {
         let StoreStats { since, records, .. } = StoreStats::at(&self.machine().read().store);
         let min_records = self.place.min_records;
-        let is_worth_it = since >= min_records && since * ALL_PER_NEW_AT_STOP >= records;
-        if is_worth_it || self.is_damaged() {
+        if since >= min_records && since * ALL_PER_NEW_AT_STOP >= records {
             self.write_or_warn(0, &mut Schedule::new(min_records));
         }
     }
@@ -323,83 +255,9 @@ impl Checkpointer {
         &self.state.machine
     }
 
-    fn is_due(&self, schedule: &mut Schedule) -> bool {
-        let now = Instant::now();
-        if self.is_damaged() && !schedule.covers_damage {
-            return now >= schedule.again;
-        }
-        let stats = StoreStats::at(&self.machine().read().store);
-        schedule.due(now, &stats)
-    }
-
-    /// Returns true if records are unreadable. A start without a checkpoint would then fail.
-    fn is_damaged(&self) -> bool {
-        self.state.tables.damage().is_some()
-    }
-
-    /// Returns the records that the start did not read. `None` without a checkpoint.
-    fn unread(&self) -> Option<Unread> {
-        let machine = self.machine().read();
-        let last = machine.store.last_checkpoint()?;
-        Some(Unread {
-            engine: self.state.tables.id(),
-            from: 0,
-            last,
-        })
-    }
-
-    /// Verifies stored records that were not read at startup against the index, for about [`CHECK_INTERVAL`]. Returns
-    /// the records that still have to be verified.
-    fn audit(&self, unread: Option<Unread>) -> Result<Option<Unread>, Fault> {
-        let Some(mut unread) = unread else {
-            return Ok(None);
-        };
-        let begin = Instant::now();
-        while !self.stop.is_cancelled() && begin.elapsed() < CHECK_INTERVAL {
-            let next = Audit::start(&self.machine().read().store, unread.from, unread.last);
-            let mut audit = match next {
-                Next::OpenSpan(audit) => audit,
-                Next::Later => return Ok(Some(unread)),
-                Next::Done => {
-                    info!("checked all records; no damage found");
-                    return Ok(None);
-                }
-            };
-            unread.from = loop {
-                let start = Instant::now();
-                let compared = self.compare(&mut audit, unread.engine)?;
-                // The slice includes waits for the disk, which must not delay a compaction or a shutdown several times.
-                thread::sleep(CHECK_INTERVAL.min(start.elapsed() * PAUSE_PER_SLICE));
-                match compared {
-                    Some(next) => break next,
-                    None if self.stop.is_cancelled() => return Ok(Some(unread)),
-                    None => {}
-                }
-            };
-        }
-        Ok(Some(unread))
-    }
-
-    /// Reads the next page of stored records, and verifies them against the index. `engine` is the ID of the engine in
-    /// which the audit began. After the last page, returns the revision at which the next audit starts.
-    pub(crate) fn compare(&self, audit: &mut Audit, engine: u64) -> Result<Option<i64>, Fault> {
-        let read = audit.read(&*self.state.tables);
-        let machine = self.machine().read();
-        if !self.is_same(engine) {
-            // A snapshot has replaced the engine, so differences are not damage. All records of a snapshot were read
-            // when it was received.
-            return Ok(Some(i64::MAX));
-        }
-        read?;
-        audit.feed(&machine.store)
-    }
-
     /// Writes a checkpoint. A failure slows down the next start, and can discard the last checkpoint.
     fn write_or_warn(&self, pause: u32, schedule: &mut Schedule) {
-        if self.state.tables.read_only().is_some() {
-            return;
-        }
-        let (start, is_damaged) = (Instant::now(), self.is_damaged());
+        let start = Instant::now();
         match self.write(pause, schedule.yields) {
             Ok(Some((revision, bytes))) => {
                 info!(
@@ -411,7 +269,6 @@ impl Checkpointer {
                 schedule.last = Instant::now();
                 schedule.rested = schedule.last + RECLAIM_PER_CHECKPOINT * start.elapsed();
                 schedule.yields = true;
-                schedule.covers_damage = is_damaged;
             }
             Ok(None) => schedule.yields = false,
             Err(fault) => {
@@ -426,7 +283,7 @@ impl Checkpointer {
 
     /// Deletes the last checkpoint, so that a compaction can free the disk space of the tombstones that it depends on.
     fn discard_if_it_holds_tombstones(&self) {
-        if self.is_damaged() || !self.machine().read().store.holds_tombstones() {
+        if !self.machine().read().store.holds_tombstones() {
             return;
         }
         match checkpoint::discard(&*self.place.disk, &self.place.dir) {
@@ -438,23 +295,24 @@ impl Checkpointer {
     /// Writes a checkpoint of the current revision, and returns that revision and its size in bytes. Returns `None` if
     /// the member stops, a snapshot is installed, or `yields` is set and a compaction is in progress.
     fn write(&self, pause: u32, yields: bool) -> Result<Option<(i64, u64)>, Fault> {
-        let (mut checkpoint, applied, owner) = {
+        let (mut checkpoint, owner) = {
             let machine = self.machine().read();
             // Check this first, because starting a checkpoint copies the records that a compaction has yet to delete.
             if pause > 0 && yields && machine.store.is_reclaiming() {
                 return Ok(None);
             }
-            let applied = machine.applied().map_or(0, |applied| applied.index);
             let owner = self.place.owner(&self.state.tables);
-            (Checkpoint::start(&machine.store), applied, owner)
+            (Checkpoint::start(&machine.store), owner)
         };
         let revision = checkpoint.revision();
         let CheckpointConfig { disk, dir, .. } = &self.place;
-        let mut writer = Writer::create(disk.clone(), dir, owner, applied)?;
+        let mut writer = Writer::create(disk.clone(), dir)?;
         let written = self.fill(&mut writer, &mut checkpoint, owner, pause, yields);
         let written = written.and_then(|is_whole| {
             if is_whole {
-                writer.finish().map(|()| true)
+                let tables = &self.state.tables;
+                tables.flush()?;
+                writer.finish(owner, tables.commits()).map(|()| true)
             } else {
                 Ok(false)
             }
@@ -463,17 +321,9 @@ impl Checkpointer {
             writer.abandon();
             return written.map(|_| None);
         }
-        if let Err(fault) = self.state.tables.flush() {
-            writer.abandon();
-            return Err(fault);
-        }
-        assert!(
-            self.state.tables.flushed() >= applied,
-            "a checkpoint ahead of the engine"
-        );
         let store = |of: fn(&mut Store, &Checkpoint)| {
             let mut machine = self.machine().write();
-            let same = self.is_same(owner.engine);
+            let same = self.is_same(owner.tables);
             if same {
                 of(&mut machine.store, &checkpoint);
             }
@@ -502,9 +352,9 @@ impl Checkpointer {
         Ok(Some((revision, bytes)))
     }
 
-    /// Returns false once a snapshot has replaced the engine. The caller must hold the store's lock.
-    fn is_same(&self, engine: u64) -> bool {
-        self.state.tables.id() == engine
+    /// Returns false once a snapshot has replaced the tables. The caller must hold the store's lock.
+    fn is_same(&self, id: u64) -> bool {
+        self.state.tables.id() == id
     }
 
     fn fill(
@@ -518,7 +368,7 @@ impl Checkpointer {
         loop {
             let (block, took, stats) = {
                 let machine = self.machine().read();
-                if !self.is_same(owner.engine) {
+                if !self.is_same(owner.tables) {
                     return Ok(false);
                 }
                 // Time only the encoding of the checkpoint block. Waiting for the lock or the disk uses no CPU, so it
@@ -575,7 +425,6 @@ mod tests {
                 again: begin,
                 rested: at(5),
                 yields: true,
-                covers_damage: false,
                 min_records: 50_000,
             };
             let stats = StoreStats {

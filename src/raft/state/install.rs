@@ -1,7 +1,6 @@
 //! Installs a snapshot from the leader, which replaces the whole state of this member.
 
 use std::mem;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use kv_base::{Fault, metrics, text};
@@ -58,9 +57,8 @@ impl Installer {
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
-        // Wait until the engine is idle before taking the store's write lock. Waiting under the lock would block all
-        // readers.
-        state.tables.wait_idle();
+        // Replacing the tables waits for a running flush. Under the store's lock, that would block all readers.
+        state.tables.flush()?;
         let (now, replaced) = {
             let mut ahead_of_log = self.ahead_of_log.lock();
             let mut machine = state.machine.write();
@@ -72,9 +70,6 @@ impl Installer {
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             *ahead_of_log = flushed;
             let former = mem::replace(&mut *machine, received.machine);
-            // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
-            // new ones.
-            state.measured.store(0, Ordering::Relaxed);
             // Notify the subscribers even if the compacted revision is unchanged: the new tables may contain an
             // unfinished compaction.
             let compacted = machine.store.compacted();

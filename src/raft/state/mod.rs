@@ -18,22 +18,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use kv_base::{Fault, Uptime, metrics};
-use kv_runtime::blocking::blocking;
+use kv_base::{Uptime, metrics};
 use kv_runtime::threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
-use kv_storage::buffer::Tables;
+use kv_storage::tables::Tables;
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
-use tokio::time::MissedTickBehavior;
 
 use self::hashes::StateHashes;
 use self::recent_changes::{Change, RecentChanges};
-use super::fatal::Fatal;
-
-/// How often the size of the tables on disk is measured.
-const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
 /// The last applied log entry, and the store's revision after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,8 +69,6 @@ pub(crate) struct State {
     is_learner: AtomicBool,
     /// How many stored values were loaded to apply entries. One entry can need millions.
     pub(crate) loaded: AtomicU64,
-    /// Bytes of the tables on disk, as last measured.
-    pub(crate) measured: AtomicU64,
 }
 
 /// The lock around the state machine. It is never held across an `await`. A large deletion can hold it for seconds,
@@ -111,7 +103,7 @@ impl State {
         tables: Arc<Tables>,
         history_bytes: usize,
         now: Uptime,
-    ) -> Result<State, Fault> {
+    ) -> State {
         let last = machine.applied().unwrap_or_default();
         let applied = Applied {
             term: last.term,
@@ -129,13 +121,11 @@ impl State {
             is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
             loaded: AtomicU64::new(0),
-            measured: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),
             tables,
         };
         state.hashes.restart(&state.machine.read());
-        state.measure()?;
-        Ok(state)
+        state
     }
 
     /// Index of the last applied entry.
@@ -158,47 +148,17 @@ impl State {
         self.cluster.load()
     }
 
-    /// Returns the size that counts against the quota: the last measured size on disk, or the live bytes if larger.
-    pub(crate) fn size(&self) -> u64 {
-        let measured = self.measured.load(Ordering::Relaxed);
-        measured.max(self.tables.live())
-    }
-
     /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent
     /// once the data has grown by three quarters of the quota that was free when the transfer began. `before` is the
     /// size of the data at that time.
     pub(crate) fn urgent_compaction(&self, before: u64) -> Option<i64> {
-        let (growth, size) = (self.tables.live().saturating_sub(before), self.size());
+        let (growth, size) = (
+            self.tables.live().saturating_sub(before),
+            self.tables.size(),
+        );
         let machine = self.machine.read();
         let is_urgent = machine.is_over_quota(growth / 3, size);
         (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
-    }
-
-    /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota
-    /// does not depend on how well values compress. Blocks.
-    pub(crate) fn measure(&self) -> Result<(), Fault> {
-        let id = self.tables.id();
-        let (disk, live) = self.tables.size()?;
-        // Store the size only if no snapshot has replaced the tables: the old size must not raise an alarm for the new
-        // tables. The lock prevents a replacement during this check.
-        let _machine = self.machine.read();
-        if self.tables.id() == id {
-            self.measured.store(disk.max(live), Ordering::Relaxed);
-        }
-        Ok(())
-    }
-
-    /// Measures the tables periodically, for the quota.
-    pub(crate) async fn keep_measured(self: Arc<Self>, fatal: Fatal) {
-        let mut interval = tokio::time::interval(MEASURE_EVERY);
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            interval.tick().await;
-            let state = self.clone();
-            if let Err(fault) = blocking(move || state.measure()).await {
-                return fatal.stop(&fault);
-            }
-        }
     }
 
     /// Publishes the state that can be read without the lock. The caller holds the write lock, so a thread that has

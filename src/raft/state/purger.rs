@@ -91,7 +91,7 @@ impl Purger {
         }
         let upto = self
             .log
-            .surplus(self.retention.max_bytes(self.state.size()));
+            .surplus(self.retention.max_bytes(self.state.tables.size()));
         // The index up to which the log must be purged can decrease, because the log's size limit grows with the data.
         // Followers then get the entries above it again, instead of a snapshot.
         self.retention

@@ -10,14 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kv_base::Fault;
 use kv_storage::disk::Disk;
-use kv_storage::engine::Kind;
 use kv_storage::free_space::FreeSpace;
 use kv_storage::successor::Successor;
 use tracing::warn;
 
 /// Creates the engines for incoming snapshots.
 pub(crate) struct Space {
-    pub(crate) engine: Kind,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) free_space: Arc<FreeSpace>,
@@ -51,7 +49,7 @@ impl Space {
     /// Creates an engine for a transfer. Fails if disk space is low.
     pub(crate) fn begin(&self) -> Result<Successor, Fault> {
         self.check(0)?;
-        let create = || Successor::create(self.engine, self.disk.clone(), &self.dir);
+        let create = || Successor::create(self.disk.clone(), &self.dir);
         self.writes.track(create)
     }
 

@@ -17,7 +17,7 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
         ..Held::default()
     };
     environment.disk = Arc::new(disk.clone());
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     // A long election timeout lengthens the request timeout. The last put needs that, because it waits for all other
     // puts.
     options.timing.election = Duration::from_secs(10);
@@ -55,7 +55,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
         ..Held::default()
     };
     environment.disk = Arc::new(disk.clone());
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     // A long election timeout also lengthens the request timeout for the puts that fill the write buffer.
     options.timing.election = Duration::from_secs(2);
     let node = Node::start(options, environment).await;
@@ -171,7 +171,7 @@ async fn lease_is_not_renewed_after_its_revocation() {
 #[tokio::test]
 async fn the_log_is_purged_behind_snapshots() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Sled);
+    let mut options = scratch.options();
     options.snapshot_count = 50;
     options.snapshot_catchup_entries = 20;
     let node = start(options.clone()).await;
@@ -204,7 +204,7 @@ async fn the_log_is_purged_behind_snapshots() {
 #[test]
 fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Redb);
+    let mut options = scratch.options();
     options.tables.interval = Duration::from_secs(3600);
     until_crash(async {
         let node = start(options.clone()).await;
@@ -234,7 +234,7 @@ fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
 #[tokio::test]
 async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     node.read_index().await.expect("a sole voter elects itself");
     // Simulate the moment after another voter was removed: that voter may have acknowledged writes that are not applied
     // here.
@@ -253,7 +253,7 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
 #[tokio::test]
 async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let mut cursor = node.recent_changes().tip();
     let puts = (0..500).map(|number| {
         let node = node.clone();
@@ -288,7 +288,7 @@ async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
 #[tokio::test]
 async fn requests_are_measured_as_etcd_measures_them() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.max_request_bytes = 1000;
     let node = start(options).await;
     let large = node.propose(put("k", &"v".repeat(1000)), Caller::default());
@@ -308,7 +308,7 @@ async fn requests_are_measured_as_etcd_measures_them() {
 #[tokio::test]
 async fn linearizable_reads_wait_until_the_leader_has_applied_its_own_entry() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let reads: Vec<_> = (0..100)
         .map(|_| {
             let node = node.clone();
@@ -332,7 +332,7 @@ async fn linearizable_reads_wait_until_the_leader_has_applied_its_own_entry() {
 async fn an_entry_that_cannot_be_applied_is_fatal() {
     let scratch = Scratch::new();
     let (environment, reasons) = environment();
-    let options = scratch.options(Kind::Memory);
+    let options = scratch.options();
     let node = Node::start(options, environment).await.expect("no fault");
     put_at(&node, "k", "v").await;
     let (waiter, answer) = oneshot::channel();
@@ -346,7 +346,7 @@ async fn an_entry_that_cannot_be_applied_is_fatal() {
 #[tokio::test]
 async fn a_cancelled_proposal_is_charged_until_it_leaves_the_queue() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
     let given_up = node.propose(put("k", &"v".repeat(100_000)), Caller::default());
     assert!(given_up.now_or_never().is_none());
@@ -360,7 +360,7 @@ async fn a_cancelled_proposal_is_charged_until_it_leaves_the_queue() {
 #[tokio::test]
 async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let keep = |number: usize| RequestOp {
         request: Some(Request::RequestPut(PutRequest {
             key: number.to_string().into(),
@@ -382,7 +382,7 @@ async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
 #[tokio::test]
 async fn put_does_not_wait_for_the_transactions_of_another_client() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let before = put_at(&node, "k", "v").await;
     let with_previous = |key: u8| RequestOp {
         request: Some(Request::RequestPut(PutRequest {
@@ -416,7 +416,7 @@ async fn put_does_not_wait_for_the_transactions_of_another_client() {
 #[tokio::test]
 async fn other_tasks_run_while_many_ranges_are_read() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
     let read = async |ranges: usize| {
         let range = RangeRequest {
@@ -440,7 +440,7 @@ async fn other_tasks_run_while_many_ranges_are_read() {
 async fn few_reads_of_a_connection_run_before_another_task() {
     const READS: usize = 1000;
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
     let range = RangeRequest {
         key: "a".into(),
@@ -475,7 +475,7 @@ async fn few_reads_of_a_connection_run_before_another_task() {
 async fn only_long_responses_to_writes_wait_for_memory() {
     const KEYS: usize = 1000;
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let puts = (0..KEYS).map(|number| put_op(&format!("{number:03}"), "v"));
     let puts = Command::Txn(TxnRequest {
         success: puts.collect(),
@@ -517,7 +517,7 @@ async fn only_long_responses_to_writes_wait_for_memory() {
 async fn raft_stopping_is_fatal_except_during_shutdown() {
     let scratch = Scratch::new();
     let (environment, reasons) = environment();
-    let options = scratch.options(Kind::Memory);
+    let options = scratch.options();
     let node = Node::start(options.clone(), environment.clone())
         .await
         .expect("no fault");
@@ -538,7 +538,7 @@ async fn raft_stopping_is_fatal_except_during_shutdown() {
 #[tokio::test]
 async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.machine.quota = Quota::from_flag(1);
     let node = start(options).await;
     let refused = node.propose(put("k", "v"), Caller::default()).await;
@@ -568,7 +568,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     let (mut environment, _) = environment();
     let held = Held::default();
     environment.disk = Arc::new(held.clone());
-    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     let hold = async || {
         let tables = node.tables().clone();
@@ -617,7 +617,7 @@ async fn other_tasks_run_while_values_are_loaded() {
 #[tokio::test]
 async fn transactions_are_charged_with_their_decoded_size_while_they_are_queued() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let empty = RequestOp {
         request: Some(Request::RequestTxn(TxnRequest::default())),
     };
@@ -640,7 +640,7 @@ async fn loads_use_blocking_threads_for_as_long_as_a_slow_load_took() {
     let (mut environment, _) = environment();
     let clock = Arc::new(ManualClock::default());
     environment.clock = clock.clone();
-    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     let (client, thread) = (&node.limits().memory, || std::thread::current().id());
     assert_eq!(node.load(client, 1, thread).await, thread());
@@ -656,7 +656,7 @@ async fn loads_use_blocking_threads_for_as_long_as_a_slow_load_took() {
 #[tokio::test]
 async fn responses_without_capacity_fail_and_the_write_is_applied() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", &"v".repeat(200_000)).await;
     let range = RequestOp {
         request: Some(Request::RequestRange(RangeRequest {
@@ -690,7 +690,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
 #[tokio::test]
 async fn a_write_may_compare_more_than_a_thousand_values() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let propose = |txn| node.propose(Command::Txn(txn), Caller::default());
     let puts = TxnRequest {
         success: (0..=1000)
@@ -718,7 +718,7 @@ async fn a_write_may_compare_more_than_a_thousand_values() {
 #[tokio::test]
 async fn permitted_renewal_from_a_member_with_older_roles_is_accepted() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
     node.propose(grant, Caller::default())
         .await

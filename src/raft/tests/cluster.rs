@@ -181,7 +181,7 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = Vec::new();
     for number in 1..=3 {
-        let mut options = scratch.options(Kind::Memory);
+        let mut options = scratch.options();
         options.data_dir.push(number.to_string());
         options.timing.election = Duration::from_secs(5);
         options.initial.name = format!("m{number}");
@@ -255,7 +255,6 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
     const ENTRY: usize = 16 << 10;
     let (scratch, net) = (Scratch::new(), Net::default());
     let small = |options: &mut Options| {
-        options.engine = Kind::Redb;
         options.segment_bytes = 4 * ENTRY as u64;
         options.tables.bytes = 4 * ENTRY;
         options.kept_log_bytes = 16 * ENTRY as u64;
@@ -287,12 +286,11 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
 #[tokio::test]
 async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let persistent = |options: &mut Options| options.engine = Kind::Sled;
     let member = scratch.path.join("1/member");
     let (log, old) = (member.join("wal"), scratch.path.join("old"));
     let mut vote = Bytes::new();
     for value in ["first", "second"] {
-        let nodes = net.found_with(&scratch, 2, persistent).await;
+        let nodes = net.found(&scratch, 2).await;
         put_at(&nodes[0], "k", value).await;
         until_equal(&nodes).await;
         vote = entry::encode_vote(&nodes[0].vote());
@@ -319,7 +317,6 @@ async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
         .save_vote(vote, Box::new(|_| {}));
 
     let mut options = founder(&scratch, 1, 2);
-    persistent(&mut options);
     options.force_new_cluster = true;
     let node = start(options).await;
     until("the member leads", || node.is_leader()).await;
@@ -409,7 +406,7 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
         .expect("a sole voter can add a member");
     put_at(&nodes[0], "meanwhile", "v").await;
 
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     long_election_timeout(&mut options);
     options.data_dir.push("new");
     options.initial.state = InitialState::Existing(Some(Identity {
@@ -613,65 +610,61 @@ async fn status_shows_the_new_leader_immediately_after_a_transfer() {
 #[tokio::test]
 async fn member_behind_the_purged_log_gets_a_snapshot() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    for engine in [Kind::Redb, Kind::Sled] {
-        let mut options = scratch.options(engine);
-        options.data_dir.push(engine.name());
-        options.snapshot_count = 20;
-        options.snapshot_catchup_entries = 10;
-        let mut joining = options.clone();
-        options.initial.cluster = InitialCluster::parse(&format!("default=http://{engine}:1"));
-        options.initial.advertise_peer_urls =
-            Url::parse_list(&format!("http://{engine}:1")).expect("a URL");
-        let node = net.start(options).await;
-        for number in 0..600 {
-            put_at(&node, &format!("{}", number % 100), &number.to_string()).await;
-        }
-        until("purged", || node.log_bounds().1.is_some()).await;
-
-        joining.data_dir.push("joining");
-        let id = 90 + engine as u64;
-        joining.initial.state = InitialState::Existing(Some(Identity {
-            cluster_id: node.identity().cluster_id,
-            member_id: id,
-        }));
-        let mut second = net.start(joining.clone()).await;
-        put_at(&node, "before", "v").await;
-        let mut seen = second.recent_changes().tip();
-        let add = MemberChange {
-            change: Some(Change::Add(MemberAddRequest {
-                peer_ur_ls: vec!["http://second:1".into()],
-                is_learner: true,
-            })),
-            new_id: id,
-            ..MemberChange::default()
-        };
-        node.change_members(add)
-            .await
-            .expect("a learner can be added");
-        until("the learner has caught up", || {
-            second.machine().store.revision() == node.machine().store.revision()
-        })
-        .await;
-        until_equal(&[node.clone(), second.clone()]).await;
-        assert_eq!(get(&second, "99"), "599", "{engine}");
-        assert!(
-            second.recent_changes().read(&mut seen, 9).is_err(),
-            "the reader is behind the history"
-        );
-        // No other write follows, so the member must find out by itself that everything is applied.
-        assert_eq!(put_at(&second, "through it", "v").await, 603, "{engine}");
-
-        let ready = joining.data_dir.join("member/snap/ready");
-        until("the log has reached the snapshot", || !ready.exists()).await;
-        net.stop(second).await;
-        joining.initial.state = InitialState::Existing(None);
-        second = Node::start(joining, environment().0)
-            .await
-            .expect("no fault");
-        assert_eq!(get(&second, "99"), "599", "{engine} after a restart");
-        second.shutdown().await;
-        net.stop(node).await;
+    let mut options = scratch.options();
+    options.snapshot_count = 20;
+    options.snapshot_catchup_entries = 10;
+    let mut joining = options.clone();
+    options.initial.cluster = InitialCluster::parse("default=http://first:1");
+    options.initial.advertise_peer_urls = Url::parse_list("http://first:1").expect("a URL");
+    let node = net.start(options).await;
+    for number in 0..600 {
+        put_at(&node, &format!("{}", number % 100), &number.to_string()).await;
     }
+    until("purged", || node.log_bounds().1.is_some()).await;
+
+    joining.data_dir.push("joining");
+    let id = 90;
+    joining.initial.state = InitialState::Existing(Some(Identity {
+        cluster_id: node.identity().cluster_id,
+        member_id: id,
+    }));
+    let mut second = net.start(joining.clone()).await;
+    put_at(&node, "before", "v").await;
+    let mut seen = second.recent_changes().tip();
+    let add = MemberChange {
+        change: Some(Change::Add(MemberAddRequest {
+            peer_ur_ls: vec!["http://second:1".into()],
+            is_learner: true,
+        })),
+        new_id: id,
+        ..MemberChange::default()
+    };
+    node.change_members(add)
+        .await
+        .expect("a learner can be added");
+    until("the learner has caught up", || {
+        second.machine().store.revision() == node.machine().store.revision()
+    })
+    .await;
+    until_equal(&[node.clone(), second.clone()]).await;
+    assert_eq!(get(&second, "99"), "599");
+    assert!(
+        second.recent_changes().read(&mut seen, 9).is_err(),
+        "the reader is behind the history"
+    );
+    // No other write follows, so the member must find out by itself that everything is applied.
+    assert_eq!(put_at(&second, "through it", "v").await, 603);
+
+    let ready = joining.data_dir.join("member/snap/ready");
+    until("the log has reached the snapshot", || !ready.exists()).await;
+    net.stop(second).await;
+    joining.initial.state = InitialState::Existing(None);
+    second = Node::start(joining, environment().0)
+        .await
+        .expect("no fault");
+    assert_eq!(get(&second, "99"), "599", "after a restart");
+    second.shutdown().await;
+    net.stop(node).await;
 }
 
 #[tokio::test]

@@ -5,8 +5,8 @@ use super::*;
 #[tokio::test]
 async fn a_directory_in_use_is_refused() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
-    let second = Node::start(scratch.options(Kind::Memory), environment().0).await;
+    let node = start(scratch.options()).await;
+    let second = Node::start(scratch.options(), environment().0).await;
     let reason = refusal(second);
     assert!(reason.contains("in use by another process"), "{reason}");
     assert!(
@@ -16,7 +16,7 @@ async fn a_directory_in_use_is_refused() {
     put_at(&node, "k", "v").await;
     node.shutdown().await;
     drop(node);
-    start(scratch.options(Kind::Memory)).await.shutdown().await;
+    start(scratch.options()).await.shutdown().await;
 }
 
 #[tokio::test]
@@ -27,14 +27,14 @@ async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
     let mut page = vec![0; 64];
     page[16..20].copy_from_slice(&0xED0C_DAED_u32.to_le_bytes());
     std::fs::write(snap.join("db"), &page).expect("a file");
-    let reason = refusal(Node::start(scratch.options(Kind::Sled), environment().0).await);
+    let reason = refusal(Node::start(scratch.options(), environment().0).await);
     assert!(reason.contains("member/snap/db"), "{reason}");
     assert_eq!(std::fs::read(snap.join("db")).expect("the file"), page);
     assert!(!scratch.path.join("member/wal").exists());
 
     std::fs::remove_file(snap.join("db")).expect("the file is removed");
     std::fs::write(snap.join("0000000000000002-0000000000000005.snap"), b"x").expect("a file");
-    let reason = refusal(Node::start(scratch.options(Kind::Sled), environment().0).await);
+    let reason = refusal(Node::start(scratch.options(), environment().0).await);
     assert!(reason.contains(".snap was written by etcd"), "{reason}");
 }
 
@@ -46,7 +46,7 @@ async fn a_log_of_etcd_is_refused_by_name() {
     let file = wal.join("0000000000000000-0000000000000000.wal");
     let theirs = [4, 0, 0, 0, 0, 0, 0, 0x84, 8, 4, 16, 0].repeat(100);
     std::fs::write(&file, &theirs).expect("a file");
-    let reason = refusal(Node::start(scratch.options(Kind::Memory), environment().0).await);
+    let reason = refusal(Node::start(scratch.options(), environment().0).await);
     assert!(
         reason.contains("0000000000000000-0000000000000000.wal"),
         "{reason}"
@@ -57,7 +57,7 @@ async fn a_log_of_etcd_is_refused_by_name() {
 #[tokio::test]
 async fn missing_engine_or_log_fails_the_start() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Sled);
+    let mut options = scratch.options();
     options.snapshot_count = 10;
     options.snapshot_catchup_entries = 10;
     let node = start(options.clone()).await;
@@ -102,7 +102,7 @@ async fn missing_engine_or_log_fails_the_start() {
 async fn directories_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Sled)).await;
+    let node = start(scratch.options()).await;
     for dir in ["", "member", "member/wal", "member/snap"] {
         let mode = std::fs::metadata(scratch.path.join(dir))
             .expect(dir)

@@ -155,7 +155,7 @@ async fn leader_with_a_slow_disk_appends_no_entry_while_its_log_has_a_backlog() 
 #[tokio::test]
 async fn commit_index_is_raised_before_it_is_sent() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     node.read_index().await.expect("a sole voter elects itself");
     let links = Links::new(
         node.identity(),

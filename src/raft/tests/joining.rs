@@ -382,7 +382,7 @@ async fn process_with_another_id_does_not_count_as_a_waiting_founder() {
 async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (environment, reasons) = environment();
-    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     let own = node.identity();
     net.0.lock().insert(own.member_id, node.clone());
@@ -429,7 +429,7 @@ fn log_of(options: &Options) -> (Wal, wal::Recovered) {
 /// if the member had stopped while it received its data.
 async fn admit_with_empty_log(scratch: &Scratch, node: &Node, has_voted: bool) -> Options {
     add(node, 77).await;
-    let mut options = scratch.options(Kind::Redb);
+    let mut options = scratch.options();
     options.data_dir.push("new");
     options.initial = Initial {
         name: "new".into(),
@@ -494,7 +494,7 @@ async fn admitted_member_without_entries_rechecks_its_identity() {
 
 /// Starts member 77, which was already added. It is a follower when this returns.
 async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.data_dir.push("new");
     options.initial.state = InitialState::Existing(Some(Identity {
         member_id: 77,
@@ -511,7 +511,6 @@ async fn voter_votes_for_a_candidate_that_it_cannot_dial() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lenient = |options: &mut Options| {
         options.rules.strict = false;
-        options.engine = Kind::Redb;
     };
     let mut nodes = net.found_with(&scratch, 3, lenient).await;
     until_equal(&nodes).await;

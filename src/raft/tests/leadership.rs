@@ -17,7 +17,7 @@ fn id(node: &Node) -> u64 {
 #[tokio::test]
 async fn deposed_leader_does_not_report_lease_ttls() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     until("the member leads", || node.is_leader()).await;
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
     let granted = node.propose(grant, Caller::default()).await;
@@ -500,7 +500,6 @@ async fn removed_member_is_notified_before_the_removal_returns() {
 
 /// Uses a persistent engine, for members that are restarted.
 fn persistent(options: &mut Options) {
-    options.engine = Kind::Sled;
     options.timing.election = Duration::from_secs(2);
 }
 

@@ -6,7 +6,6 @@ mod data_dir;
 mod isolation;
 mod joining;
 mod leadership;
-mod replacement;
 mod restarts;
 mod restore;
 mod snapshots;
@@ -46,8 +45,6 @@ use kv_state::lease::LeaseId;
 use kv_state::machine::{Command, Reply};
 use kv_state::mvcc::RangeScan;
 use kv_storage::disk::{Disk, RealDisk};
-use kv_storage::engine;
-use kv_storage::engine::Kind;
 use openraft::base::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use parking_lot::Mutex;
@@ -77,10 +74,9 @@ impl Scratch {
         }
     }
 
-    fn options(&self, engine: Kind) -> Options {
+    fn options(&self) -> Options {
         Options {
             data_dir: self.path.clone(),
-            engine,
             timing: Timing {
                 heartbeat: Duration::from_millis(20),
                 election: Duration::from_millis(200),
@@ -333,7 +329,7 @@ impl Net {
 fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     let name = |number| format!("m{number}=http://m{number}:1");
     let cluster: Vec<String> = (1..=members).map(name).collect();
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.data_dir.push(number.to_string());
     options.initial = Initial {
         name: format!("m{number}"),

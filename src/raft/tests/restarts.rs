@@ -9,7 +9,7 @@ use crate::start::open::Opened;
 #[tokio::test]
 async fn acknowledged_writes_survive_a_restart() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     let mut leadership = node.leadership();
     let led = leadership
         .wait_for(|view| view.is_established)
@@ -31,7 +31,7 @@ async fn acknowledged_writes_survive_a_restart() {
     assert!(matches!(stopped, Err(Error::Api(ApiError::Stopped))));
     drop(node);
 
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.initial.name = "ignored on a restart".into();
     let node = start(options).await;
     node.read_index().await.expect("a sole voter elects itself");
@@ -46,7 +46,7 @@ async fn acknowledged_writes_survive_a_restart() {
     drop(node);
 
     // With the memory engine only the log survives a restart, so none of it may be purged.
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(get(&node, "k"), "49");
     node.shutdown().await;
@@ -107,7 +107,7 @@ async fn force_new_cluster_accepts_a_founder_that_stopped_before_it_applied_an_e
 #[tokio::test]
 async fn member_that_has_voted_ignores_the_initial_flags() {
     let scratch = Scratch::new();
-    let options = scratch.options(Kind::Memory);
+    let options = scratch.options();
     let opened = Opened::open(&options, &environment().0).expect("a new directory");
     let identity = opened.identity;
     opened.log.close().expect("closed");
@@ -141,7 +141,7 @@ async fn storage_is_opened_on_a_blocking_thread() {
     let held = Held::default();
     let (mut environment, _) = environment();
     environment.disk = Arc::new(held.clone());
-    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let opener = held.opener.get().expect("it was opened");
     assert_ne!(*opener, std::thread::current().id());
     node.expect("the member starts").shutdown().await;
@@ -150,7 +150,7 @@ async fn storage_is_opened_on_a_blocking_thread() {
 #[tokio::test]
 async fn canceled_start_releases_the_directory() {
     let scratch = Scratch::new();
-    let options = scratch.options(Kind::Redb);
+    let options = scratch.options();
     let given_up = Node::start(options.clone(), environment().0);
     assert!(given_up.now_or_never().is_none());
     let node = loop {
@@ -166,75 +166,68 @@ async fn canceled_start_releases_the_directory() {
 #[test]
 fn acknowledged_writes_survive_a_crash() {
     let scratch = Scratch::new();
-    for engine in [Kind::Sled, Kind::Redb] {
-        let mut expected = 1;
-        let mut options = scratch.options(engine);
-        options.data_dir.push(engine.name());
-        for round in 0..3 {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime");
-            runtime.block_on(async {
-                let node = start(options.clone()).await;
-                node.read_index().await.expect("a sole voter elects itself");
-                assert_eq!(node.machine().store.revision(), expected, "{engine}");
-                for number in 0..40 {
-                    let key = format!("{round}/{number}");
-                    expected = put_at(&node, &key, "v").await;
-                }
-                for number in 0..40 * (round + 1) {
-                    let key = format!("{}/{}", number / 40, number % 40);
-                    assert_eq!(get(&node, &key), "v", "{key} on {engine}");
-                }
-            });
-            // Nothing is shut down: every task dies with its runtime.
-        }
+    let mut expected = 1;
+    let options = scratch.options();
+    for round in 0..3 {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime");
+        runtime.block_on(async {
+            let node = start(options.clone()).await;
+            node.read_index().await.expect("a sole voter elects itself");
+            assert_eq!(node.machine().store.revision(), expected);
+            for number in 0..40 {
+                let key = format!("{round}/{number}");
+                expected = put_at(&node, &key, "v").await;
+            }
+            for number in 0..40 * (round + 1) {
+                let key = format!("{}/{}", number / 40, number % 40);
+                assert_eq!(get(&node, &key), "v", "{key}");
+            }
+        });
+        // Nothing is shut down: every task dies with its runtime.
     }
 }
 
 #[test]
 fn a_crash_is_followed_by_a_start_from_the_checkpoint() {
     let scratch = Scratch::new();
-    for engine in [Kind::Sled, Kind::Redb] {
-        let mut options = scratch.options(engine);
-        options.data_dir.push(engine.name());
-        options.checkpoint_records = 10;
-        let mut revision = 1;
-        for round in 0..3 {
-            let (environment, reasons) = environment();
-            until_crash(async {
-                let node = Node::start(options.clone(), environment).await;
-                let node = node.expect("the member starts");
-                node.read_index().await.expect("a sole voter elects itself");
-                let store =
-                    |of: fn(&kv_state::mvcc::Store) -> Option<i64>| of(&node.machine().store);
-                let found = store(kv_state::mvcc::Store::last_checkpoint);
-                assert_eq!(found.is_some(), round > 0, "{engine}");
-                assert_eq!(node.machine().store.revision(), revision, "{engine}");
-                for number in 0..40 {
-                    put_at(&node, &format!("{round}/{number}"), "v").await;
-                }
-                until("a checkpoint", || {
-                    store(kv_state::mvcc::Store::last_checkpoint) > found
-                })
-                .await;
-                revision = put_at(&node, &format!("{round}/tail"), "v").await;
-                assert_eq!(live_keys(&node), 41 * (round + 1));
-                for number in 0..40 * (round + 1) {
-                    let key = format!("{}/{}", number / 40, number % 40);
-                    assert_eq!(get(&node, &key), "v", "{key} on {engine}");
-                }
-            });
-            assert!(reasons.lock().is_empty(), "{engine}: {:?}", reasons.lock());
-        }
+    let mut options = scratch.options();
+    options.checkpoint_records = 10;
+    let mut revision = 1;
+    for round in 0..3 {
+        let (environment, reasons) = environment();
+        until_crash(async {
+            let node = Node::start(options.clone(), environment).await;
+            let node = node.expect("the member starts");
+            node.read_index().await.expect("a sole voter elects itself");
+            let store = |of: fn(&kv_state::mvcc::Store) -> Option<i64>| of(&node.machine().store);
+            let found = store(kv_state::mvcc::Store::last_checkpoint);
+            assert_eq!(found.is_some(), round > 0);
+            assert_eq!(node.machine().store.revision(), revision);
+            for number in 0..40 {
+                put_at(&node, &format!("{round}/{number}"), "v").await;
+            }
+            until("a checkpoint", || {
+                store(kv_state::mvcc::Store::last_checkpoint) > found
+            })
+            .await;
+            revision = put_at(&node, &format!("{round}/tail"), "v").await;
+            assert_eq!(live_keys(&node), 41 * (round + 1));
+            for number in 0..40 * (round + 1) {
+                let key = format!("{}/{}", number / 40, number % 40);
+                assert_eq!(get(&node, &key), "v", "{key}");
+            }
+        });
+        assert!(reasons.lock().is_empty(), "{:?}", reasons.lock());
     }
 }
 
 #[tokio::test]
 async fn unfinished_compaction_does_not_block_checkpoints() {
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Redb);
+    let mut options = scratch.options();
     options.checkpoint_records = 10;
     let node = start(options).await;
     // No task reclaims the compacted revisions in this test, so the compaction never finishes.
@@ -271,22 +264,22 @@ async fn with_checkpoint(options: &Options) -> Owner {
     Owner {
         cluster_id,
         member_id,
-        engine: node.tables().id(),
+        tables: node.tables().id(),
     }
 }
 
 #[tokio::test]
 async fn unusable_checkpoint_is_removed_without_data_loss() {
     let scratch = Scratch::new();
-    let options = scratch.options(Kind::Redb);
+    let options = scratch.options();
     let snap = scratch.path.join("member/snap");
     let index = snap.join("index");
     let owner = with_checkpoint(&options).await;
     let sound = std::fs::read(&index).expect("written at the end");
-    let writer = |owner, applied| {
-        let writer = Writer::create(Arc::new(RealDisk), &snap, owner, applied);
+    let writer = |owner, commits| {
+        let writer = Writer::create(Arc::new(RealDisk), &snap);
         let mut writer = writer.expect("a file");
-        writer.finish().expect("finished");
+        writer.finish(owner, commits).expect("finished");
         writer.publish().expect("published");
     };
     let spoil: [&dyn Fn(); 4] = [
@@ -296,7 +289,7 @@ async fn unusable_checkpoint_is_removed_without_data_loss() {
             std::fs::write(&index, wrong).expect("written");
         },
         &|| std::fs::write(&index, &sound[..sound.len() / 2]).expect("written"),
-        &|| writer(Owner { engine: 7, ..owner }, 1),
+        &|| writer(Owner { tables: 7, ..owner }, 1),
         &|| writer(owner, 1 << 40),
     ];
     for spoil in spoil {
@@ -338,25 +331,24 @@ fn put_if_undamaged(key: &str) -> Command {
     txn_if(DAMAGED_KEY, "v", put_op(key, "v"))
 }
 
-/// Damages one of the older records of a stopped member.
+/// Damages the value of [`DAMAGED_KEY`] in the files of a stopped member.
 fn damage_record(options: &Options) {
-    let snap = options.data_dir.join("member/snap");
-    let engine = engine::open(options.engine, &snap).expect("opened");
-    let all = engine.scan(Table::Revisions, b"", None, 100);
-    let (key, value) = &all.expect("readable")[20];
-    let mut wrong = value.to_vec();
-    wrong[5] ^= 1;
-    let mut batch = Writes::default();
-    batch.put(Table::Revisions, key.clone(), wrong);
-    engine.commit(&batch).expect("written");
-    engine.flush().expect("flushed");
+    let tables = kv_storage::tables::Tables::open_offline(&options.data_dir.join("member/snap"))
+        .expect("opened");
+    let all = tables.scan(Table::Revisions, b"", None, 100);
+    let (_, record) = &all.expect("readable")[20];
+    let path = options.data_dir.join("member/snap/db/00000001.segment");
+    let mut bytes = std::fs::read(&path).expect("a segment");
+    let at = bytes.windows(record.len()).position(|part| part == record);
+    bytes[at.expect("the record") + 5] ^= 1;
+    std::fs::write(path, bytes).expect("written");
 }
 
 /// The transaction may have been acknowledged, so a local fault must not change its result.
 #[test]
 fn committed_entry_that_depends_on_a_damaged_record_stops_the_member() {
     let scratch = Scratch::new();
-    let options = scratch.options(Kind::Sled);
+    let options = scratch.options();
     until_crash(with_checkpoint(&options));
     until_crash(async {
         let mut options = options.clone();
@@ -380,81 +372,10 @@ fn committed_entry_that_depends_on_a_damaged_record_stops_the_member() {
     }
 }
 
-/// Without a checkpoint, the next start would read all records and fail on the damaged one.
-#[tokio::test]
-async fn the_index_is_saved_when_damage_is_found() {
-    let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Redb)).await;
-    put_at(&node, "k", "v").await;
-    let saved = || node.machine().store.last_checkpoint();
-    assert_eq!(saved(), None, "there are few records");
-    node.tables().note_damage(&Fault::damaged("k", "a test"));
-    until("a checkpoint", || saved().is_some()).await;
-}
-
-#[tokio::test]
-async fn missing_engine_pair_fails_the_start() {
-    for engine in [Kind::Sled, Kind::Redb] {
-        let scratch = Scratch::new();
-        let options = scratch.options(engine);
-        with_checkpoint(&options).await;
-        let snap = scratch.path.join("member/snap");
-        // The small tables are always read completely, the revisions only if there is no checkpoint.
-        for (table, reason) in [
-            (Table::Members, "pairs, expected"),
-            (Table::Revisions, "records, expected"),
-        ] {
-            let (key, value) = {
-                let engine = engine::open(engine, &snap).expect("opened");
-                let all = engine.scan(table, b"", None, 1).expect("readable");
-                let mut batch = Writes::default();
-                batch.delete(table, all[0].0.clone());
-                engine.commit(&batch).expect("written");
-                engine.flush().expect("flushed");
-                all[0].clone()
-            };
-            let refused = Node::start(options.clone(), environment().0).await.err();
-            let text = refused.expect("refused").to_string();
-            assert!(text.contains(reason), "{engine}: {text}");
-            let engine = engine::open(engine, &snap).expect("opened");
-            let mut batch = Writes::default();
-            batch.put(table, key, value);
-            engine.commit(&batch).expect("written");
-            engine.flush().expect("flushed");
-            std::fs::remove_file(snap.join("index")).ok();
-        }
-    }
-}
-
-#[tokio::test]
-async fn partial_flush_fails_the_start() {
-    for engine in [Kind::Sled, Kind::Redb] {
-        let scratch = Scratch::new();
-        let options = scratch.options(engine);
-        with_checkpoint(&options).await;
-        let open = || engine::open(engine, &scratch.path.join("member/snap")).expect("opened");
-        let older = open().get(Table::Storage, b"live").expect("readable");
-        let node = start(options.clone()).await;
-        put_at(&node, "1", "w").await;
-        node.shutdown().await;
-        drop(node);
-        // Restore the old count record. A flush writes it last, so this looks like a partial flush.
-        let mut batch = Writes::default();
-        batch.put(Table::Storage, "live", older.expect("a record"));
-        let written = open();
-        written.commit(&batch).expect("written");
-        written.flush().expect("flushed");
-        drop(written);
-        let refused = Node::start(options, environment().0).await.err();
-        let text = refused.expect("refused").to_string();
-        assert!(text.contains("but its records end at"), "{engine}: {text}");
-    }
-}
-
 #[tokio::test]
 async fn missing_record_fails_a_replay_of_events_and_counts_as_damage() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     for key in ["a", "b", "c"] {
         put_at(&node, key, "v").await;
     }

@@ -26,7 +26,7 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     let cluster: Vec<String> = (1..=3)
         .map(|number| format!("m{number}={}", url(number)))
         .collect();
-    let mut options = scratch.options(Kind::Redb);
+    let mut options = scratch.options();
     options.data_dir.push(number.to_string());
     options.initial = Initial {
         name: format!("m{number}"),
@@ -38,7 +38,6 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
         data_dir: options.data_dir.clone(),
         wal_dir: None,
         initial: options.initial.clone(),
-        engine: options.engine,
         skipped: 0,
     };
     let planned = restore.plan().expect("the directory is usable");
@@ -55,7 +54,7 @@ fn run(planned: &Planned, status: &Status, source: &mut dyn io::Read) -> Result<
 #[tokio::test]
 async fn members_restored_from_one_snapshot_form_a_cluster() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.data_dir.push("old");
     let old = start(options).await;
     for number in 0..100 {
@@ -255,19 +254,18 @@ async fn member_with_its_log_and_an_empty_data_directory_is_not_outdated() {
 #[tokio::test]
 async fn partly_restored_member_does_not_start() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
     let snapshot = export(&node);
     node.shutdown().await;
     drop(node);
     std::fs::remove_dir_all(&scratch.path).expect("a directory");
 
-    let options = scratch.options(Kind::Redb);
+    let options = scratch.options();
     let restore = Restore {
         data_dir: options.data_dir.clone(),
         wal_dir: None,
         initial: options.initial.clone(),
-        engine: options.engine,
         skipped: 0,
     };
     let planned = restore.plan().expect("the directory is usable");
@@ -300,8 +298,7 @@ fn failed_restore_does_not_block_the_next_attempt() {
     let restore = Restore {
         data_dir,
         wal_dir: Some(scratch.path.join("log")),
-        initial: scratch.options(Kind::Redb).initial,
-        engine: Kind::Redb,
+        initial: scratch.options().initial,
         skipped: 0,
     };
     for _ in 0..2 {

@@ -73,7 +73,7 @@ async fn reclaim(node: &Node) {
 async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     let scratch = Scratch::new();
     let member = |name| {
-        let mut options = scratch.options(Kind::Memory);
+        let mut options = scratch.options();
         options.data_dir.push(name);
         start(options)
     };
@@ -106,8 +106,6 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     let mut receiver = installer.receive("2").expect("space for both engines");
     receiver.push(0, &export(&new)).expect("a valid snapshot");
     let (meta, received) = receiver.finish().expect("a complete snapshot");
-    let full = 1 << 40;
-    old.state().measured.store(full, Ordering::Relaxed);
     installer.install(&meta, received).expect("exchanged");
 
     let ended = Status::from(
@@ -119,7 +117,6 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     let compacted = ApiError::Compacted;
     assert_eq!(range.step(&old.machine().store), Err(compacted));
     assert_eq!(hash.feed(&old.machine().store), Err(compacted));
-    assert!(old.size() < full, "the quota counts only the new tables");
     assert_eq!(old.status().applied, new.status().applied);
     assert_eq!(get(&old, "00000"), "n".repeat(1000));
 }
@@ -128,7 +125,7 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
 #[tokio::test]
 async fn snapshot_is_not_installed_before_the_log_is_durable() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "sent").await;
     let installer = node.installer();
     let mut receiver = installer.receive("2").expect("space for both engines");
@@ -154,7 +151,7 @@ async fn disk_that_hangs_while_a_snapshot_is_received_is_a_stall() {
     let (scratch, held) = (Scratch::new(), Held::default());
     let (mut environment, _) = environment();
     environment.disk = Arc::new(held.clone());
-    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     put_at(&node, "k", "v").await;
     node.tables().flush().expect("flushed");
@@ -180,7 +177,7 @@ async fn disk_that_hangs_while_a_snapshot_is_received_is_a_stall() {
 #[tokio::test]
 async fn directory_stays_locked_while_a_snapshot_is_written() {
     let scratch = Scratch::new();
-    let options = scratch.options(Kind::Redb);
+    let options = scratch.options();
     let node = start(options.clone()).await;
     let receiver = node
         .installer()
@@ -203,7 +200,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     let scratch = Scratch::new();
-    let node = Node::start(scratch.options(Kind::Sled), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     // Put more data than one flush writes.
     for value in [b'a', b'b', b'c'] {
@@ -228,7 +225,6 @@ async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
 async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let persistent = |options: &mut Options| {
-        options.engine = Kind::Redb;
         options.timing.election = Duration::from_secs(1);
     };
     let nodes = net.found_with(&scratch, 2, persistent).await;
@@ -325,7 +321,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
 #[tokio::test]
 async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     put_at(&node, "k", "v").await;
     let retention = Arc::default();
     let (sender, link, far) = transfer_with(&node, &retention);
@@ -341,7 +337,7 @@ async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     let scratch = Scratch::new();
-    let node = Node::start(scratch.options(Kind::Sled), environment).await;
+    let node = Node::start(scratch.options(), environment).await;
     let node = node.expect("the member starts");
     put_at(&node, "k", "v").await;
     leave_free(&disk, LOW);
@@ -367,7 +363,7 @@ async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
 async fn a_long_value_is_sent_in_several_parts() {
     const LONG: usize = 9 << 20;
     let scratch = Scratch::new();
-    let mut options = scratch.options(Kind::Memory);
+    let mut options = scratch.options();
     options.max_request_bytes = 2 * LONG;
     let node = start(options).await;
     put_at(&node, "k", &"v".repeat(LONG)).await;
@@ -409,7 +405,7 @@ async fn receive(far: DuplexStream, mut on_part: impl AsyncFnMut(&kvpb::Snapshot
 #[tokio::test]
 async fn compaction_finishes_while_a_snapshot_is_installed() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     fill(&node, 1).await;
     let (sender, link, far) = transfer(&node);
     let mut is_compacted = false;
@@ -431,7 +427,7 @@ async fn compaction_finishes_while_a_snapshot_is_installed() {
 #[tokio::test]
 async fn compaction_continues_when_the_receiver_of_a_snapshot_stops_answering() {
     let scratch = Scratch::new();
-    let node = start(scratch.options(Kind::Memory)).await;
+    let node = start(scratch.options()).await;
     fill(&node, 0).await;
     let (sender, link, far) = transfer(&node);
     let receiving = receive(far, async |_| {
@@ -458,7 +454,7 @@ async fn compaction_continues_when_the_receiver_of_a_snapshot_stops_answering() 
 async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
     for (quota_bytes, is_canceled) in [(6_500_000, true), (20_000_000, false)] {
         let scratch = Scratch::new();
-        let mut options = scratch.options(Kind::Memory);
+        let mut options = scratch.options();
         options.machine.quota = Quota::from_flag(quota_bytes);
         let node = start(options).await;
         let fill_times = async |times| {

@@ -63,7 +63,7 @@ fn is_no_space(result: &Result<Reply, Error>) -> bool {
 #[tokio::test]
 async fn low_disk_rejects_writes_until_there_is_space() {
     let (disk, scratch) = (large_disk(), Scratch::new());
-    let node = start_on(&disk, &Net::default(), scratch.options(Kind::Sled)).await;
+    let node = start_on(&disk, &Net::default(), scratch.options()).await;
     let revision = put_at(&node, "k", "v").await;
 
     make_low(&disk, &node).await;
@@ -186,7 +186,7 @@ async fn member_with_a_full_disk_neither_leads_nor_becomes_needed_for_the_quorum
 
 /// Starts a member that has an index checkpoint, and a later tombstone that is compacted but not reclaimed yet.
 async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) -> Node {
-    let mut options = scratch.options(Kind::Sled);
+    let mut options = scratch.options();
     options.checkpoint_records = 10;
     let node = start_on(disk, &Net::default(), options).await;
     while node.machine().store.records() < 10 {
@@ -214,7 +214,7 @@ async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) 
 async fn reclaim_all_but_one_record(node: &Node) {
     until("the tombstone is deleted", || {
         node.reclaim_slice(usize::MAX);
-        node.release_tombstones(usize::MAX);
+        node.release_tombstones();
         let store = &node.machine().store;
         !store.is_reclaiming() && store.records() == 1
     })

@@ -10,7 +10,6 @@ use kv_net::tls;
 use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
-use kv_storage::buffer;
 
 use super::logged::Logged;
 use super::proxy::Mode;
@@ -87,7 +86,7 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
         batch_interval: at_least(
             "backend-batch-interval",
             Duration::from_millis(1),
-            buffer::Options::default().interval,
+            kv_storage::tables::Options::default().interval,
         ),
         max_txn_ops: size("max-txn-ops"),
         max_request_bytes: size("max-request-bytes"),
@@ -143,7 +142,6 @@ pub(crate) fn convert(typed: &FlagValues) -> Result<Config, String> {
             cost if BCRYPT_COSTS.contains(&cost) => cost as u32,
             _ => DEFAULT_BCRYPT_COST,
         },
-        storage_engine: typed.text("storage-engine").parse()?,
         snapshots_for_etcd: typed.text("snapshot-format") == "etcd",
         memory_limit: Some(typed.uint("memory-limit")).filter(|bytes| *bytes > 0),
         cache_bytes: size("value-cache-bytes"),

@@ -44,7 +44,6 @@ use kv_net::{Url, tls};
 use kv_raft::InitialCluster;
 use kv_runtime::threads;
 use kv_state::machine::command::Quota;
-use kv_storage::engine;
 
 pub(crate) use self::auth_token::{AuthToken, JwtOptions};
 pub(crate) use self::bootstrap::resolved;
@@ -149,7 +148,6 @@ pub struct Config {
     pub(crate) auth_token: Result<AuthToken, String>,
     pub(crate) auth_token_ttl: Duration,
     pub(crate) bcrypt_cost: u32,
-    pub(crate) storage_engine: engine::Kind,
     /// False with `--snapshot-format=kv`.
     pub(crate) snapshots_for_etcd: bool,
     /// `--memory-limit` in bytes. `None` means three quarters of the available memory.

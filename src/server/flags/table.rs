@@ -197,7 +197,6 @@ pub const FLAGS: &[Flag] = &[
     row("downgrade-check-time", Duration, "5s", Full, FEATURES, "Time between two checks whether a downgrade is complete. 0 disables the check."),
 
     row("wait-for-disk", Duration, "30s", Full, STORAGE, "If the data of this member is missing or outdated: time to wait for its disk to be mounted, before the member gets its data from the others. 0 disables the wait."),
-    row("storage-engine", Choice(&["sled", "redb", "memory"]), "sled", Full, STORAGE, "Storage engine: sled, redb or memory. It must be the engine of the existing data."),
     row("snapshot-format", Choice(&["etcd", "kv"]), "etcd", Full, STORAGE, "Format of snapshots for clients that do not choose one: etcd or kv. Only kv can restore its own format, which also has the v2 keys."),
     row("memory-limit", Size, "0", Full, STORAGE, "Memory limit of the process, such as 2GiB. Near it, caches shrink, large responses wait, and requests are rejected. 0 means three quarters of the container's or the machine's memory."),
     row("value-cache-bytes", Uint, "268435456", Full, STORAGE, "Memory for caching the latest values, in bytes. At most a quarter of --memory-limit is used."),

@@ -14,7 +14,7 @@ use kv_base::tables::Table;
 use kv_base::{disk_space, metrics, tables, text};
 use kv_state::machine::Command;
 use kv_state::machine::snapshot::Walk;
-use kv_storage::buffer::Tables;
+use kv_storage::tables::Tables;
 use tracing::info;
 
 use super::{Result, expect_reply};
@@ -56,7 +56,7 @@ pub(crate) async fn alarm(call: &mut Call, request: AlarmRequest) -> Result<Alar
 pub(crate) async fn status(call: &Call, _: StatusRequest) -> Result<StatusResponse> {
     let node = &call.member.node;
     let status = node.status();
-    let (db_size, live) = call.member.sizes(call.account()).await?;
+    let (db_size, live) = call.member.sizes();
     let mut response = node.query_local(|machine| machine.status(status.id, status.leader));
     response
         .errors
@@ -82,7 +82,7 @@ pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<Defr
         wait_for_compaction(call, compacted).await?;
     }
     let dir = member.config.data_dir.display().to_string();
-    let (before, in_use) = member.sizes(call.account()).await?;
+    let (before, in_use) = member.sizes();
     info!(
         path = dir,
         "current-db-size-bytes" = before,
@@ -90,10 +90,9 @@ pub(crate) async fn defragment(call: &Call, _: DefragmentRequest) -> Result<Defr
         "defragmenting"
     );
     let start = Instant::now();
-    wait_for_engine(call, Tables::compact).await?;
-    node.measure_size().await.map_err(Error::from)?;
+    wait_for_engine(call, Tables::defragment).await?;
     member.allocated.store(0, Ordering::Relaxed);
-    let (after, in_use) = member.sizes(call.account()).await?;
+    let (after, in_use) = member.sizes();
     info!(
         path = dir,
         "current-db-size-bytes-diff" = after as i64 - before as i64,

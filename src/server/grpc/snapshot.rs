@@ -202,8 +202,8 @@ impl Sender {
 
 #[cfg(test)]
 mod tests {
+    use kv_base::tables::Memory;
     use kv_state::machine::Machine;
-    use kv_storage::engine::memory::Memory;
     use tonic::Status;
 
     use super::*;

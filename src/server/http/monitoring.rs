@@ -167,9 +167,9 @@ fn measure_store(member: &Member, machine: &Machine) {
     metrics::KEYS.set(store.live_keys() as i64);
     metrics::CURRENT_REVISION.set(store.revision());
     metrics::COMPACT_REVISION.set(store.compacted());
-    let size = member.node.size().max(store.live_bytes());
-    metrics::DB_SIZE_IN_USE.set(store.live_bytes() as i64);
-    metrics::DB_SIZE.set(member.allocated(size) as i64);
+    let (size, live) = member.sizes();
+    metrics::DB_SIZE.set(size as i64);
+    metrics::DB_SIZE_IN_USE.set(live as i64);
     metrics::BUDGETS
         .with_label_values(&["values"])
         .set(store.cache_bytes() as f64);

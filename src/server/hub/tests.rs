@@ -19,7 +19,7 @@ use kv_state::auth::Caller;
 use kv_state::lease::LeaseId;
 use kv_state::machine::Command;
 use kv_state::mvcc::record;
-use kv_storage::buffer::SLOW_READ_RECORDS;
+use kv_storage::tables::SLOW_READ_RECORDS;
 use prost::Message;
 
 use super::*;

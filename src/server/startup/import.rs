@@ -40,7 +40,6 @@ pub(crate) async fn run(config: &Config) -> Result<(), Fault> {
     let [election, heartbeat] =
         [config.election, config.heartbeat].map(|duration| duration.as_millis() as u64);
     let options = import::Options {
-        engine: config.storage_engine,
         rules: Rules {
             max_learners: config.max_learners,
             min_lease_ttl: command::min_lease_ttl(election, heartbeat),

@@ -128,7 +128,6 @@ fn limit_fields(config: &Config) -> Fields {
         ("downgrade-check-interval", duration(config.downgrade_check)),
         ("max-learners", config.max_learners.into()),
         ("v2-deprecation", "write-only".into()),
-        ("storage-engine", config.storage_engine.name().into()),
         ("value-cache-bytes", config.cache_bytes.into()),
         ("priority", config.logged.priority.clone().into()),
     ]);

@@ -31,8 +31,8 @@ use kv_runtime::telemetry::raw;
 use kv_runtime::threads::Threads;
 use kv_runtime::{task, telemetry};
 use kv_state::machine;
+use kv_storage::disk;
 use kv_storage::disk::RealDisk;
-use kv_storage::{buffer, disk};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
@@ -371,7 +371,6 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
             max_learners: config.max_learners,
         },
         version: VERSION.to_string(),
-        engine: config.storage_engine,
         timing: kv_raft::Timing {
             heartbeat: config.heartbeat,
             election: config.election,
@@ -386,9 +385,9 @@ fn raft_options(config: &Config, initial: kv_raft::Initial) -> kv_raft::Options 
             token_ttl: config.auth_token_ttl,
             memory_limit: Some(BUDGET.limit()),
         },
-        tables: buffer::Options {
+        tables: kv_storage::tables::Options {
             interval: config.batch_interval,
-            ..buffer::Options::default()
+            ..kv_storage::tables::Options::default()
         },
         no_sync: config.unsafe_no_fsync,
         checkpoint_records: config.checkpoint_records,

@@ -29,9 +29,6 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HELD_RETRY: Duration = Duration::from_millis(50);
 /// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
-/// Interval between attempts to flush the write buffer while the disk is full.
-const SPACE_RETRY: Duration = Duration::from_secs(1);
-
 /// The schedule of auto compaction in periodic mode, which keeps one period of history.
 ///
 /// The revision is sampled ten times per period, or per hour if that is shorter. The oldest sample in the window is the
@@ -306,7 +303,7 @@ async fn reclaim_all(
 async fn release_all(node: &Node) {
     while node.query_local(|machine| machine.store.is_releasing()) {
         wait_for_engine(node).await;
-        if node.release_tombstones(usize::MAX) {
+        if node.release_tombstones() {
             tokio::task::yield_now().await;
         } else {
             tokio::time::sleep(HELD_RETRY).await;
@@ -317,14 +314,6 @@ async fn release_all(node: &Node) {
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
 /// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
-    // The deletions could not be flushed, and would take the rest of the write buffer from log entries.
-    while node.tables().read_only().is_some() {
-        tokio::time::sleep(SPACE_RETRY).await;
-    }
-    if node.take_flush() {
-        let tables = node.tables().clone();
-        blocking(move || tables.wait_idle()).await;
-    }
     // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a
     // full buffer.
     let start = Instant::now();

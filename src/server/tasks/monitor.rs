@@ -29,9 +29,6 @@ const FILES_INTERVAL: Duration = Duration::from_secs(600);
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// While the memory is full, the events of a large deletion are kept for watchers only this long.
 const KEPT_TIME_IF_FULL: Duration = Duration::from_secs(2);
-/// A flush holds about this many copies of the buffered writes.
-const FLUSH_COPIES: usize = 3;
-
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
 /// succeeds, so it does not return without a quorum.
 pub(crate) async fn publish(member: &Member) {
@@ -141,8 +138,8 @@ pub(crate) async fn watch_memory(node: Node, stop: CancellationToken) {
         };
         node.evict_idle_history(Uptime(node.clock().uptime().0.saturating_sub(kept)));
         let expiry = node.query_local(|machine| machine.reserved_bytes());
-        process_memory::reserve(expiry.max(node.tables().index_bytes()));
-        FLUSH_COPIES * node.tables().buffered() as usize
+        process_memory::reserve(expiry);
+        node.tables().buffered() as usize
     };
     stop.run_until_cancelled(flow::enforce(limit_cache, unflushed))
         .await;
@@ -156,7 +153,7 @@ pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
     }
     let tables = member.node.tables().clone();
     let done = blocking(move || {
-        let (disk, live) = tables.size()?;
+        let (disk, live) = (tables.size(), tables.live());
         let free = disk.saturating_sub(live);
         if free < threshold {
             info!(
@@ -167,7 +164,7 @@ pub(crate) async fn defragment_at_start(member: &Arc<Member>) {
             );
             return Ok(());
         }
-        tables.compact()
+        tables.defragment()
     });
     if let Err(fault) = done.await {
         warn!(error = %fault, "cannot defragment the storage at startup; run `kv ctl defrag` later");

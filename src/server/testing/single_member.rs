@@ -12,7 +12,6 @@ use kv_state::auth::Caller;
 use kv_state::machine;
 use kv_state::machine::Command;
 use kv_storage::disk::{Disk, RealDisk};
-use kv_storage::engine::Kind;
 
 use crate::call::Call;
 use crate::config::tests::config;
@@ -41,7 +40,6 @@ pub(crate) async fn with_member_on(
     };
     let options = Options {
         data_dir: dir.path().join("data"),
-        engine: Kind::Memory,
         no_sync: true,
         version: VERSION.to_string(),
         machine: machine::Options {

@@ -9,8 +9,7 @@ use kv_api::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
-use kv_base::tables::Engine;
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::Memory;
 
 use super::*;
 
@@ -112,7 +111,7 @@ impl Bench {
             other => panic!("no such change: {other}"),
         };
         assert!(done.is_ok() || batch.is_empty(), "{line} left changes");
-        self.tables.commit(&batch).expect("memory takes everything");
+        self.tables.commit(&batch);
         match done {
             Ok(()) => self.auth.revision().to_string(),
             Err(error) => error.to_string(),

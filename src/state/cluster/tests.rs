@@ -1,8 +1,7 @@
 //! Tests of member IDs, checks of membership changes, and alarms.
 
 use kv_api::kvpb::membership::{Config, Node};
-use kv_base::tables::Engine;
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::Memory;
 
 use super::*;
 
@@ -50,7 +49,7 @@ fn membership(nodes: &[u64], voters: &[u64]) -> Membership {
 fn change(engine: &Memory, cluster: &mut Cluster, apply: impl FnOnce(&mut Cluster, &mut Batch)) {
     let mut batch = Batch::default();
     apply(cluster, &mut batch);
-    engine.commit(&batch).expect("committed");
+    engine.commit(&batch);
     let restored = Cluster::restore(engine).expect("restored");
     assert_eq!(restored, *cluster, "the tables hold all of it");
 }

@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use kv_base::tables::Write;
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::{Memory, Write};
 
 use super::*;
 
@@ -319,7 +318,7 @@ fn leases_are_restored_from_their_table() {
     }
     lessor.checkpoint(&mut batch, LeaseId(3), 40);
     lessor.revoke(&mut batch, LeaseId(9000)).expect("revoked");
-    kv_base::tables::Engine::commit(&engine, &batch).expect("committed");
+    engine.commit(&batch);
     let restored = Lessor::restore(&engine).expect("restored");
     assert_eq!(restored.leases().ids(), [LeaseId(-3), LeaseId(3)]);
     assert_eq!(restored.checkpointed(LeaseId(3)), Some(40));

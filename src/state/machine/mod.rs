@@ -86,7 +86,7 @@ pub struct Context {
     pub term: u64,
     /// This member's clock, used only for lease deadlines.
     pub now: Uptime,
-    /// The last measured size of this member's tables in bytes. It is used only to compute [`Outcome::out_of_space`].
+    /// The size of this member's tables in bytes. It is used only to compute [`Outcome::out_of_space`].
     pub size: u64,
 }
 
@@ -283,13 +283,6 @@ impl Machine {
     }
 
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
-        debug_assert!(
-            writes
-                .writes
-                .iter()
-                .all(|write| write.table() != Table::Storage),
-            "an entry writes only replicated tables"
-        );
         self.applied = Some(log_id(context));
         self.small.apply(&writes);
         if self.cluster.is_imported() {

@@ -123,8 +123,7 @@ fn may_follow(before: Option<Version>, next: Version) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::Engine;
-    use kv_storage::engine::memory::Memory;
+    use kv_base::tables::Memory;
 
     use super::*;
 
@@ -199,7 +198,7 @@ mod tests {
             append(changes(&[("a", 7, 1, 3, 4)], 10)).unwrap();
             let appended = append(changes(rows, *compacted));
             assert_eq!(appended.is_ok(), revision.is_some(), "{rows:?}");
-            tables.commit(&batch).unwrap();
+            tables.commit(&batch);
             let restored = Store::restore(&tables, 0).unwrap();
             assert_eq!(store.revision(), revision.unwrap_or(10), "{rows:?}");
             assert_eq!(restored.revision(), store.revision(), "{rows:?}");

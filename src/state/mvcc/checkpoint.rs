@@ -5,9 +5,7 @@
 //! wrong. That is harmless: a restore reads the records after the checkpoint's revision, which include every such key.
 //!
 //! ```text
-//! head     H, revision, and records, bytes and largest record of the last size block
-//! sizes    M, { number, records, bytes, largest record } of the blocks before that one
-//! large    L, { main, sub, bytes } of large records, if there are any
+//! head     H, revision
 //! held     T, { main, sub } of records that are in the tables, but not in the index
 //! keys     K, { bytes shared with the key before, length of the rest, rest, lease, versions,
 //!          { main beyond the one before, sub, version, and if that is not 0 main - created } }
@@ -25,7 +23,7 @@ use kv_base::tables::View;
 use kv_base::{Fault, tables};
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::compact::{Block, Compactor, Sizes};
+use super::compact::Compactor;
 use super::index::{Builder, Handle, Index, Version, Versions};
 use super::pin::Pin;
 use super::{Revision, Store};
@@ -37,12 +35,10 @@ const BLOCK_KEYS: usize = 2048;
 /// The maximum number of versions in one key entry of a checkpoint. A key with more versions gets several entries.
 const VERSIONS_PER_PIECE: usize = 1024;
 
-/// The maximum number of items in one checkpoint block that lists record sizes or held-back tombstones.
+/// The maximum number of items in one checkpoint block that lists held-back tombstones.
 const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
-const SIZES: u8 = b'M';
-const LARGE: u8 = b'L';
 const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
 const END: u8 = b'E';
@@ -50,8 +46,6 @@ const END: u8 = b'E';
 /// The kind of block that a checkpoint writes next.
 enum Stage {
     Head,
-    /// Write the record sizes next, starting at this block number of [`Sizes`].
-    Sizes(i64),
     Held,
     Keys(Cursor),
     End,
@@ -68,10 +62,6 @@ struct Cursor {
 /// A checkpoint of the index that is being written.
 pub struct Checkpoint {
     revision: i64,
-    /// The count and size of the records in the newest range of revisions that [`Sizes`] tracks, copied when the
-    /// checkpoint began. Earlier ranges need no copy: they do not change, because compaction waits for the checkpoint.
-    last_block: Block,
-    large: Vec<(Revision, u64)>,
     unindexed: Vec<Revision>,
     stage: Stage,
     keys: u64,
@@ -84,14 +74,8 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Begins a checkpoint of the current revision. Compaction deletes no records until the checkpoint is dropped.
     pub fn start(store: &Store) -> Checkpoint {
-        let number = Sizes::number(store.revision);
-        let mut last = store.sizes.blocks(number, 1);
         Checkpoint {
             revision: store.revision,
-            last_block: last
-                .next()
-                .map_or_else(Default::default, |(_, block)| block),
-            large: Vec::from_iter(store.sizes.large.iter().map(|(at, bytes)| (*at, *bytes))),
             unindexed: store.compactor.unindexed(),
             stage: Stage::Head,
             keys: 0,
@@ -110,16 +94,11 @@ impl Checkpoint {
     pub(crate) fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
         match &mut self.stage {
             Stage::Head => {
-                self.stage = Stage::Sizes(i64::MIN);
+                self.stage = Stage::Held;
                 let mut out = vec![HEAD];
-                put_size(&mut out, self.revision, self.last_block);
+                put_numbers(&mut out, &[self.revision as u64]);
                 Some(out)
             }
-            Stage::Sizes(from) => {
-                let from = *from;
-                Some(self.sizes(store, from))
-            }
-            Stage::Held if !self.large.is_empty() => Some(self.large()),
             Stage::Held => Some(self.held()),
             Stage::Keys(cursor) => {
                 let cursor = std::mem::take(cursor);
@@ -133,31 +112,6 @@ impl Checkpoint {
             }
             Stage::Done => None,
         }
-    }
-
-    fn sizes(&mut self, store: &Store, from: i64) -> Vec<u8> {
-        let mut out = vec![SIZES];
-        let last = Sizes::number(self.revision);
-        self.stage = Stage::Held;
-        for (count, (number, block)) in store.sizes.blocks(from, ITEMS_PER_LIST + 1).enumerate() {
-            if number >= last {
-                break;
-            }
-            if count == ITEMS_PER_LIST {
-                self.stage = Stage::Sizes(number);
-                break;
-            }
-            put_size(&mut out, number, block);
-        }
-        out
-    }
-
-    fn large(&mut self) -> Vec<u8> {
-        let (mut out, rest) = (vec![LARGE], self.large.len().saturating_sub(ITEMS_PER_LIST));
-        for (at, bytes) in self.large.drain(rest..) {
-            put_numbers(&mut out, &[at.main as u64, at.sub.into(), bytes]);
-        }
-        out
     }
 
     fn held(&mut self) -> Vec<u8> {
@@ -225,10 +179,6 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
         .for_each(|number| encode_varint(*number, out));
 }
 
-fn put_size(out: &mut Vec<u8>, at: i64, block: Block) {
-    put_numbers(out, &[at as u64, block.records, block.bytes, block.largest]);
-}
-
 fn put_key(out: &mut Vec<u8>, last: &[u8], key: &[u8], lease: i64) {
     let shared = key.iter().zip(last).take_while(|(a, b)| a == b).count();
     put_numbers(out, &[shared as u64, (key.len() - shared) as u64]);
@@ -286,7 +236,7 @@ impl Store {
 pub struct Loaded {
     pub(super) revision: i64,
     pub(super) index: Index,
-    pub(super) sizes: Sizes,
+    pub(super) records: u64,
     pub(super) held: BTreeSet<Revision>,
     leases: Vec<(Vec<u8>, i64)>,
 }
@@ -314,7 +264,7 @@ impl Loaded {
         Ok(Loaded {
             revision: reading.revision,
             index: reading.index.finish(compacted),
-            sizes: reading.sizes,
+            records: reading.versions + reading.held.len() as u64,
             held: reading.held,
             leases: reading.leases,
         })
@@ -346,7 +296,6 @@ struct Reading {
     blocks: u64,
     revision: i64,
     index: Builder,
-    sizes: Sizes,
     held: BTreeSet<Revision>,
     leases: Vec<(Vec<u8>, i64)>,
     key: Vec<u8>,
@@ -372,12 +321,6 @@ impl Reading {
                 let mut last = Vec::new();
                 while rest.has_remaining() {
                     match kind {
-                        SIZES => self.size(&mut rest)?,
-                        LARGE => drop(
-                            self.sizes
-                                .large
-                                .insert(revision(&mut rest)?, number(&mut rest)?),
-                        ),
                         HELD => drop(self.held.insert(revision(&mut rest)?)),
                         KEYS => self.key(&mut rest, &mut last)?,
                         _ => return None,
@@ -390,18 +333,7 @@ impl Reading {
 
     fn head(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.revision = number(rest)? as i64;
-        let block = size_block(rest)?;
-        if block.records > 0 {
-            self.sizes.restore(Sizes::number(self.revision), block);
-        }
         (self.revision > 0).then_some(())
-    }
-
-    fn size(&mut self, rest: &mut &[u8]) -> Option<()> {
-        let at = number(rest)? as i64;
-        let block = size_block(rest)?;
-        self.sizes.restore(at, block);
-        (block.records > 0).then_some(())
     }
 
     /// Reads one key entry of a checkpoint: the key, its lease, and some or all of its versions. `last` is the previous
@@ -434,15 +366,6 @@ impl Reading {
         }
         Some(())
     }
-}
-
-fn size_block(rest: &mut &[u8]) -> Option<Block> {
-    let (records, bytes, largest) = (number(rest)?, number(rest)?, number(rest)?);
-    Some(Block {
-        records,
-        bytes,
-        largest,
-    })
 }
 
 fn version(rest: &mut &[u8], before: i64) -> Option<Version> {

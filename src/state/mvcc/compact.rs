@@ -9,7 +9,7 @@
 //! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
 //! so a tombstone is never deleted before the versions that it deletes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -40,10 +40,6 @@ const SLICE_RECORDS: usize = 1024;
 /// lock.
 const MAX_SLICE_FACTOR: usize = 128;
 
-/// To delete a record, the storage engine loads its page, and may move another page into the free space. It holds them
-/// in memory. After about this many bytes, a slice ends, and the engine has to flush.
-const FLUSH_BYTES: u64 = 16 << 20;
-
 /// How many hashes of finished compactions are kept, as in etcd.
 const REMEMBERED_HASHES: usize = 10;
 
@@ -70,12 +66,6 @@ struct Job {
     begun: bool,
 }
 
-#[derive(Default)]
-struct Unflushed {
-    records: u64,
-    bytes: u64,
-}
-
 /// The progress of compactions.
 pub(super) struct Compactor {
     pub(super) compacted: i64,
@@ -87,12 +77,6 @@ pub(super) struct Compactor {
     pending_deletes: PendingDeletes,
     /// The number of records that were written since the last compaction slice.
     pub(super) written: usize,
-    /// The record that was deleted last.
-    dropped: Revision,
-    /// The most bytes that further deletions can load in the block of revisions of `dropped`.
-    unloaded: u64,
-    /// The number of deleted records and the bytes of their pages, since the last [`Store::take_flush`].
-    unflushed: Unflushed,
     jobs: VecDeque<Job>,
     /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
@@ -129,9 +113,6 @@ impl Compactor {
             reclaimed: finished,
             pending_deletes: PendingDeletes::default(),
             written: 0,
-            dropped: Revision::default(),
-            unloaded: u64::MAX,
-            unflushed: Unflushed::default(),
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
             answers: VecDeque::new(),
@@ -333,7 +314,7 @@ impl Store {
         let target = job.revision.min(lowest);
         self.compactor.jobs[0].begun = true;
         // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
-        // load. `FLUSH_BYTES` can end the slice earlier.
+        // load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
         // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
@@ -345,15 +326,11 @@ impl Store {
         if !self.compactor.pending_deletes.is_sealed() {
             self.free(target, share * SLICE_LEAVES);
         }
-        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
         for _ in 0..records.min(share * SLICE_RECORDS) {
             let Some(at) = self.compactor.pending_deletes.pop() else {
                 break;
             };
             self.drop_record(&mut batch, at);
-            if self.compactor.unflushed.bytes >= until {
-                break;
-            }
         }
         debug_assert!(
             batch.writes.len() <= records,
@@ -438,9 +415,7 @@ impl Store {
         if self.compactor.is_pinned() {
             return batch;
         }
-        let until = self.compactor.unflushed.bytes + FLUSH_BYTES;
         while self.compactor.pending_deletes.is_empty()
-            && self.compactor.unflushed.bytes < until
             && batch.writes.len() < most
             && let Some(&at) = self.compactor.held.first()
             && self.compactor.is_released(at)
@@ -451,132 +426,26 @@ impl Store {
         batch
     }
 
-    /// Returns true if the engine has to flush before more records are deleted. The bytes of the deletions are only an
-    /// estimate, so their number is limited to `records` too.
-    pub fn take_flush(&mut self, records: usize) -> bool {
-        let unflushed = &mut self.compactor.unflushed;
-        let is_due = unflushed.bytes >= FLUSH_BYTES || unflushed.records >= records as u64;
-        if is_due {
-            *unflushed = Unflushed::default();
-        }
-        is_due
-    }
-
     fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
-        let previous = std::mem::replace(&mut self.compactor.dropped, at);
-        let loaded = self
-            .sizes
-            .loaded(previous, at, &mut self.compactor.unloaded);
-        self.compactor.unflushed.bytes += loaded;
-        self.compactor.unflushed.records += 1;
-        self.sizes.free(at);
+        self.records -= 1;
         batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
     }
 }
 
-/// Tracks the total size of the stored records, without storing the size of each record.
-///
-/// Sizes are summed over blocks of revisions. Freeing a record subtracts the mean size of its block. The sum is exact
-/// again once the block is empty.
-#[derive(Default)]
-pub(super) struct Sizes {
-    blocks: BTreeMap<i64, Block>,
-    /// The exact sizes of the records over [`LARGE_RECORD_BYTES`]. A mean would hide them among small ones.
-    pub(super) large: BTreeMap<Revision, u64>,
-    records: u64,
-    total: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Block {
-    pub(crate) records: u64,
-    pub(crate) bytes: u64,
-    /// The size of the largest record that was ever added, but at most [`LARGE_RECORD_BYTES`].
-    pub(crate) largest: u64,
-}
-
-const BLOCK_BITS: u32 = 10;
-const LARGE_RECORD_BYTES: usize = 32 << 10;
-
-impl Sizes {
-    pub(super) fn add(&mut self, at: super::Revision, bytes: usize) {
-        let block = self.blocks.entry(at.main >> BLOCK_BITS).or_default();
-        block.records += 1;
-        block.bytes += bytes as u64;
-        block.largest = block.largest.max(bytes.min(LARGE_RECORD_BYTES) as u64);
-        self.records += 1;
-        self.total += bytes as u64;
-        if bytes > LARGE_RECORD_BYTES {
-            self.large.insert(at, bytes as u64);
-        }
-    }
-
-    /// Estimates the bytes that the engine loads to delete the record `at` after the record `previous`: the record
-    /// itself, and at most one page of those between the two. These are assumed to be the largest of their block, because
-    /// large records come in bursts. `unloaded` keeps the most bytes of the block that can still be loaded.
-    fn loaded(&self, previous: Revision, at: Revision, unloaded: &mut u64) -> u64 {
-        let Some(block) = self.blocks.get(&Sizes::number(at.main)) else {
-            return 0;
-        };
-        let page = tables::page_bytes(block.largest);
-        if at < previous || Sizes::number(previous.main) != Sizes::number(at.main) {
-            *unloaded = block.records.saturating_mul(block.largest);
-        }
-        let distance = match at.main.abs_diff(previous.main) {
-            0 => u64::from(at.sub.abs_diff(previous.sub)),
-            revisions => revisions.saturating_mul(block.records.div_ceil(1 << BLOCK_BITS)),
-        };
-        let between = distance.saturating_sub(1).saturating_mul(block.largest);
-        let between = between.min(page).min(*unloaded);
-        *unloaded -= between;
-        let mean = block.bytes / block.records;
-        self.large.get(&at).unwrap_or(&mean) + between
-    }
-
-    pub(super) fn free(&mut self, at: super::Revision) {
-        self.large.remove(&at);
-        let number = at.main >> BLOCK_BITS;
-        if let Some(block) = self.blocks.get_mut(&number) {
-            let mean = block.bytes / block.records;
-            block.bytes -= mean;
-            block.records -= 1;
-            self.records -= 1;
-            self.total -= mean;
-            if block.records == 0 {
-                self.total -= block.bytes;
-                self.blocks.remove(&number);
+#[cfg(test)]
+impl Store {
+    /// Panics unless each record in the tables is in the index, or waits for its deletion, and the index has no others.
+    pub(crate) fn assert_matches(&self, view: &dyn View) {
+        let unindexed = BTreeSet::from_iter(self.compactor.unindexed());
+        let mut indexed = 0;
+        for (key, value) in tables::whole_table(view, Table::Revisions).expect("readable") {
+            let Record { at, kv, .. } = Record::parse(&key, value).expect("a record");
+            if !unindexed.contains(&at) {
+                assert!(self.index.holds(&kv.key, at), "{at:?} is not in the index");
+                indexed += 1;
             }
         }
-    }
-
-    /// Returns the number of the block that contains revision `main`. Record sizes are summed per block of revisions.
-    pub(super) fn number(main: i64) -> i64 {
-        main >> BLOCK_BITS
-    }
-
-    /// Returns the first and the last revision of the block of revisions with this `number`.
-    pub(super) fn revisions(number: i64) -> (i64, i64) {
-        (number << BLOCK_BITS, ((number + 1) << BLOCK_BITS) - 1)
-    }
-
-    /// Returns the record counts and sizes of up to `limit` blocks of revisions, starting at block number `from`.
-    pub(super) fn blocks(&self, from: i64, limit: usize) -> impl Iterator<Item = (i64, Block)> {
-        let blocks = self.blocks.range(from..).take(limit);
-        blocks.map(|(number, block)| (*number, *block))
-    }
-
-    pub(super) fn restore(&mut self, number: i64, block: Block) {
-        self.total += block.bytes;
-        self.records += block.records;
-        self.blocks.insert(number, block);
-    }
-
-    pub(super) fn records(&self) -> u64 {
-        self.records
-    }
-
-    pub(super) fn total(&self) -> u64 {
-        self.total
+        assert_eq!(indexed + unindexed.len() as u64, self.records);
     }
 }
 
@@ -584,20 +453,6 @@ impl Sizes {
 mod tests {
     use super::*;
     use crate::mvcc::range::tests::Bench;
-
-    #[test]
-    fn scattered_deletions_end_a_slice_and_ask_for_a_flush() {
-        let mut bench = Bench::new(0);
-        bench.put_all(4000, &[0; 8 << 10]);
-        bench.put((0..4000).step_by(4), b"new");
-        let store = &mut bench.store;
-        let revision = store.revision();
-        store.compact(&mut Batch::default(), revision).unwrap();
-        while store.compact_slice().0.is_empty() {}
-        assert!(store.take_flush(usize::MAX));
-        assert!(!store.take_flush(1));
-        assert!(store.is_reclaiming(), "one slice has deleted all records");
-    }
 
     #[test]
     fn partly_reclaimed_compaction_is_not_hashed() {
@@ -611,41 +466,5 @@ mod tests {
         assert!(store.compaction_hash().is_some());
         assert_eq!(store.compact_at_most(1).1, Progress::More);
         assert!(store.compaction_hash().is_none());
-    }
-
-    #[test]
-    fn many_small_deletions_ask_for_a_flush_by_their_number() {
-        let mut bench = Bench::new(0);
-        bench.put_all(4000, b"old");
-        bench.put_all(4000, b"new");
-        assert_eq!(bench.compact(), Progress::Done);
-        assert!(!bench.store.take_flush(4001));
-        assert!(bench.store.take_flush(4000));
-    }
-
-    #[test]
-    fn a_large_record_counts_in_full_among_small_ones() {
-        let (mut sizes, at) = (Sizes::default(), |sub| Revision { main: 2, sub });
-        (0..127).for_each(|sub| sizes.add(at(sub), 10));
-        sizes.add(at(127), 1 << 20);
-        (0..127).for_each(|sub| sizes.free(at(sub)));
-        assert_eq!(sizes.loaded(at(126), at(127), &mut 0), 1 << 20);
-        sizes.free(at(127));
-        assert!(sizes.large.is_empty());
-    }
-
-    #[test]
-    fn a_burst_of_large_records_counts_in_full_among_small_ones() {
-        let (mut sizes, at) = (Sizes::default(), |main| Revision { main, sub: 0 });
-        (1024..2000).for_each(|main| sizes.add(at(main), 100));
-        (2000..2040).for_each(|main| sizes.add(at(main), 30_000));
-        (1024..2000).for_each(|main| sizes.free(at(main)));
-        let (mut previous, mut unloaded, mut loaded) = (at(1), 0, 0);
-        for main in (2000..2040).step_by(4) {
-            loaded += sizes.loaded(previous, at(main), &mut unloaded);
-            sizes.free(at(main));
-            previous = at(main);
-        }
-        assert!((30 * 30_000..=41 * 30_000).contains(&loaded), "{loaded}");
     }
 }

@@ -253,8 +253,7 @@ impl Store {
 mod tests {
     use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
     use kv_api::kvpb::Origin;
-    use kv_base::tables::{Batch, Engine};
-    use kv_storage::engine::memory::Memory;
+    use kv_base::tables::{Batch, Memory};
 
     use super::*;
 
@@ -270,7 +269,7 @@ mod tests {
     fn write(tables: &Memory, change: impl FnOnce(&mut Batch)) {
         let mut batch = Batch::default();
         change(&mut batch);
-        tables.commit(&batch).expect("written");
+        tables.commit(&batch);
     }
 
     #[test]
@@ -310,7 +309,7 @@ mod tests {
             assert_eq!(hash, finish(read, &store, &tables), "{revisions}");
             while store.is_reclaiming() {
                 let (batch, _) = store.compact_slice();
-                tables.commit(&batch).expect("written");
+                tables.commit(&batch);
             }
         }
         assert!(store.checksums.blocks.len() < 10);

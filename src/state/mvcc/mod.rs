@@ -16,7 +16,6 @@
 //! - The cache returns exactly what was stored in it, and stays within its budget.
 
 pub(crate) mod append;
-pub mod audit;
 pub(crate) mod cache;
 pub(crate) mod checkpoint;
 pub mod compact;
@@ -37,7 +36,6 @@ mod tests;
 pub mod txn;
 pub mod values;
 
-pub use audit::Audit;
 pub use checkpoint::{Checkpoint, Loaded};
 pub use compact::Progress;
 pub use event::{Event, EventType};

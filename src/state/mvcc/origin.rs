@@ -260,8 +260,7 @@ impl Timeline {
 #[cfg(test)]
 mod tests {
     use kv_api::etcdserverpb::{DeleteRangeRequest, PutRequest};
-    use kv_base::tables::{Batch, Engine};
-    use kv_storage::engine::memory::Memory;
+    use kv_base::tables::{Batch, Memory};
 
     use super::*;
 
@@ -355,7 +354,7 @@ mod tests {
         if compacted > 0 {
             store.compact(&mut batch, compacted).expect("a compaction");
         }
-        tables.commit(&batch).expect("written");
+        tables.commit(&batch);
         (store, tables)
     }
 

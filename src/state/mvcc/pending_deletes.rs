@@ -1,7 +1,7 @@
 //! Records that a compaction has removed from the index, and still has to delete from the tables.
 //!
-//! The records are found in key order, and deleted in revision order. The tables are in revision order too, so the
-//! storage engine rewrites each page once. To keep each step short, the records are sorted in small runs that are then
+//! The records are found in key order, and deleted in revision order. The tables are in revision order too, so a
+//! flush reads each block once. To keep each step short, the records are sorted in small runs that are then
 //! merged.
 
 use std::cmp::Reverse;

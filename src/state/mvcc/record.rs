@@ -122,12 +122,7 @@ fn decode_origin(at: Revision, stored: &[u8]) -> tables::Result<Origin> {
 }
 
 fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
-    let record = view.get(Table::Revisions, &key(at));
-    let record = record.map_err(|fault| match fault {
-        Fault::Damaged { place, reason } => damaged(at, &format!("{reason} ({place})")),
-        fault => fault,
-    });
-    let Some(record) = record? else {
+    let Some(record) = view.get(Table::Revisions, &key(at))? else {
         return Err(damaged(at, "the record is missing"));
     };
     let parts = split(record).filter(|(_, encoded)| !encoded.is_empty());
@@ -320,7 +315,6 @@ impl Pages {
     pub(crate) fn new(from: i64, last: i64) -> Pages {
         Pages {
             next: Some(first_key(from.max(0)).to_vec()),
-            // A read to the end includes a key that damage has made negative, so that its checksum fails.
             to: last
                 .checked_add(1)
                 .map_or([u8::MAX; KEY_BYTES], |end| first_key(end.max(0))),
@@ -359,8 +353,7 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
-    use kv_base::tables::{Batch, Engine};
-    use kv_storage::engine::memory::Memory;
+    use kv_base::tables::{Batch, Memory};
     use kv_storage::prefetch;
 
     use super::*;
@@ -418,7 +411,7 @@ mod tests {
             let (bytes, _) = encoder.tombstone(b"k", at);
             batch.put(Table::Revisions, key(at).to_vec(), bytes);
         }
-        tables.commit(&batch).expect("memory takes it");
+        tables.commit(&batch);
         let all: Vec<i64> = (1..=LAST).collect();
         assert_eq!(each_of(&tables).expect("readable"), all);
 
@@ -428,7 +421,7 @@ mod tests {
             sub: 0,
         };
         damage.put(Table::Revisions, key(at).to_vec(), Bytes::new());
-        tables.commit(&damage).expect("memory takes it");
+        tables.commit(&damage);
         assert!(each_of(&tables).is_err());
     }
 
@@ -449,7 +442,7 @@ mod tests {
             let (bytes, _) = encoder.put(b"k", version, &value, 0);
             batch.put(Table::Revisions, key(at).to_vec(), bytes);
         }
-        tables.commit(&batch).expect("memory takes it");
+        tables.commit(&batch);
         let (mut pages, mut records) = (Pages::new(0, i64::MAX), 0);
         while let Some(page) = pages.read(&tables).expect("readable") {
             let bytes: usize = page.iter().map(Record::size).sum();

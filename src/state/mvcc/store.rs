@@ -17,7 +17,7 @@ use kv_base::{Fault, metrics, tables};
 
 use super::cache::Cache;
 use super::checkpoint::Loaded;
-use super::compact::{Compactor, Sizes};
+use super::compact::Compactor;
 use super::hash::Checksums;
 use super::index::{Freed, Handle, Index, Version};
 use super::origin::Source;
@@ -64,7 +64,8 @@ pub struct Store {
     pub(super) index: Index,
     pub(super) cache: Cache,
     pub(super) compactor: Compactor,
-    pub(super) sizes: Sizes,
+    /// The number of records that are not reclaimed.
+    pub(super) records: u64,
     pub(super) checksums: Checksums,
     /// The number of records written since the last checkpoint of the index.
     pub(super) since_checkpoint: u64,
@@ -107,10 +108,10 @@ impl Store {
         visit: &mut dyn FnMut(&KeyValue),
     ) -> tables::Result<Store> {
         let mut compactor = Compactor::restore(loader.view)?;
-        let (mut index, mut sizes, mut upto) = (Index::new(), Sizes::default(), 0);
+        let (mut index, mut records, mut upto) = (Index::new(), 0, 0);
         if let Some(mut loaded) = loaded {
             loaded.take_leases(|_, _| {});
-            (index, sizes, upto) = (loaded.index, loaded.sizes, loaded.revision);
+            (index, records, upto) = (loaded.index, loaded.records, loaded.revision);
             compactor.held = loaded.held;
             compactor.checkpoint = Some(upto);
         }
@@ -123,7 +124,7 @@ impl Store {
             index,
             cache: Cache::new(cache_bytes),
             compactor,
-            sizes,
+            records,
             checksums: Checksums::after(0),
             since_checkpoint: 0,
             events: Vec::new(),
@@ -139,7 +140,7 @@ impl Store {
                     let key = &record.kv.key;
                     store.index.set_handle(key, record.at, Handle::NONE);
                 }
-                store.sizes.add(record.at, record.size());
+                store.records += 1;
                 store.since_checkpoint += 1;
                 store.revision = store.revision.max(record.at.main);
             }
@@ -160,7 +161,7 @@ impl Store {
             done = self.index.compact(finished, usize::MAX, &mut freed);
             for Freed { at, .. } in freed.drain(..) {
                 if at.main <= upto {
-                    self.sizes.free(at);
+                    self.records -= 1;
                 } else {
                     self.compactor.held.insert(at);
                 }
@@ -180,12 +181,7 @@ impl Store {
 
     /// The number of all records that are not reclaimed.
     pub fn records(&self) -> u64 {
-        self.sizes.records()
-    }
-
-    /// The size of all records that are not reclaimed. It is an estimate for partly reclaimed blocks: see [`Sizes`].
-    pub fn live_bytes(&self) -> u64 {
-        self.sizes.total()
+        self.records
     }
 
     /// An estimate of the memory that the index takes. This is the only memory that grows with the history.
@@ -443,7 +439,7 @@ impl Store {
         }
         self.record_keys.extend_from_slice(&key);
         let key = self.record_keys.split().freeze();
-        self.sizes.add(at, key.len() + bytes.len());
+        self.records += 1;
         self.checksums.add(at, event.kv.version == 0, &bytes);
         self.since_checkpoint += 1;
         self.compactor.written += 1;
@@ -613,7 +609,7 @@ impl Past {
         let &Past { from, to, .. } = self;
         let mut pages = Pages::new(from, to);
         let (mut events, mut last, mut revisions, mut bytes) = (Vec::new(), 0, 0, 0);
-        // A record with a damaged key is not found, so no checksum reveals its loss.
+        // A watch must have no gap, whatever has happened to the tables.
         let check_gap = |last: i64, next: i64| match self.complete_from.max(last + 1) {
             missing if missing < next => Err(Fault::damaged(
                 format!("revision {missing}"),

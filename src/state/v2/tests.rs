@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use kv_api::kvpb::{V2Action, V2Request};
-use kv_base::tables::{Batch, Engine};
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::{Batch, Memory};
 use parking_lot::Mutex;
 
 use super::*;
@@ -65,14 +64,14 @@ impl World {
         let mut batch = Batch::default();
         let done = self.store.apply(&mut batch, &request, self.now_ms);
         assert!(done.is_ok() || batch.is_empty(), "{line} left changes");
-        self.engine.commit(&batch).expect("written");
+        self.engine.commit(&batch);
         done.map_or_else(|refusal| refusal.to_string(), |event| page::event(&event))
     }
 
     fn expire(&mut self) -> usize {
         let mut batch = Batch::default();
         let expired = self.store.expire(&mut batch, self.now_ms);
-        self.engine.commit(&batch).expect("written");
+        self.engine.commit(&batch);
         expired
     }
 

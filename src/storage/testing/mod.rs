@@ -1,5 +1,3 @@
-//! A simulated disk with an engine for it, and an engine that fails on demand.
+//! A simulated disk.
 
-pub mod faulty;
-pub(crate) mod plain;
 pub mod sim_disk;

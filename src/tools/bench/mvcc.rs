@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use kv_api::kvpb::Origin;
-use kv_base::tables::{Batch, Engine};
+use kv_base::tables::Batch;
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
 use kv_state::mvcc::Store;
-use kv_storage::engine::Kind;
-use kv_storage::{engine, prefetch};
+use kv_storage::prefetch;
+use kv_storage::tables::Tables;
 
 use super::flags::Global;
 use super::keys::random_bytes;
@@ -77,21 +77,16 @@ impl Mvcc {
         let name = format!("kv-mvcc-bench-{}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         fs::create_dir_all(&dir).map_err(Failure::error)?;
-        let measured = engine::open(Kind::default(), &dir)
+        let measured = Tables::open_offline(&dir)
             .map_err(Failure::error)
-            .and_then(|engine| self.measure(put, &*engine, global));
+            .and_then(|tables| self.measure(put, &tables, global));
         fs::remove_dir_all(&dir).map_err(Failure::error)?;
         measured
     }
 
-    fn measure(
-        &self,
-        wanted: &Put,
-        engine: &dyn Engine,
-        global: &Global,
-    ) -> Result<Outcome, Failure> {
+    fn measure(&self, wanted: &Put, tables: &Tables, global: &Global) -> Result<Outcome, Failure> {
         let mut store =
-            Store::restore_from(None, prefetch::loader(engine), CACHE_BYTES, &mut |_| {})
+            Store::restore_from(None, prefetch::loader(tables), CACHE_BYTES, &mut |_| {})
                 .map_err(Failure::error)?;
         if global.voice == Voice::Etcd {
             kv_cli::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
@@ -115,10 +110,10 @@ impl Mvcc {
             let put = store.txn(&mut batch, &request, &|_| false, &origin, None);
             put.expect("a put without a lease cannot fail");
             store.end_entry();
-            engine.commit(&batch).map_err(Failure::error)?;
+            tables.write(batch, 0);
             waiting += 1;
             if waiting >= self.batch_limit || flushed.elapsed() >= interval {
-                engine.flush().map_err(Failure::error)?;
+                tables.flush().map_err(Failure::error)?;
                 (flushed, waiting) = (Instant::now(), 0);
             }
             // Record each key of the transaction as one request.

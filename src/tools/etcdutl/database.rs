@@ -14,10 +14,10 @@ use kv_cli::failure::{Exit, Failure};
 use kv_state::machine::snapshot::{Export, ReadError, Status};
 use kv_state::machine::{Machine, snapshot};
 use kv_state::mvcc::{HashKv, Store};
-use kv_storage::buffer::Tables;
 use kv_storage::disk::{DirLock, RealDisk};
+use kv_storage::tables::Tables;
 use kv_storage::wal::Position;
-use kv_storage::{disk, engine, prefetch, successor, wal};
+use kv_storage::{disk, prefetch, successor, wal};
 
 use super::etcd::EtcdFile;
 use super::saved::{Saved, Sha};
@@ -50,7 +50,7 @@ impl Database {
         let real = path.canonicalize().map_err(refused)?;
         let dir = real.parent().filter(|_| real.ends_with("db"));
         if let Some(dir) = dir
-            && engine::find(dir).map_err(Failure::error)?.is_some()
+            && kv_storage::tables::exists(&RealDisk, dir)
         {
             let member = Member::open(dir, timeout)?;
             member.compare_with_log(dir);
@@ -209,8 +209,7 @@ impl Member {
             // If the member stopped while a snapshot was replacing its storage engine's files, finish that replacement
             // first.
             successor::recover(&RealDisk, snap)?;
-            let kind = engine::find(snap)?.unwrap_or_default();
-            Tables::open_offline(engine::open(kind, snap)?)
+            Tables::open_offline(snap)
         };
         Ok(Member {
             tables: open().map_err(Failure::error)?,
@@ -237,7 +236,6 @@ impl Member {
     /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
     /// restore from them would lose data silently.
     fn machine(&self) -> Result<Machine, Fault> {
-        self.tables.check()?;
         let machine =
             Machine::restore_from(None, prefetch::loader(&self.tables), &Default::default())?;
         let applied = machine.applied().map(|last| last.index);

@@ -35,9 +35,9 @@ impl Defrag {
         })?;
         let tables = &member.tables;
         let compact = || -> Result<(u64, u64), Fault> {
-            let (before, _) = tables.size()?;
-            tables.compact()?;
-            let (after, _) = tables.size()?;
+            let before = tables.size();
+            tables.defragment()?;
+            let after = tables.size();
             tables.close()?;
             Ok((before, after))
         };

@@ -89,7 +89,7 @@ impl Export {
         let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
         let loaded = member.load();
         bar.finish_and_clear();
-        let (machine, view) = loaded.map_err(Failure::error)?;
+        let (machine, view, bytes) = loaded.map_err(Failure::error)?;
         if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
             return Err(Failure::error(
                 "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \
@@ -103,7 +103,7 @@ impl Export {
             ));
         }
         let cluster_id = member.identity.cluster_id;
-        let bar = progress::bytes(globals.voice, "writing", machine.store.live_bytes());
+        let bar = progress::bytes(globals.voice, "writing", bytes);
         let export = export::Export {
             machine: &machine,
             view: &view,

@@ -25,7 +25,6 @@ use kv_ctl::render;
 use kv_ctl::render::{Render, RenderOptions};
 use kv_runtime::telemetry;
 use kv_runtime::telemetry::{Level, tool};
-use kv_storage::engine;
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -99,13 +98,11 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    engine::prepare_process();
     let voice = Voice::of(&args);
     // On a terminal, progress bars and a summary replace the info log.
     let quiet = progress::is_shown(voice);
     let level = if quiet { Level::Warn } else { Level::Info };
     tool::start(level, telemetry::Format::Console, tool::CLIENT);
-    report_panics();
     let outcome = run(voice, &args);
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
@@ -113,18 +110,6 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         kv_cli::remark("panic: failed to open database");
     }
     kv_cli::end(voice, outcome)
-}
-
-/// Reports storage engine panics as errors, because some kinds of corruption make the engine's library panic.
-fn report_panics() {
-    let otherwise = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
-        Some(fault) => {
-            kv_cli::remark(format_args!("Error: {fault}"));
-            std::process::exit(1);
-        }
-        None => otherwise(panic),
-    }));
 }
 
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {

@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use kv_api::snapshot::{DIGEST_BYTES, has_digest};
-use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View, Write};
+use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View, Write};
 use kv_base::{Fault, tables};
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::{Import, ReadError, Status};
-use kv_storage::engine::memory::Memory;
 use parking_lot::Mutex;
 
 pub(crate) type Sha = [u8; DIGEST_BYTES as usize];
@@ -86,7 +85,8 @@ impl Saved {
             records
                 .writes
                 .retain(|write| write.table() != Table::Revisions);
-            small.commit(&records).map(drop)
+            small.commit(&records);
+            Ok(())
         })?;
         let view = SnapshotView {
             saved: self,

@@ -13,7 +13,6 @@ use kv_ctl::render::{JsonStyle, Page, Render};
 use kv_net::Url;
 use kv_raft::{Initial, InitialCluster};
 use kv_state::machine::snapshot::{ReadError, Status};
-use kv_storage::engine::Kind;
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -164,10 +163,6 @@ struct Restore {
     /// Mark all revisions before the new one as compacted (with --bump-revision)
     #[arg(long)]
     mark_compacted: bool,
-
-    /// Storage engine of the new member: sled or redb
-    #[arg(long, value_name = "string", default_value = "sled")]
-    storage_engine: String,
 }
 
 impl Restore {
@@ -226,12 +221,6 @@ impl Restore {
     }
 
     fn restore(&self) -> Result<kv_raft::Restore, Failure> {
-        let engine: Kind = self.storage_engine.parse().map_err(Failure::args)?;
-        if engine == Kind::Memory {
-            return Err(Failure::args(
-                "the memory engine cannot store a snapshot: use sled or redb",
-            ));
-        }
         let dir = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
         let urls = Url::parse_list(&self.initial_advertise_peer_urls).map_err(Failure::error)?;
         Ok(kv_raft::Restore {
@@ -244,7 +233,6 @@ impl Restore {
                 advertise_peer_urls: urls,
                 ..Initial::default()
             },
-            engine,
             skipped: self.bump_revision,
         })
     }

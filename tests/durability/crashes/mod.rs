@@ -369,19 +369,17 @@ fn check_store(record: &Record, kvs: &[KeyValue]) {
 }
 
 /// Repeatedly kills a server under load. `after_kill` can simulate a power cut, and returns the number of bytes lost.
-fn crash_repeatedly(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn() -> usize) {
+fn crash_repeatedly(dir: &Path, default_cycles: u32, after_kill: impl Fn() -> usize) {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
             .map(|text| text.parse().expect("a number"))
     };
     let cycles = number("KV_CRASH_CYCLES").unwrap_or(u64::from(default_cycles));
-    println!("engine {engine}, {cycles} cycles");
+    println!("{cycles} cycles");
     let mut random = Rng::with_seed(test_seed());
     // With frequent snapshots, kills also hit log purges. Every start loads an index checkpoint and writes a new one.
-    let engine_flag = format!("--storage-engine={engine}");
     let flags = [
-        &engine_flag,
         "--snapshot-count=500",
         "--snapshot-catchup-entries=100",
         "--index-checkpoint-records=100",
@@ -416,35 +414,17 @@ fn crash_repeatedly(engine: &str, dir: &Path, default_cycles: u32, after_kill: i
     );
 }
 
-fn kills(engine: &str) {
+#[test]
+fn sigkill_loses_no_acknowledged_write() {
     let dir = TempDir::new("crash");
-    crash_repeatedly(engine, dir.path(), 20, || 0);
+    crash_repeatedly(dir.path(), 20, || 0);
 }
 
-fn power_cuts(engine: &str) {
+#[test]
+fn power_cut_loses_no_acknowledged_write() {
     let dir = TempDir::new("power");
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
     };
-    crash_repeatedly(engine, disk.path(), 10, || disk.cut());
-}
-
-#[test]
-fn sigkill_loses_no_acknowledged_write_on_sled() {
-    kills("sled");
-}
-
-#[test]
-fn sigkill_loses_no_acknowledged_write_on_redb() {
-    kills("redb");
-}
-
-#[test]
-fn power_cut_loses_no_acknowledged_write_on_sled() {
-    power_cuts("sled");
-}
-
-#[test]
-fn power_cut_loses_no_acknowledged_write_on_redb() {
-    power_cuts("redb");
+    crash_repeatedly(disk.path(), 10, || disk.cut());
 }

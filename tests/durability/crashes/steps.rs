@@ -1,4 +1,4 @@
-//! Cuts the power at every step of a commit, with each engine. Each commit writes one generation of test data. Recovery
+//! Cuts the power at every step of a commit, also inside sled. Each commit writes one generation of test data. Recovery
 //! must find one complete generation, not older than the last flushed one.
 //!
 //! Writer processes run one after another, each with concurrent reader threads. Each writer can make one more disk
@@ -19,25 +19,23 @@ use std::{fs, thread};
 use bytes::Bytes;
 use kv_base::tables;
 use kv_base::tables::{Batch, Table};
-use kv_storage::buffer::Tables;
-use kv_storage::engine::Kind;
-use kv_storage::{buffer, engine};
+use kv_storage::tables::Tables;
 
 use crate::harness::fuse_disk::LossyDisk;
 use crate::harness::{TempDir, exit_after, number, wait_for_moment};
 
-/// Generations that a writer commits unless the power fails first. It then compacts the engine.
+/// Generations that a writer commits unless the power fails first. It then defragments the tables.
 const GENERATIONS: u64 = 2;
 
 const READERS: usize = 2;
 
-/// Rows per generation, enough for several leaves, and the number of them that the next generation deletes.
+/// The records that a generation adds. It deletes those of the last but one, and some of the last one.
 const ROWS: u64 = 40;
 const DELETED_ROWS: u64 = 8;
 const ROW_BYTES: usize = 300;
 
-/// Sizes of a value that sled splits into chunks. They alternate, so that some commits delete chunks.
-const LONG_BYTES: [usize; 2] = [100_000, 40_000];
+/// The length of a value that each generation overwrites, so that the journal is replaced often.
+const LONG_BYTES: usize = 40_000;
 
 /// A writer that takes longer than this is hung.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,19 +47,16 @@ fn contents(generation: u64) -> Contents {
     if generation == 0 {
         return contents;
     }
-    let mut random = fastrand::Rng::with_seed(generation);
-    let mut value = |length: usize| {
+    let value = |seed: u64, length: usize| {
         let mut bytes = vec![0; length];
-        random.fill(&mut bytes);
+        fastrand::Rng::with_seed(seed).fill(&mut bytes);
         Bytes::from(bytes)
     };
-    let first = generation * DELETED_ROWS;
-    for row in first..first + ROWS {
-        let key = Bytes::from(row.to_be_bytes().to_vec());
-        contents.insert((Table::Revisions, key), value(ROW_BYTES));
+    for row in (generation - 1) * ROWS + DELETED_ROWS..(generation + 1) * ROWS {
+        let key = Bytes::from([&row.to_be_bytes()[..], &[0; 4]].concat());
+        contents.insert((Table::Revisions, key), value(row, ROW_BYTES));
     }
-    let long = value(LONG_BYTES[generation as usize % 2]);
-    contents.insert((Table::Users, "long".into()), long);
+    contents.insert((Table::Users, "long".into()), value(generation, LONG_BYTES));
     contents
 }
 
@@ -69,21 +64,20 @@ fn contents(generation: u64) -> Contents {
 fn changes(generation: u64) -> Batch {
     let (old, new) = (contents(generation - 1), contents(generation));
     let mut batch = Batch::default();
-    for (table, key) in old.into_keys().filter(|key| !new.contains_key(key)) {
-        batch.delete(table, key);
+    for (table, key) in old.keys().filter(|place| !new.contains_key(place)) {
+        batch.delete(*table, key.clone());
     }
-    for ((table, key), value) in new {
-        batch.put(table, key, value);
+    for (place, value) in new {
+        if old.get(&place) != Some(&value) {
+            batch.put(place.0, place.1, value);
+        }
     }
     batch
 }
 
 fn read(tables: &Tables) -> tables::Result<Contents> {
     let mut contents = Contents::new();
-    for table in Table::ALL
-        .into_iter()
-        .filter(|table| *table != Table::Storage)
-    {
+    for table in Table::ALL {
         let pairs = tables::whole_table(tables, table)?;
         contents.extend(pairs.into_iter().map(|(key, value)| ((table, key), value)));
     }
@@ -93,16 +87,9 @@ fn read(tables: &Tables) -> tables::Result<Contents> {
 #[test]
 #[ignore = "child process of the other durability tests"]
 fn writer() {
-    let name = std::env::var("KV_TEST_ENGINE").expect("KV_TEST_ENGINE says which");
     let dir = std::env::var_os("KV_TEST_DIR").expect("KV_TEST_DIR says where");
     exit_after(WRITER_TIMEOUT);
-    let kind: Kind = name.parse().expect("the name of an engine");
-    let tables = Tables::open(
-        engine::open(kind, Path::new(&dir)).expect("a sound engine"),
-        buffer::Options::default(),
-        Box::new(|| u64::MAX),
-        Box::new(|fault| eprintln!("{fault}")),
-    );
+    let tables = Tables::open_offline(Path::new(&dir));
     let tables = Arc::new(tables.expect("sound tables"));
     let last = tables.flushed();
     let found = read(&tables).expect("sound tables");
@@ -125,20 +112,17 @@ fn writer() {
         tables.flush().expect("a flush");
         println!("has {generation}");
     }
-    tables.compact().expect("a compaction");
+    tables.defragment().expect("a defragmentation");
 }
 
 /// Runs a writer until it finishes, or until the power fails after `changes` disk operations. Returns the generation
 /// that the writer found and the last one that it reported as flushed.
-fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
+fn run(disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
     let program = std::env::current_exe().expect("this program");
     let mut writer = Command::new(program)
         .args(["durability::crashes::steps::writer", "--exact", "--ignored"])
         .arg("--nocapture")
-        .env("KV_TEST_ENGINE", kind.name())
         .env("KV_TEST_DIR", disk.path())
-        // As in a server, sled must not find the `sync` program, which waits for all disks of the machine.
-        .env("PATH", "/dev/null")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(File::create(log).expect("a log file"))
@@ -163,13 +147,14 @@ fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
             (found, generations.last().unwrap_or(found))
         }
         _ => panic!(
-            "{kind}: a writer with power for {changes} changes ended by itself, {status}:\n{}",
+            "a writer with power for {changes} changes ended by itself, {status}:\n{}",
             fs::read_to_string(log).unwrap_or_default()
         ),
     }
 }
 
-fn cut_at_each_step(kind: Kind) {
+#[test]
+fn power_cut_at_any_step_leaves_a_whole_generation() {
     let dir = TempDir::new("steps");
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
@@ -180,10 +165,10 @@ fn cut_at_each_step(kind: Kind) {
     while cuts < cycles {
         // Allow one more operation each time, until a writer finishes.
         for changes in 0.. {
-            let (found, last) = run(kind, &disk, &log, changes);
+            let (found, last) = run(&disk, &log, changes);
             assert!(
                 found == flushed || found == flushed + 1,
-                "{kind}, cut {cuts}: generation {flushed} was flushed, and {found} came back"
+                "cut {cuts}: generation {flushed} was flushed, and {found} came back"
             );
             flushed = last;
             let done = disk.has_power();
@@ -195,14 +180,4 @@ fn cut_at_each_step(kind: Kind) {
         }
     }
     println!("{cuts} cuts, {flushed} generations, {lost_bytes} unsynced bytes dropped");
-}
-
-#[test]
-fn power_cut_at_any_step_leaves_a_whole_generation_on_sled() {
-    cut_at_each_step(Kind::Sled);
-}
-
-#[test]
-fn power_cut_at_any_step_leaves_a_whole_generation_on_redb() {
-    cut_at_each_step(Kind::Redb);
 }

@@ -7,14 +7,12 @@ use kv_api::etcdserverpb::{
     RangeRequest, RequestOp, TxnRequest,
 };
 use kv_api::kvpb::Origin;
-use kv_base::tables::{Batch, Engine, Pair, Table, View};
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::{Batch, Memory, Pair, Table, View};
 use kv_storage::prefetch;
 
 use crate::lease::LeaseId;
 use crate::machine::{Command, Context, Machine, Options, command};
-use crate::mvcc::audit::Next;
-use crate::mvcc::{Audit, Checkpoint, Loaded, Progress};
+use crate::mvcc::{Checkpoint, Loaded, Progress};
 
 const LEASES: i64 = 6;
 
@@ -55,32 +53,14 @@ fn copy(tables: &Memory) -> Memory {
             batch.put(table, key, value);
         }
     }
-    copy.commit(&batch).expect("written");
+    copy.commit(&batch);
     copy
-}
-
-/// Compares every record with the index. Returns false if the audit had to be postponed.
-fn audit(machine: &Machine, tables: &Memory) -> bool {
-    let mut from = 0;
-    loop {
-        let mut audit = match Audit::start(&machine.store, from, machine.store.revision()) {
-            Next::OpenSpan(audit) => audit,
-            Next::Later => return false,
-            Next::Done => return true,
-        };
-        from = loop {
-            audit.read(tables).expect("readable");
-            if let Some(next) = audit.feed(&machine.store).expect("sound") {
-                break next;
-            }
-        };
-    }
 }
 
 fn reclaim(machine: &mut Machine, tables: &Memory) {
     loop {
         let (batch, progress) = machine.store.compact_slice();
-        tables.commit(&batch).expect("written");
+        tables.commit(&batch);
         if progress == Progress::Done {
             break;
         }
@@ -95,7 +75,7 @@ fn release(machine: &mut Machine, tables: &Memory) {
         if batch.is_empty() {
             return;
         }
-        tables.commit(&batch).expect("written");
+        tables.commit(&batch);
     }
 }
 
@@ -198,7 +178,7 @@ impl Run {
         let proposal = command::proposal(1, None, command, Origin::default());
         let effect = self.machine.apply(context, &[proposal], None);
         let writes = effect.expect("no fault").writes;
-        self.tables.commit(&writes).expect("written");
+        self.tables.commit(&writes);
     }
 
     fn compact(&mut self) {
@@ -213,7 +193,7 @@ impl Run {
     fn slice(&mut self) {
         let records = self.random.usize(1..100);
         let (batch, _) = self.machine.store.compact_at_most(records);
-        self.tables.commit(&batch).expect("written");
+        self.tables.commit(&batch);
     }
 
     /// Writes the next block of a checkpoint. After the last block, publishes the checkpoint for restarts.
@@ -232,7 +212,7 @@ impl Run {
                 self.published = Some(blocks);
                 self.machine.store.checkpoint_published(&in_progress);
                 let batch = self.machine.store.release_held(512);
-                self.tables.commit(&batch).expect("written");
+                self.tables.commit(&batch);
             }
         }
     }
@@ -305,12 +285,12 @@ impl Run {
         let mut full = restore(&other, None);
         let context = format!("seed {}, revision {}", self.seed, quick.store.revision());
         self.assert_same(&quick, tables, &full, &other, &context);
-        audit(&quick, tables);
+        quick.store.assert_matches(tables);
         reclaim(&mut full, &other);
         reclaim(&mut quick, tables);
         self.assert_same(&quick, tables, &full, &other, &context);
-        assert!(audit(&quick, tables), "{context}");
-        assert!(audit(&full, &other), "{context}");
+        quick.store.assert_matches(tables);
+        full.store.assert_matches(&other);
         // A new checkpoint releases the last records that were kept for the old one.
         let checkpoint = Checkpoint::start(&quick.store);
         quick.store.checkpoint_published(&checkpoint);
@@ -402,7 +382,7 @@ fn tombstone_is_reclaimed_after_the_versions_it_deletes() {
     let mut left = usize::MAX;
     while run.machine.store.is_reclaiming() {
         let (batch, _) = run.machine.store.compact_at_most(SLICE);
-        run.tables.commit(&batch).expect("written");
+        run.tables.commit(&batch);
         let now = pairs(&run.tables, Table::Revisions).len();
         let passed = |records: usize| left > records && now <= records;
         if passed(3 * KEYS / 2) {
@@ -429,7 +409,7 @@ fn tombstones_are_kept_while_a_reader_pins_all_records() {
     run.compact_all();
     while run.machine.store.is_reclaiming() {
         let (batch, _) = run.machine.store.compact_slice();
-        run.tables.commit(&batch).expect("written");
+        run.tables.commit(&batch);
     }
     let left = |run: &Run| pairs(&run.tables, Table::Revisions).len();
     let reader = run.machine.store.pin(0);
@@ -457,7 +437,7 @@ fn tombstones_do_not_accumulate_during_consecutive_compactions() {
         // Start the next compaction before the records kept from the previous one are released.
         loop {
             let (batch, _) = run.machine.store.compact_at_most(1);
-            run.tables.commit(&batch).expect("written");
+            run.tables.commit(&batch);
             if !batch.is_empty() {
                 break;
             }
@@ -506,7 +486,7 @@ fn a_key_of_many_versions_spans_blocks() {
         let at = |machine: &Machine| machine.store.kv_at(&tables, b"hot", revision);
         assert_eq!(at(&quick).expect("readable"), at(&full).expect("readable"));
     }
-    assert!(audit(&quick, &tables));
+    quick.store.assert_matches(&tables);
 }
 
 #[test]
@@ -539,41 +519,4 @@ fn missing_or_duplicate_blocks_are_rejected_and_corrupt_ones_do_not_panic() {
     }
     let error = read(&Vec::new(), &tables).unwrap_err();
     assert!(error.contains("it has no end"), "{error}");
-}
-
-#[test]
-fn audit_finds_missing_and_unexpected_records() {
-    let (tables, blocks) = example(3000);
-    let machine = restore(&tables, Some(&blocks));
-    let all = pairs(&tables, Table::Revisions);
-    let failure = |tables: &Memory| -> Option<String> {
-        let mut from = 0;
-        while let Next::OpenSpan(mut audit) =
-            Audit::start(&machine.store, from, machine.store.revision())
-        {
-            from = loop {
-                audit.read(tables).ok()?;
-                match audit.feed(&machine.store) {
-                    Ok(Some(next)) => break next,
-                    Ok(None) => {}
-                    Err(fault) => return Some(fault.to_string()),
-                }
-            };
-        }
-        None
-    };
-    assert_eq!(failure(&tables), None);
-    let (key, value) = &all[all.len() / 2];
-    let mut batch = Batch::default();
-    batch.delete(Table::Revisions, key.clone());
-    tables.commit(&batch).expect("written");
-    let text = failure(&tables).expect("a missing record");
-    assert!(text.contains("records, expected"), "{text}");
-    let mut moved = key.to_vec();
-    *moved.last_mut().expect("bytes") += 1;
-    let mut batch = Batch::default();
-    batch.put(Table::Revisions, moved, value.clone());
-    tables.commit(&batch).expect("written");
-    let text = failure(&tables).expect("a strange record");
-    assert!(text.contains("is not in the index"), "{text}");
 }

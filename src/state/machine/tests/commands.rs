@@ -25,9 +25,8 @@ use kv_api::kvpb::{
 };
 use kv_api::snapshot::BLOCK_BYTES;
 use kv_base::Uptime;
-use kv_base::tables::{Batch, Budget, Engine, Pair, Table, View};
+use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_runtime::testing::transcript;
-use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 
 use crate::auth::Who;
@@ -100,9 +99,7 @@ impl Member {
             writes,
             mut outcomes,
         } = applied.expect("no fault");
-        self.engine
-            .commit(&writes)
-            .expect("memory takes everything");
+        self.engine.commit(&writes);
         self.machine.lessor.validate();
         for outcome in &mut outcomes {
             let ranges = std::mem::take(&mut outcome.ranges);
@@ -117,9 +114,7 @@ impl Member {
     fn skip(&mut self, membership: Option<&Membership>) {
         let context = self.context();
         let writes = self.machine.skip(context, membership, 0);
-        self.engine
-            .commit(&writes)
-            .expect("memory takes everything");
+        self.engine.commit(&writes);
     }
 
     /// Restores a new machine from the tables.
@@ -156,7 +151,8 @@ impl Member {
         let engine = Memory::default();
         let status = snapshot::read(&mut &bytes[..], &mut |mut records| {
             founding::forget_cluster(&mut records);
-            engine.commit(&records).map(drop)
+            engine.commit(&records);
+            Ok(())
         });
         let context = Context {
             index: 1,
@@ -172,7 +168,7 @@ impl Member {
             skipped,
         );
         let last = last.expect("sound tables");
-        engine.commit(&last).expect("memory takes everything");
+        engine.commit(&last);
         Member::on(engine, self.options)
     }
 
@@ -185,7 +181,7 @@ impl Member {
     fn reclaim(&mut self) {
         loop {
             let (batch, progress) = self.machine.store.compact_slice();
-            self.engine.commit(&batch).expect("memory takes everything");
+            self.engine.commit(&batch);
             match progress {
                 Progress::More => {}
                 Progress::Done => return,
@@ -218,7 +214,8 @@ fn export(machine: &Machine, view: &dyn View) -> (Vec<u8>, u64) {
 fn import(bytes: &[u8]) -> Memory {
     let engine = Memory::default();
     let status = snapshot::read(&mut &bytes[..], &mut |batch| {
-        engine.commit(&batch).map(drop)
+        engine.commit(&batch);
+        Ok(())
     });
     status.expect("a sound snapshot");
     engine
@@ -999,10 +996,7 @@ fn disturb(random: &mut fastrand::Rng, mut member: Member) -> Member {
         }
         4 => {
             let (batch, _) = member.machine.store.compact_slice();
-            member
-                .engine
-                .commit(&batch)
-                .expect("memory takes everything");
+            member.engine.commit(&batch);
             member
         }
         5 => {
@@ -1051,10 +1045,7 @@ fn snapshot_excludes_writes_applied_during_the_export() {
     while !export.measure(&member.engine).expect("countable") {
         // Reclaiming must not delete records that the export still needs.
         let (batch, _) = member.machine.store.compact_slice();
-        member
-            .engine
-            .commit(&batch)
-            .expect("memory takes everything");
+        member.engine.commit(&batch);
         put_many(&mut member, 10, 1500);
     }
     let mut bytes = Vec::new();
@@ -1164,7 +1155,7 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
     let (second, _) = records.expect("readable").pop().expect("two of them");
     let mut loss = Batch::default();
     loss.delete(Table::Revisions, second);
-    member.engine.commit(&loss).expect("written");
+    member.engine.commit(&loss);
     let mut bytes = Vec::new();
     while let Some(piece) = export.next(&member.engine).expect("more bytes") {
         bytes.extend_from_slice(&piece);
@@ -1228,7 +1219,7 @@ fn damage_in_a_branch_chosen_by_the_same_entry_is_found_before_any_change() {
     let (key, _) = records.expect("readable").remove(0);
     let mut damage = Batch::default();
     damage.put(Table::Revisions, key, Vec::new());
-    member.engine.commit(&damage).expect("taken");
+    member.engine.commit(&damage);
 
     let entry = [
         command("put flag=v"),
@@ -1368,7 +1359,7 @@ fn imported(password: &str, commands: Vec<Command>) -> Member {
     let engine = Memory::default();
     let mut batch = Batch::default();
     Cluster::default().set_imported(&mut batch, std::iter::empty());
-    engine.commit(&batch).expect("written");
+    engine.commit(&batch);
     let mut member = Member::on(engine, Options::default());
     let role = |name: &str| Command::AuthRoleAdd(AuthRoleAddRequest { name: name.into() });
     let user = Command::AuthUserAdd(AuthUserAddRequest {
@@ -1384,7 +1375,7 @@ fn imported(password: &str, commands: Vec<Command>) -> Member {
     assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()));
     let context = member.context();
     let writes = member.machine.skip(context, None, 7);
-    member.engine.commit(&writes).expect("written");
+    member.engine.commit(&writes);
     member
 }
 

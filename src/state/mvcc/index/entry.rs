@@ -151,6 +151,7 @@ impl Entry {
     }
 
     /// Returns true if this key has the version written at `at`.
+    #[cfg(test)]
     pub(super) fn holds(&self, at: Revision) -> bool {
         let index = super::bytes::bisect(0..self.len(), |i| self.get(i).modified() < at);
         index < self.len() && self.get(index).modified() == at

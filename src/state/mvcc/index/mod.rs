@@ -274,6 +274,7 @@ impl<const N: usize> Index<N> {
     }
 
     /// Returns true if the index has the version of `key` written at `at`.
+    #[cfg(test)]
     pub(crate) fn holds(&self, key: &[u8], at: Revision) -> bool {
         self.root.entry(key).is_some_and(|entry| entry.holds(at))
     }

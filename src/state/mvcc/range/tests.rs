@@ -6,8 +6,7 @@ use bytes::Bytes;
 use kv_api::etcdserverpb::PutRequest;
 use kv_api::kvpb::Origin;
 use kv_base::tables;
-use kv_base::tables::{Batch, Budget, Engine, Pair, Table};
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::{Batch, Budget, Memory, Pair, Table};
 use prost::Message;
 
 use super::*;
@@ -51,7 +50,7 @@ impl Bench {
                 .put(&mut batch, &request, &|_| false, &origin, None);
             put.expect("nothing refuses it");
         }
-        self.tables.commit(&batch).expect("written");
+        self.tables.commit(&batch);
     }
 
     /// Damages the first record of a revision.
@@ -59,7 +58,7 @@ impl Bench {
         let mut damage = Batch::default();
         let key = record::first_key(revision).to_vec();
         damage.put(Table::Revisions, key, Bytes::new());
-        self.tables.commit(&damage).expect("written");
+        self.tables.commit(&damage);
     }
 
     /// Replaces the store, as a snapshot does.
@@ -72,10 +71,10 @@ impl Bench {
         let mut batch = Batch::default();
         let now = self.store.revision();
         self.store.compact(&mut batch, now).expect("a new revision");
-        self.tables.commit(&batch).expect("written");
+        self.tables.commit(&batch);
         loop {
             let (batch, progress) = self.store.compact_slice();
-            self.tables.commit(&batch).expect("written");
+            self.tables.commit(&batch);
             if progress != Progress::More {
                 return progress;
             }

@@ -17,9 +17,8 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Engine, Table, View};
+use kv_base::tables::{Batch, Memory, Table, View};
 use kv_runtime::testing::transcript;
-use kv_storage::engine::memory::Memory;
 
 use super::line::{Line, unescape};
 use crate::mvcc;
@@ -117,7 +116,7 @@ impl Fixture {
             assert_eq!(self.store.revision(), before);
             return result;
         }
-        self.tables.commit(&batch)?;
+        self.tables.commit(&batch);
         let (history, next) =
             self.store
                 .events(&self.tables, before + 1, i64::MAX, usize::MAX, usize::MAX)?;
@@ -290,7 +289,7 @@ impl Fixture {
             self.store.compaction_hashed(hash);
         }
         let (batch, progress) = self.store.compact_slice();
-        self.tables.commit(&batch)?;
+        self.tables.commit(&batch);
         Ok(progress)
     }
 
@@ -347,12 +346,12 @@ impl Fixture {
 
     fn status(&self) -> String {
         format!(
-            "rev={} compacted={} finished={} keys={} bytes={}",
+            "rev={} compacted={} finished={} keys={} records={}",
             self.store.revision(),
             self.store.compacted(),
             self.store.compaction_finished(),
             self.store.live_keys(),
-            self.store.live_bytes(),
+            self.store.records(),
         )
     }
 

@@ -18,16 +18,12 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Batch, Engine, Table, View};
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::{Batch, Memory, Table, View};
 use kv_storage::prefetch;
 use prost::Message;
 
-use crate::mvcc::audit::Next;
 use crate::mvcc::txn::Fill;
-use crate::mvcc::{
-    Audit, Checkpoint, Chunks, HashKv, Loaded, Pin, Progress, Store, Stored, Values, txn,
-};
+use crate::mvcc::{Checkpoint, Chunks, HashKv, Loaded, Pin, Progress, Store, Stored, Values, txn};
 use crate::testing::{load_values, next_chunk, read_ranges, read_txn};
 
 const STEPS: usize = 5_000;
@@ -456,7 +452,7 @@ impl Member {
     fn release(&mut self) {
         if self.in_progress.is_none() {
             let batch = self.store.release_held(512);
-            self.tables.commit(&batch).expect("written");
+            self.tables.commit(&batch);
         }
     }
 
@@ -466,7 +462,7 @@ impl Member {
     ) -> Result<T, ApiError> {
         let mut batch = Batch::default();
         let result = command(&mut self.store, &mut batch);
-        self.tables.commit(&batch).expect("written");
+        self.tables.commit(&batch);
         refusal(result)
     }
 
@@ -495,7 +491,7 @@ impl Member {
             self.store.compaction_hashed(hash);
         }
         let (batch, progress) = self.store.compact_slice();
-        self.tables.commit(&batch).expect("written");
+        self.tables.commit(&batch);
         progress
     }
 
@@ -513,24 +509,11 @@ impl Member {
             &mut |_| {},
         );
         self.store = restored.expect("readable");
-        audit(&self.store, &self.tables);
+        self.store.assert_matches(&self.tables);
     }
 
     fn hash(&self, revision: i64) -> Result<HashKv, ApiError> {
         refusal(self.store.hash_kv(&self.tables, revision))
-    }
-}
-
-/// Checks every record against the index. Does nothing while records are being reclaimed.
-fn audit(store: &Store, tables: &Memory) {
-    let mut from = 0;
-    while let Next::OpenSpan(mut audit) = Audit::start(store, from, store.revision()) {
-        from = loop {
-            audit.read(tables).expect("readable");
-            if let Some(next) = audit.feed(store).expect("sound") {
-                break next;
-            }
-        };
     }
 }
 
@@ -962,7 +945,7 @@ fn copy(tables: &Memory) -> Memory {
         for (key, value) in pairs.expect("readable") {
             batch.put(table, key, value);
         }
-        copy.commit(&batch).expect("written");
+        copy.commit(&batch);
     }
     copy
 }

@@ -1,8 +1,7 @@
 //! Tests of the checks and costs of transactions.
 
 use kv_api::error::Error;
-use kv_base::tables::Engine;
-use kv_storage::engine::memory::Memory;
+use kv_base::tables::Memory;
 
 use super::*;
 use crate::mvcc::Found;
@@ -48,7 +47,7 @@ fn apply(bench: &mut Bench, request: &TxnRequest) -> TxnResponse {
         .store
         .txn(&mut batch, request, &|_| false, &origin, None);
     let response = done.expect("nothing refuses it");
-    bench.tables.commit(&batch).expect("written");
+    bench.tables.commit(&batch);
     response
 }
 

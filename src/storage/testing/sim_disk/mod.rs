@@ -19,10 +19,8 @@ use kv_base::tables::Result;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::survival::{CrashOutcome, Name, Node, Rename, surviving_names};
-use super::plain::Plain;
+use crate::catalog::Catalog;
 use crate::disk::{DirLock, Disk, File, in_use};
-use crate::engine::packed::Packed;
-use crate::engine::{Kind, OpenEngine};
 
 /// An injected failure other than a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,15 +199,6 @@ impl SimDisk {
         self.replace(path, contents);
     }
 
-    /// Flips one bit of a file in the page cache only. [`Disk::drop_cached`] restores it.
-    pub fn flip_cached(&self, path: &Path, bit: usize) {
-        let mut state = self.state.lock();
-        let Some(Name::File(node)) = state.names.get(path).copied() else {
-            panic!("no file {}", path.display());
-        };
-        state.nodes[node].bytes[bit / 8] ^= 1 << (bit % 8);
-    }
-
     /// Starts an operation: counts it, and looks up the failure or power cut that is scheduled for it.
     fn operate(&self) -> Operation<'_> {
         let mut state = self.state.lock();
@@ -333,6 +322,19 @@ impl State {
     }
 }
 
+/// Stands in for sled, which needs real files: a file in this directory that is replaced by a rename.
+struct FileCatalog(SimDisk, PathBuf);
+
+impl Catalog for FileCatalog {
+    fn read(&self) -> Result<Option<Vec<u8>>> {
+        Ok(self.0.contents(&self.1.join("record")))
+    }
+
+    fn write(&self, record: &[u8]) -> Result<()> {
+        crate::disk::replace_file(&self.0, &self.1, "record", record)
+    }
+}
+
 impl Disk for SimDisk {
     fn create_dir(&self, path: &Path) -> Result<()> {
         let missing: Vec<_> = {
@@ -439,10 +441,10 @@ impl Disk for SimDisk {
         })
     }
 
-    /// Opens a [`Plain`] engine, whatever kind is requested: no other engine can run on a simulated disk.
-    fn open_engine(&self, _: Kind, dir: &Path, _: bool) -> Result<OpenEngine> {
-        let plain = Plain::open(Arc::new(self.clone()), dir)?;
-        Ok(Box::new(Packed::new(plain)).into())
+    fn open_catalog(&self, dir: &Path) -> Result<Box<dyn Catalog>> {
+        self.create_dir(dir)?;
+        self.sync_dir(dir)?;
+        Ok(Box::new(FileCatalog(self.clone(), dir.to_path_buf())))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
@@ -467,15 +469,6 @@ impl Disk for SimDisk {
             state.pending = later;
         };
         self.operate().sync("sync directory", dir, sync, |_| {})
-    }
-
-    fn drop_cached(&self, path: &Path) {
-        let mut state = self.state.lock();
-        for (_, name) in state.below(path) {
-            if let Name::File(node) = name {
-                state.nodes[node].drop_cached();
-            }
-        }
     }
 
     fn free(&self, _: &Path) -> Option<(u64, u64)> {

@@ -93,13 +93,6 @@ impl Node {
         self.lengths.clear();
     }
 
-    /// Simulates eviction from the page cache: reads return the durable contents. Does nothing if the file is dirty.
-    pub(crate) fn drop_cached(&mut self) {
-        if self.dirty.is_empty() && self.lengths.is_empty() {
-            self.bytes.clone_from(&self.durable);
-        }
-    }
-
     /// Simulates a failed sync: some writes become durable, and no later sync writes the others.
     pub(crate) fn sync_in_part(&mut self, fate: &mut CrashOutcome<'_>) {
         self.durable = self.survive(fate);

@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use kv_api::kvpb::{FollowRecord, FollowUsers};
 use kv_api::mvccpb::KeyValue;
 use kv_base::Fault;
-use kv_base::tables::{Batch, Engine, Table, Write};
+use kv_base::tables::{Batch, Memory, Table, Write};
 use kv_cli::progress;
 use kv_cli::voice::Voice;
 use kv_runtime::blocking::blocking;
@@ -18,7 +18,6 @@ use kv_runtime::task;
 use kv_state::auth::Auth;
 use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
-use kv_storage::engine::memory::Memory;
 use kv_storage::prefetch;
 use tokio::sync::mpsc;
 
@@ -127,7 +126,7 @@ impl Snapshot {
             let is_needed =
                 |write: &Write| matches!(write.table(), Table::Meta | Table::Users | Table::Roles);
             batch.writes.retain(is_needed);
-            tables.commit(&batch).map_err(unreadable)?;
+            tables.commit(&batch);
         }
         if has_v2 {
             kv_cli::remark("Warning: the source has data of the v2 API, which is not copied.");

@@ -1,4 +1,4 @@
-//! Writes that the engine does not hold yet, sorted by table and key.
+//! Writes that are not in the files yet, sorted by table and key.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -48,7 +48,7 @@ impl Changes {
     }
 }
 
-/// A set of buffered writes that is flushed to the engine atomically. It holds only the newest change of each key.
+/// A set of buffered writes that is flushed atomically. It holds only the newest change of each key.
 #[derive(Default)]
 pub(super) struct Generation {
     tables: [Changes; Table::ALL.len()],
@@ -61,17 +61,13 @@ pub(super) struct Generation {
 }
 
 impl Generation {
-    /// Returns an empty set of buffered writes that starts with the log index and the batch count of `self`.
-    pub(crate) fn successor(&self) -> Generation {
+    /// Returns an empty generation that follows the log index `applied`, and this many batches.
+    pub(crate) fn after(applied: u64, batches: u64) -> Generation {
         Generation {
-            applied: self.applied,
-            batches: self.batches,
+            applied,
+            batches,
             ..Generation::default()
         }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.bytes == 0
     }
 
     pub(crate) fn apply(&mut self, batch: Batch, applied: u64) {

@@ -1,0 +1,503 @@
+//! The files of the tables, and the commit that changes them atomically.
+//!
+//! ```text
+//! db/00000002.segment   revisions, in key order: see segment.rs
+//! db/00000001.journal   all other tables, and the index of each segment: see journal.rs
+//! db/catalog/           sled: the list of these files, with their lengths
+//! ```
+//!
+//! A commit appends to files or creates new ones, syncs them, and then writes the catalog. It overwrites nothing that
+//! the old catalog refers to. So recovery has nothing to do: the bytes after the listed lengths are ignored.
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use kv_base::Fault;
+use kv_base::tables::{Budget, Pair, Result, Table, View};
+
+use super::generation::Generation;
+use super::history::{History, Usage};
+use super::journal;
+use super::journal::Journal;
+use super::segment::{Appender, Block, Key, Segment, damaged, take_key};
+use crate::catalog::Catalog;
+use crate::disk::{Disk, File, is_missing, remove_if_there};
+
+/// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
+const DB: &str = "db";
+const UNFINISHED: &str = "db.tmp";
+const CATALOG: &str = "catalog";
+const SEGMENT: &str = "segment";
+const JOURNAL: &str = "journal";
+
+/// The version of the files' format. It is the first number in the catalog's record.
+const FORMAT: u32 = 1;
+
+/// A segment ends at a sixteenth of all data, but at no more than this. So a disk that is low on space can still rewrite it.
+const MAX_SEGMENT_BYTES: u64 = 32 << 20;
+
+/// The journal's table with the indexes of the segments. A key is the number of a segment and of a group of its blocks.
+const BLOCKS: u8 = 0;
+const BLOCKS_PER_ROW: usize = 16;
+
+/// Returns true if `dir` has tables.
+pub fn exists(disk: &dyn Disk, dir: &Path) -> bool {
+    disk.list(&dir.join(DB).join(CATALOG)).is_ok()
+}
+
+/// The contents of the tables after one commit. They stay readable after later commits, because the files are open.
+#[derive(Clone)]
+pub(super) struct Stored {
+    /// A random number that is chosen when the tables are created.
+    pub id: u64,
+    /// The number of commits so far.
+    pub commits: u64,
+    /// The log index of the newest write.
+    pub applied: u64,
+    /// The bytes of the segments and the journal.
+    pub usage: Usage,
+    history: History,
+    journal: Arc<Journal>,
+}
+
+impl View for Stored {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
+        if table == Table::Revisions {
+            return self.history.get(key);
+        }
+        let next = self.journal.rows()?.range(table as u8, key).next();
+        let found = next.filter(|(found, _)| *found == key);
+        Ok(found.map(|(_, value)| Bytes::copy_from_slice(value)))
+    }
+
+    fn scan_page(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        budget: Budget,
+    ) -> Result<Vec<Pair>> {
+        if table == Table::Revisions {
+            return self.history.scan(from, to, budget);
+        }
+        let rows = self.journal.rows()?.range(table as u8, from);
+        let copy = Bytes::copy_from_slice;
+        let pairs = rows.map(|(key, value)| (copy(key), copy(value)));
+        Ok(budget.take(pairs, to))
+    }
+}
+
+impl Stored {
+    /// Encodes the record of the catalog.
+    fn encode(&self, next_number: u32) -> Vec<u8> {
+        let mut out = FORMAT.to_le_bytes().to_vec();
+        for number in [self.id, self.commits, self.applied, self.journal.length] {
+            out.put_u64_le(number);
+        }
+        for number in [self.journal.number, self.journal.checksum, next_number] {
+            out.put_u32_le(number);
+        }
+        out.put_slice(&self.history.newest);
+        for segment in &self.history.segments {
+            for number in [segment.number, segment.length, segment.dead] {
+                out.put_u32_le(number);
+            }
+        }
+        out.put_u32_le(crc32c::crc32c(&out));
+        out
+    }
+
+    /// Opens the files that a record of the catalog lists. Also returns the number for the next file.
+    fn decode(directory: &Directory, mut record: &[u8]) -> Result<(Stored, u32)> {
+        let [id, commits, applied, length] = [(); 4].map(|()| record.get_u64_le());
+        let [number, checksum, next_number] = [(); 3].map(|()| record.get_u32_le());
+        let (path, file) = directory.open(number, JOURNAL, length)?;
+        let journal = Journal::new(number, path, file, length, checksum);
+        let mut history = History {
+            newest: take_key(&mut record),
+            segments: Vec::new(),
+        };
+        while record.has_remaining() {
+            let [number, length, dead] = [(); 3].map(|()| record.get_u32_le());
+            let (path, file) = directory.open(number, SEGMENT, length.into())?;
+            let prefix = number.to_be_bytes();
+            let rows = journal.rows()?.range(BLOCKS, &prefix);
+            let rows = rows.take_while(|(key, _)| key.starts_with(&prefix));
+            let blocks = rows.flat_map(|(_, row)| row.chunks_exact(Block::BYTES));
+            history.segments.push(Arc::new(Segment {
+                number,
+                path,
+                file,
+                length,
+                dead,
+                blocks: blocks.map(Block::decode).collect(),
+            }));
+        }
+        let stored = Stored {
+            id,
+            commits,
+            applied,
+            usage: usage(&history, &journal),
+            history,
+            journal: Arc::new(journal),
+        };
+        Ok((stored, next_number))
+    }
+}
+
+fn usage(history: &History, journal: &Journal) -> Usage {
+    let mut usage = history.usage();
+    usage.total += journal.length;
+    usage
+}
+
+struct Directory {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+}
+
+impl Directory {
+    fn path_of(&self, number: u32, kind: &str) -> PathBuf {
+        self.path.join(format!("{number:08}.{kind}"))
+    }
+
+    /// Opens a file that the catalog lists with this `length`.
+    fn open(&self, number: u32, kind: &str, length: u64) -> Result<(PathBuf, Arc<dyn File>)> {
+        let path = self.path_of(number, kind);
+        match self.disk.open(&path, false) {
+            Err(fault) if is_missing(&fault) => Err(damaged(&path, "it is missing")),
+            Ok(file) if file.len()? < length => Err(damaged(&path, "it is truncated")),
+            file => Ok((path, file?)),
+        }
+    }
+
+    fn create(&self, number: u32, kind: &str) -> Result<(PathBuf, Arc<dyn File>)> {
+        let path = self.path_of(number, kind);
+        let file = self.disk.open(&path, true)?;
+        file.set_len(0)?;
+        self.disk.sync_dir(&self.path)?;
+        Ok((path, file))
+    }
+
+    fn create_journal(&self, number: u32) -> Result<Journal> {
+        let (path, file) = self.create(number, JOURNAL)?;
+        Ok(Journal::new(number, path, file, 0, 0))
+    }
+
+    /// Removes the files that were replaced, or whose commit was interrupted.
+    fn remove_unlisted(&self, stored: &Stored) -> Result<()> {
+        let mut listed = vec![self.path_of(stored.journal.number, JOURNAL)];
+        listed.extend(stored.history.segments.iter().map(|one| one.path.clone()));
+        listed.sort();
+        for path in self.disk.list(&self.path)? {
+            let is_ours = path
+                .extension()
+                .is_some_and(|kind| kind == SEGMENT || kind == JOURNAL);
+            if is_ours && listed.binary_search(&path).is_err() {
+                self.disk.remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The only writer of the files. It must not be used after an error.
+pub(super) struct Files {
+    directory: Directory,
+    catalog: Box<dyn Catalog>,
+    pub stored: Arc<Stored>,
+    /// The number of the next new file.
+    pub next_number: u32,
+    /// See [`Options::min_file_bytes`](super::Options).
+    min_file_bytes: u64,
+    /// The length of the journal without obsolete changes, when that was last known.
+    journal_base: u64,
+    /// The numbers of the segments and the journal when the unlisted files were last removed.
+    cleaned: Vec<u32>,
+    /// Damage that a commit has found and worked around.
+    pub damage: Option<Fault>,
+}
+
+/// The segments that [`Files::rewrite`] may choose.
+#[derive(Clone, Copy)]
+pub(super) enum Rewrite {
+    HalfDead,
+    /// Those with any dead record, and a file number below this one.
+    Before(u32),
+}
+
+impl Files {
+    /// Opens or creates the tables in `dir`. Changes no existing segment or journal.
+    pub(super) fn open(disk: Arc<dyn Disk>, dir: &Path, min_file_bytes: u64) -> Result<Files> {
+        disk.create_dir(dir)?;
+        let path = dir.join(DB);
+        if !disk.list(dir)?.contains(&path) {
+            create(&disk, dir)?;
+        }
+        let catalog_dir = path.join(CATALOG);
+        if !exists(&*disk, dir) {
+            return Err(Fault::WrongFiles(format!(
+                "{} is missing, so kv cannot read {}; put it back, or use another data directory",
+                catalog_dir.display(),
+                path.display()
+            )));
+        }
+        // The last process may have ended between renaming the directory and syncing that.
+        disk.sync_dir(dir)?;
+        let catalog = disk.open_catalog(&catalog_dir)?;
+        let record = catalog.read()?.unwrap_or_default();
+        let directory = Directory { disk, path };
+        let (stored, next_number) = Stored::decode(&directory, verify(&catalog_dir, &record)?)?;
+        Ok(Files {
+            journal_base: stored
+                .journal
+                .rows()?
+                .changes()
+                .map(|one| one.len() as u64)
+                .sum(),
+            directory,
+            catalog,
+            stored: Arc::new(stored),
+            next_number,
+            min_file_bytes,
+            cleaned: Vec::new(),
+            damage: None,
+        })
+    }
+
+    /// Stores the writes of a generation.
+    pub(super) fn write(&mut self, generation: &Generation) -> Result<()> {
+        let mut history = self.stored.history.clone();
+        let (mut deleted, mut added) = (Vec::new(), Vec::new());
+        for (key, value) in generation.changes(Table::Revisions) {
+            match (Key::try_from(&key[..]), value) {
+                (Ok(key), None) => deleted.push(key),
+                (Ok(key), Some(value)) if key > history.newest => added.push((key, value)),
+                _ => {
+                    return Err(damaged(
+                        &self.directory.path,
+                        "a new record is not the newest",
+                    ));
+                }
+            }
+        }
+        self.damage = history.delete(&deleted)?;
+        self.append(&mut history, &added)?;
+        let mut changes = Vec::new();
+        for table in Table::ALL
+            .into_iter()
+            .filter(|table| *table != Table::Revisions)
+        {
+            for (key, value) in generation.changes(table) {
+                journal::encode(&mut changes, table as u8, key, value.as_deref());
+            }
+        }
+        self.commit(history, changes, generation.applied)
+    }
+
+    fn segment_bytes(&self) -> u64 {
+        (self.stored.usage.total / 16).clamp(self.min_file_bytes, MAX_SEGMENT_BYTES)
+    }
+
+    fn take_number(&mut self) -> u32 {
+        self.next_number += 1;
+        self.next_number - 1
+    }
+
+    fn create_segment(&mut self) -> Result<Segment> {
+        let number = self.take_number();
+        let (path, file) = self.directory.create(number, SEGMENT)?;
+        Ok(Segment {
+            number,
+            path,
+            file,
+            length: 0,
+            dead: 0,
+            blocks: Vec::new(),
+        })
+    }
+
+    fn append(&mut self, history: &mut History, mut records: &[(Key, &Bytes)]) -> Result<()> {
+        let limit = self.segment_bytes();
+        while !records.is_empty() {
+            let last = history
+                .segments
+                .pop_if(|last| u64::from(last.length) < limit);
+            let mut segment = match last {
+                Some(last) => Arc::unwrap_or_clone(last),
+                None => self.create_segment()?,
+            };
+            let mut appender = Appender::new(&mut segment);
+            while let Some(&(key, value)) = records.split_off_first() {
+                appender.push(key, value.clone())?;
+                history.newest = key;
+                if appender.length() >= limit {
+                    break;
+                }
+            }
+            appender.finish()?;
+            history.segments.push(Arc::new(segment));
+        }
+        Ok(())
+    }
+
+    /// Replaces some segments by one without their dead records. Returns false if no segment is due. The inner error
+    /// says that the disk lacks the space; nothing has changed then.
+    pub(super) fn rewrite(&mut self, which: Rewrite) -> Result<Result<bool>> {
+        // Half of the free space stays for the log. Some network file systems always report 0.
+        let free = self.directory.disk.free(&self.directory.path);
+        let room = free
+            .filter(|(free, _)| *free > 0)
+            .map_or(u64::MAX, |(free, _)| free / 2);
+        let is_due = |segment: &Segment, usage: Usage| match which {
+            Rewrite::HalfDead => usage.is_half_dead(),
+            Rewrite::Before(number) => usage.dead > 0 && segment.number < number,
+        };
+        let fits = |segment: &Segment, usage: Usage| is_due(segment, usage) && usage.live() <= room;
+        let mut history = self.stored.history.clone();
+        let Some(run) = history.choose(fits, room.min(self.segment_bytes())) else {
+            let full = Fault::io(
+                "rewrite",
+                &self.directory.path,
+                ErrorKind::StorageFull.into(),
+            );
+            return Ok(history.choose(is_due, 0).map_or(Ok(false), |_| Err(full)));
+        };
+        let mut segment = self.create_segment()?;
+        let mut appender = Appender::new(&mut segment);
+        let mut sources = history.segments[run.clone()].iter_mut();
+        match sources.try_for_each(|source| Arc::make_mut(source).copy_to(&mut appender)) {
+            Ok(()) => {
+                appender.finish()?;
+                history.segments.splice(run, [Arc::new(segment)]);
+            }
+            // The damaged block is marked now, so its segment is not chosen again.
+            Err(fault) if fault.is_damage() => {
+                self.damage = Some(fault);
+                self.cleaned.clear();
+            }
+            Err(fault) => return Err(fault),
+        }
+        self.commit(history, Vec::new(), self.stored.applied)?;
+        Ok(Ok(true))
+    }
+
+    /// Drops the obsolete changes of the journal.
+    pub(super) fn rewrite_journal(&mut self) -> Result<()> {
+        let mut stored = Stored::clone(&self.stored);
+        stored.journal = Arc::new(self.shorten(&stored.journal)?);
+        self.publish(stored)
+    }
+
+    fn shorten(&mut self, journal: &Journal) -> Result<Journal> {
+        let changes = Vec::from_iter(journal.rows()?.changes()).concat();
+        self.journal_base = changes.len() as u64;
+        let number = self.take_number();
+        self.directory.create_journal(number)?.append(&changes)
+    }
+
+    /// Commits a changed history, whose segments are durable, and `changes` for the journal.
+    fn commit(&mut self, history: History, mut changes: Vec<u8>, applied: u64) -> Result<()> {
+        encode_blocks(&mut changes, &self.stored.history, &history);
+        let mut journal = self.stored.journal.append(&changes)?;
+        if journal.length > 2 * self.journal_base + self.min_file_bytes / 16 {
+            journal = self.shorten(&journal)?;
+        }
+        self.publish(Stored {
+            applied,
+            history,
+            journal: Arc::new(journal),
+            ..*self.stored
+        })
+    }
+
+    /// Writes the catalog, which is the commit point.
+    fn publish(&mut self, mut stored: Stored) -> Result<()> {
+        stored.commits += 1;
+        stored.usage = usage(&stored.history, &stored.journal);
+        self.catalog.write(&stored.encode(self.next_number))?;
+        self.stored = Arc::new(stored);
+        let segments = self.stored.history.segments.iter();
+        let numbers = segments.map(|segment| segment.number);
+        let numbers = Vec::from_iter(numbers.chain([self.stored.journal.number]));
+        if numbers != self.cleaned {
+            self.directory.remove_unlisted(&self.stored)?;
+            self.cleaned = numbers;
+        }
+        Ok(())
+    }
+}
+
+/// Creates empty tables. They appear atomically, so that existing tables always have a record in their catalog.
+fn create(disk: &Arc<dyn Disk>, dir: &Path) -> Result<()> {
+    let (disk, path) = (disk.clone(), dir.join(UNFINISHED));
+    remove_if_there(&*disk, &path)?;
+    disk.create_dir(&path)?;
+    let directory = Directory { disk, path };
+    let stored = Stored {
+        id: fastrand::u64(..),
+        commits: 0,
+        applied: 0,
+        usage: Usage::default(),
+        history: History::default(),
+        journal: Arc::new(directory.create_journal(0)?),
+    };
+    let Directory { disk, path } = directory;
+    disk.open_catalog(&path.join(CATALOG))?
+        .write(&stored.encode(1))?;
+    disk.rename(&path, &dir.join(DB))
+}
+
+/// Checks a record of the catalog in `dir`, and returns it without its format and its checksum.
+fn verify<'a>(dir: &Path, record: &'a [u8]) -> Result<&'a [u8]> {
+    let parts = record.split_last_chunk();
+    let parts = parts.filter(|(rest, checksum)| crc32c::crc32c(rest).to_le_bytes() == **checksum);
+    let Some((format, rest)) = parts.and_then(|(rest, _)| rest.split_first_chunk()) else {
+        return Err(damaged(
+            dir,
+            "the list of files is missing or does not match its checksum",
+        ));
+    };
+    match u32::from_le_bytes(*format) {
+        FORMAT => Ok(rest),
+        format => Err(Fault::Unsupported(format!(
+            "{} has format {format}, but this version of kv reads only format {FORMAT}; use the version that wrote it",
+            dir.display()
+        ))),
+    }
+}
+
+/// Appends the changes that turn the indexes of the segments of `old` into those of `new`.
+fn encode_blocks(changes: &mut Vec<u8>, old: &History, new: &History) {
+    let key = |segment: &Segment, row: usize| [segment.number, row as u32].map(u32::to_be_bytes);
+    let mut gone = BTreeMap::from_iter(old.segments.iter().map(|old| (old.number, old)));
+    for segment in &new.segments {
+        let old = gone.remove(&segment.number);
+        if old.is_some_and(|old| Arc::ptr_eq(old, segment)) {
+            continue;
+        }
+        let mut old_rows = old
+            .map_or(&[][..], |old| &old.blocks)
+            .chunks(BLOCKS_PER_ROW);
+        for (row, blocks) in segment.blocks.chunks(BLOCKS_PER_ROW).enumerate() {
+            if old_rows.next() != Some(blocks) {
+                let mut value = Vec::new();
+                blocks.iter().for_each(|block| block.encode(&mut value));
+                journal::encode(
+                    changes,
+                    BLOCKS,
+                    key(segment, row).as_flattened(),
+                    Some(&value),
+                );
+            }
+        }
+    }
+    for segment in gone.into_values() {
+        for row in 0..segment.blocks.len().div_ceil(BLOCKS_PER_ROW) {
+            journal::encode(changes, BLOCKS, key(segment, row).as_flattened(), None);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The table of revisions: a list of segments in key order, which do not overlap.
+//!
+//! New records have higher keys than all earlier ones, and go to the last segment. No record is ever changed.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_base::Fault;
+use kv_base::tables::{Budget, Pair, Result};
+
+use super::segment::{KEY_BYTES, Key, Segment};
+
+/// A clone shares the segments, and a change copies the one that it changes. So readers need no lock.
+#[derive(Clone, Default)]
+pub(super) struct History {
+    /// Each segment has at least one block.
+    pub segments: Vec<Arc<Segment>>,
+    /// The highest key that was ever stored.
+    pub newest: Key,
+}
+
+/// A number of bytes in segments, and how many of them belong to deleted records.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Usage {
+    pub total: u64,
+    pub dead: u64,
+}
+
+impl Usage {
+    fn of(segments: &[Arc<Segment>]) -> Usage {
+        Usage {
+            total: segments.iter().map(|one| u64::from(one.length)).sum(),
+            dead: segments.iter().map(|one| u64::from(one.dead)).sum(),
+        }
+    }
+
+    pub(super) fn live(self) -> u64 {
+        self.total - self.dead
+    }
+
+    pub(super) fn is_half_dead(self) -> bool {
+        self.dead >= self.live()
+    }
+}
+
+impl History {
+    pub(super) fn usage(&self) -> Usage {
+        Usage::of(&self.segments)
+    }
+
+    /// Returns the position of the only segment that can have `key`.
+    fn segment_of(&self, key: &[u8]) -> usize {
+        let begins_before = |segment: &Arc<Segment>| &segment.blocks[0].first[..] <= key;
+        self.segments
+            .partition_point(begins_before)
+            .saturating_sub(1)
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let Some(segment) = self.segments.get(self.segment_of(key)) else {
+            return Ok(None);
+        };
+        let (block, entries) = segment.read(segment.block_of(key))?;
+        let Some(entry) = entries.iter().find(|entry| entry.key == key) else {
+            return Ok(None);
+        };
+        // A cached value must not keep a much larger block in memory.
+        let value = segment.value(&block, entry)?;
+        Ok(Some(if value.len() < block.len() / 8 * 7 {
+            Bytes::copy_from_slice(&value)
+        } else {
+            value
+        }))
+    }
+
+    pub(super) fn scan(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut budget: Budget,
+    ) -> Result<Vec<Pair>> {
+        let is_after = |key: &Key| to.is_some_and(|to| &key[..] >= to);
+        // The keys share one allocation.
+        let (mut keys, mut values) = (Vec::new(), Vec::new());
+        'scan: for segment in &self.segments[self.segment_of(from)..] {
+            for number in segment.block_of(from)..segment.blocks.len() {
+                if budget.is_spent() || is_after(&segment.blocks[number].first) {
+                    break 'scan;
+                }
+                let (block, entries) = segment.read(number)?;
+                for entry in entries.iter().filter(|entry| &entry.key[..] >= from) {
+                    if budget.is_spent() || is_after(&entry.key) {
+                        break 'scan;
+                    }
+                    let value = segment.value(&block, entry)?;
+                    budget.spend(&entry.key, &value);
+                    keys.extend_from_slice(&entry.key);
+                    values.push(value);
+                }
+            }
+        }
+        let mut keys = Bytes::from(keys);
+        let pairs = values
+            .into_iter()
+            .map(|value| (keys.split_to(KEY_BYTES), value));
+        Ok(pairs.collect())
+    }
+
+    /// Deletes the records with the sorted `keys`, and drops the segments that become empty. Returns the damage that
+    /// has prevented some deletion, if any.
+    pub(super) fn delete(&mut self, keys: &[Key]) -> Result<Option<Fault>> {
+        let mut damage = None;
+        let mut keys = &keys[..keys.partition_point(|key| *key <= self.newest)];
+        while let Some(key) = keys.first()
+            && !self.segments.is_empty()
+        {
+            let at = self.segment_of(key);
+            let block = self.segments[at].block_of(key);
+            let next = self.segments[at].blocks.get(block + 1);
+            let next = next.or_else(|| Some(&self.segments.get(at + 1)?.blocks[0]));
+            let count = keys.partition_point(|key| next.is_none_or(|next| *key < next.first));
+            match Arc::make_mut(&mut self.segments[at]).delete(block, &keys[..count]) {
+                Err(fault) if fault.is_damage() => damage = Some(fault),
+                deleted => deleted?,
+            }
+            keys = &keys[count..];
+        }
+        self.segments.retain(|segment| !segment.is_empty());
+        Ok(damage)
+    }
+
+    /// Chooses neighbouring segments to rewrite as one. They include the first segment that `is_due`. A neighbour is
+    /// added if the live records stay within `max_bytes`, and all the segments together are half dead.
+    pub(super) fn choose(
+        &self,
+        is_due: impl Fn(&Segment, Usage) -> bool,
+        max_bytes: u64,
+    ) -> Option<Range<usize>> {
+        let usage = |run: Range<usize>| Usage::of(&self.segments[run]);
+        let is_intact = |at: usize| !self.segments[at].has_lost_blocks();
+        let first = (0..self.segments.len())
+            .find(|&at| is_due(&self.segments[at], usage(at..at + 1)) && is_intact(at))?;
+        let pays = |run| {
+            let usage = usage(run);
+            usage.is_half_dead() && usage.live() <= max_bytes
+        };
+        let (mut start, mut end) = (first, first + 1);
+        while start > 0 && pays(start - 1..end) && is_intact(start - 1) {
+            start -= 1;
+        }
+        while end < self.segments.len() && pays(start..end + 1) && is_intact(end) {
+            end += 1;
+        }
+        Some(start..end)
+    }
+}

@@ -1,0 +1,305 @@
+//! A segment: an append-only file with records in key order.
+//!
+//! The file is a sequence of blocks. The first key and the position of each block are kept in memory, so a read takes
+//! one `pread`. A deletion does not change the file. It clears the record's bit in [`Block::live`].
+//!
+//! ```text
+//! block      directory | values
+//! directory  count u32 | count × { key 12 bytes | length u32 | CRC32C of the value u32 } | CRC32C
+//! ```
+//!
+//! Each value has its own checksum, so a damaged value costs no other record.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+use crc32c::crc32c;
+use kv_base::Fault;
+use kv_base::tables::Result;
+
+use crate::disk::File;
+
+pub(super) const KEY_BYTES: usize = 12;
+pub(super) type Key = [u8; KEY_BYTES];
+
+/// The bytes of one record in the directory.
+const ENTRY_BYTES: usize = KEY_BYTES + 8;
+
+/// The bytes of a directory without records.
+const DIRECTORY_BYTES: usize = 8;
+
+/// A block is larger than this only if it has a single record.
+const BLOCK_BYTES: usize = 8 << 10;
+
+/// Each record of a block has a bit in [`Block::live`]. The remaining bit is [`LOST`].
+const BLOCK_RECORDS: usize = 63;
+
+/// Marks a block whose directory was damaged when one of its records had to be deleted or moved. The block is never
+/// read again. If the damage was transient, it would otherwise return a deleted record.
+const LOST: u64 = 1 << BLOCK_RECORDS;
+
+/// Blocks are written in pieces of this size.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// The file is synced after this many bytes, because one large sync would delay the log's syncs.
+const SYNC_BYTES: u32 = 4 << 20;
+
+/// What is known about a block without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Block {
+    pub first: Key,
+    offset: u32,
+    /// Bit `n` is set until record `n` is deleted.
+    live: u64,
+}
+
+impl Block {
+    pub(super) const BYTES: usize = KEY_BYTES + 12;
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        out.put_slice(&self.first);
+        out.put_u32_le(self.offset);
+        out.put_u64_le(self.live);
+    }
+
+    pub(super) fn decode(mut bytes: &[u8]) -> Block {
+        Block {
+            first: take_key(&mut bytes),
+            offset: bytes.get_u32_le(),
+            live: bytes.get_u64_le(),
+        }
+    }
+}
+
+pub(super) fn take_key(bytes: &mut &[u8]) -> Key {
+    let mut key = Key::default();
+    bytes.copy_to_slice(&mut key);
+    key
+}
+
+/// A record in the directory of a block.
+pub(super) struct Entry {
+    pub key: Key,
+    /// The record's bit in [`Block::live`].
+    bit: u64,
+    /// The position of the value in the block.
+    value: Range<usize>,
+    checksum: u32,
+}
+
+#[derive(Clone)]
+pub(super) struct Segment {
+    pub number: u32,
+    pub path: PathBuf,
+    pub file: Arc<dyn File>,
+    /// The end of the last block. After a crash, the file can be longer.
+    pub length: u32,
+    /// The bytes of the deleted records.
+    pub dead: u32,
+    pub blocks: Vec<Block>,
+}
+
+impl Segment {
+    /// Returns the number of the only block that can have `key`.
+    pub(super) fn block_of(&self, key: &[u8]) -> usize {
+        let after = self.blocks.partition_point(|block| &block.first[..] <= key);
+        after.saturating_sub(1)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.blocks.iter().all(|block| block.live == 0)
+    }
+
+    pub(super) fn has_lost_blocks(&self) -> bool {
+        self.blocks.iter().any(|block| block.live & LOST != 0)
+    }
+
+    /// Reads the first `limit` bytes of a block, and verifies its directory. Returns these bytes and the live records.
+    fn read_start(&self, block: usize, limit: usize) -> Result<(Bytes, Vec<Entry>)> {
+        let Block { offset, live, .. } = self.blocks[block];
+        if live == 0 {
+            return Ok(Default::default());
+        }
+        let next = self.blocks.get(block + 1);
+        let end = next.map_or(self.length, |next| next.offset);
+        let mut bytes = vec![0; limit.min((end - offset) as usize)];
+        let is_whole = self.file.read_at(&mut bytes, offset.into())? == bytes.len();
+        let entries = directory(&bytes, live).filter(|_| is_whole && live & LOST == 0);
+        match entries {
+            Some(entries) => Ok((bytes.into(), entries)),
+            None => Err(damaged(
+                &self.path,
+                format!("the block at offset {offset} does not match its checksum"),
+            )),
+        }
+    }
+
+    /// Reads a block, and returns its bytes and its live records.
+    pub(super) fn read(&self, block: usize) -> Result<(Bytes, Vec<Entry>)> {
+        self.read_start(block, usize::MAX)
+    }
+
+    /// Returns the verified value of a record. `block` and `entry` come from [`Segment::read`].
+    pub(super) fn value(&self, block: &Bytes, entry: &Entry) -> Result<Bytes> {
+        let value = block.slice(entry.value.clone());
+        if crc32c(&value) == entry.checksum {
+            return Ok(value);
+        }
+        let mut key = &entry.key[..];
+        let (main, sub) = (key.get_u64(), key.get_u32());
+        let reason = format!("the record of revision {main}.{sub} does not match its checksum");
+        Err(damaged(&self.path, reason))
+    }
+
+    /// Deletes the records of a block that have one of the sorted `keys`.
+    pub(super) fn delete(&mut self, block: usize, keys: &[Key]) -> Result<()> {
+        let directory = DIRECTORY_BYTES + BLOCK_RECORDS * ENTRY_BYTES;
+        let read = self.read_start(block, directory);
+        let (_, entries) = self.mark_if_lost(block, read)?;
+        for entry in entries {
+            if keys.binary_search(&entry.key).is_ok() {
+                self.blocks[block].live &= !entry.bit;
+                self.dead += (ENTRY_BYTES + entry.value.len()) as u32;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends all live records to another segment. A damaged value is copied with its checksum, and stays damaged.
+    pub(super) fn copy_to(&mut self, target: &mut Appender<'_>) -> Result<()> {
+        for block in 0..self.blocks.len() {
+            let read = self.read(block);
+            let (bytes, entries) = self.mark_if_lost(block, read)?;
+            for entry in entries {
+                target.push_checked(entry.key, bytes.slice(entry.value), entry.checksum)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_if_lost<T>(&mut self, block: usize, read: Result<T>) -> Result<T> {
+        if read.as_ref().is_err_and(Fault::is_damage) {
+            self.blocks[block].live |= LOST;
+        }
+        read
+    }
+}
+
+/// Returns the records of a block that have a bit in `live`. `None` if the directory is damaged.
+fn directory(block: &[u8], live: u64) -> Option<Vec<Entry>> {
+    let count = u32::from_le_bytes(*block.first_chunk()?) as usize;
+    let (listed, rest) = block.split_at_checked(4 + count.min(BLOCK_RECORDS) * ENTRY_BYTES)?;
+    if count == 0 || *rest.first_chunk()? != crc32c(listed).to_le_bytes() {
+        return None;
+    }
+    let mut entries = Vec::with_capacity(live.count_ones() as usize);
+    let mut end = listed.len() + 4;
+    for (number, mut entry) in listed[4..].chunks_exact(ENTRY_BYTES).enumerate() {
+        let (key, start) = (take_key(&mut entry), end);
+        end += entry.get_u32_le() as usize;
+        if live & (1 << number) != 0 {
+            entries.push(Entry {
+                key,
+                bit: 1 << number,
+                value: start..end,
+                checksum: entry.get_u32_le(),
+            });
+        }
+    }
+    Some(entries)
+}
+
+pub(super) fn damaged(path: &Path, reason: impl Into<String>) -> Fault {
+    Fault::damaged(path.display().to_string(), reason)
+}
+
+/// Appends records to a segment. They are durable after [`Appender::finish`].
+pub(super) struct Appender<'a> {
+    segment: &'a mut Segment,
+    /// The records of the next block, with their checksums, and the size of that block.
+    records: Vec<(Key, Bytes, u32)>,
+    block_bytes: usize,
+    /// The last blocks of the segment, which are not written yet.
+    unwritten: Vec<u8>,
+    synced: u32,
+}
+
+impl<'a> Appender<'a> {
+    pub(super) fn new(segment: &'a mut Segment) -> Appender<'a> {
+        Appender {
+            synced: segment.length,
+            segment,
+            records: Vec::new(),
+            block_bytes: DIRECTORY_BYTES,
+            unwritten: Vec::new(),
+        }
+    }
+
+    /// The length of the segment with the records so far.
+    pub(super) fn length(&self) -> u64 {
+        u64::from(self.segment.length) + self.block_bytes as u64
+    }
+
+    pub(super) fn push(&mut self, key: Key, value: Bytes) -> Result<()> {
+        let checksum = crc32c(&value);
+        self.push_checked(key, value, checksum)
+    }
+
+    fn push_checked(&mut self, key: Key, value: Bytes, checksum: u32) -> Result<()> {
+        let bytes = ENTRY_BYTES + value.len();
+        if self.records.len() == BLOCK_RECORDS || self.block_bytes + bytes > BLOCK_BYTES {
+            self.end_block();
+        }
+        self.records.push((key, value, checksum));
+        self.block_bytes += bytes;
+        if self.unwritten.len() >= WRITE_BYTES {
+            self.write()?;
+            if self.segment.length - self.synced >= SYNC_BYTES {
+                self.segment.file.sync()?;
+                self.synced = self.segment.length;
+            }
+        }
+        Ok(())
+    }
+
+    fn end_block(&mut self) {
+        let Some(&(first, ..)) = self.records.first() else {
+            return;
+        };
+        let (out, offset) = (&mut self.unwritten, self.segment.length);
+        let (start, count) = (out.len(), self.records.len());
+        out.put_u32_le(count as u32);
+        for (key, value, checksum) in &self.records {
+            out.put_slice(key);
+            out.put_u32_le(value.len() as u32);
+            out.put_u32_le(*checksum);
+        }
+        out.put_u32_le(crc32c(&out[start..]));
+        for (_, value, _) in self.records.drain(..) {
+            out.put_slice(&value);
+        }
+        self.segment.blocks.push(Block {
+            first,
+            offset,
+            live: (1 << count) - 1,
+        });
+        let end = u32::try_from(self.length());
+        self.segment.length = end.expect("a segment and one request are shorter than 4 GiB");
+        self.block_bytes = DIRECTORY_BYTES;
+    }
+
+    fn write(&mut self) -> Result<()> {
+        let offset = u64::from(self.segment.length) - self.unwritten.len() as u64;
+        self.segment.file.write_at(&self.unwritten, offset)?;
+        self.unwritten.clear();
+        Ok(())
+    }
+
+    pub(super) fn finish(mut self) -> Result<()> {
+        self.end_block();
+        self.write()?;
+        self.segment.file.sync()
+    }
+}
