@@ -10,8 +10,8 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use kv_api::error::{ApiError, Error, Unlisted};
 use kv_api::kvpb::{
-    Append, Forward, Forwarded, Greeting, Introduction, LogEntry, LogId, PeerRequest, PeerResponse,
-    Pong, Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
+    Append, Forward, Forwarded, Greeting, Introduction, LogEntry, PeerRequest, PeerResponse, Pong,
+    Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
 };
 use kv_base::{Fault, metrics};
 use kv_runtime::blocking::{blocking, discard};
@@ -151,18 +151,9 @@ impl Node {
 
     fn pong(&self, from: u64) -> Pong {
         let leader = self.view().leader;
-        let applied = *self.0.state.applied.borrow();
-        let index = applied.index.min(self.log().durable());
-        // The synced part of the log may end in an earlier term than the applied entry.
-        let term = if index == applied.index {
-            applied.term
-        } else {
-            0
-        };
         Pong {
             version: self.0.version.clone(),
             marks: self.0.state.hashes.newest(),
-            applied: Some(LogId { term, index }),
             leader: if self.peers().is_connected(leader) {
                 leader
             } else {

@@ -61,8 +61,6 @@ struct Peer {
     is_disk_low: bool,
     /// See [`Pong::unfit`].
     is_unfit: bool,
-    /// The last entry that the peer has reported as applied and synced.
-    applied: LogId,
     trips: RoundTrips,
 }
 
@@ -77,7 +75,6 @@ impl Peers {
         peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
         peer.is_unfit = pong.unfit;
-        peer.applied = pong.applied.unwrap_or_default();
         peer.missed = 0;
         peer.silent_since = None;
         peer.silence_logged = None;
@@ -170,12 +167,6 @@ impl Peers {
         let without = voters.into_iter().filter_map(|id| peers.get(&id));
         let without = without.filter(|peer| peer.active_since.is_some() && peer.unanswered);
         without.count() > count / 2
-    }
-
-    /// The last entry that a member has reported as applied and synced.
-    pub(super) fn applied(&self, id: u64) -> LogId {
-        let peers = self.known.lock();
-        peers.get(&id).map_or(LogId::default(), |peer| peer.applied)
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
