@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use super::{Node, reads};
 use crate::log::entry;
 use crate::log::entry::Batch;
-use crate::propose::queue::{KEPT_COPIES, Pending};
+use crate::propose::{KEPT_COPIES, Pending};
 
 /// A smaller proposal is not charged: the charge of its call covers it.
 const SMALL_PROPOSAL_BYTES: usize = 4 << 10;

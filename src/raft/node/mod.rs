@@ -57,9 +57,8 @@ use super::log::entry::Types;
 use super::options::{Environment, Options, Rules};
 use super::peers::Peers;
 use super::peers::link::{Introducer, Links};
-use super::propose::queue::{Forwarded, Pending};
 use super::propose::request::Requests;
-use super::propose::{Proposer, queue};
+use super::propose::{Forwarded, MAX_FORWARDED, Pending, Proposer};
 use super::role::Role;
 use super::start::initial::Plan;
 use super::start::open::Opened;
@@ -232,7 +231,7 @@ impl Node {
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(term));
         let (send_proposals, proposals) = mpsc::unbounded_channel();
-        let (send_forwarded, forwarded) = mpsc::channel(queue::MAX_FORWARDED);
+        let (send_forwarded, forwarded) = mpsc::channel(MAX_FORWARDED);
         let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
         let node = Node(Arc::new(Inner {
             identity,

@@ -30,7 +30,7 @@ use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
 use crate::peers::metered::Metered;
 use crate::peers::wire::{Frames, Wire, send, write_frame};
-use crate::propose::queue;
+use crate::propose;
 use crate::state::snapshot::Content;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
@@ -422,7 +422,7 @@ impl Connection {
             return Ok(Answer::Forwarded(Forwarded { taken, no_space }));
         }
         let (taken, result) = oneshot::channel();
-        let forwarded = queue::Forwarded {
+        let forwarded = propose::Forwarded {
             term: forward.term,
             proposals,
             bytes: forward.entry.len(),

@@ -9,35 +9,40 @@
 //!
 //! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
-pub(crate) mod queue;
 pub(crate) mod request;
+#[cfg(test)]
+mod tests;
 
+use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use kv_api::error::ApiError;
+use kv_api::error::{ApiError, Error};
 use kv_api::kvpb;
+use kv_net::flow::{BUDGET, Charge, FairQueue};
 use kv_runtime::clock::Clock;
-use kv_state::machine::command;
+use kv_runtime::sync::Mutex;
+use kv_state::machine::{Unfilled, command};
+use kv_state::mvcc::Stored;
+use kv_state::mvcc::txn::ENTRY_WEIGHT;
 use kv_storage::tables::Tables;
 use openraft::Raft;
 use openraft::errors::ClientWriteError;
 use openraft::impls::OneshotResponder;
-use tokio::sync::{mpsc, watch};
+use prost::Message;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::queue::{Forwarded, Pending, Queue, TICK, Taken};
-use super::log::entry::{Batch, Types};
-use super::log::{Log, entry};
-use super::peers::link::{Answer, Ask, Links};
-use super::peers::wire::Lane;
-use super::role::{Role, Route};
-use super::state::adapter::Adapter;
-use super::state::waiters::Waiters;
+use crate::log::entry::{Batch, Types};
+use crate::log::{Log, entry};
+use crate::peers::link::{Answer, Ask, Links};
+use crate::peers::wire::Lane;
+use crate::role::{Role, Route};
+use crate::state::adapter::Adapter;
 
 /// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
 /// entries, not more throughput.
@@ -227,5 +232,314 @@ impl Proposer {
                 Ok(_) | Err(_) => false,
             }
         }
+    }
+}
+
+/// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
+/// limits.
+const ENTRY_PROPOSALS: usize = 256;
+const ENTRY_BYTES: usize = 256 * 1024;
+
+/// A proposal fills an entry if it handles this many bytes of stored data. That takes a few milliseconds.
+const ENTRY_STORED_BYTES: usize = 4 << 20;
+
+/// A put with `ignore_value` holds this many copies of the stored value, until the storage engine has written it.
+pub(crate) const KEPT_COPIES: usize = 3;
+
+/// The size that is assumed for such a value, because it can grow before the put is applied: that of a request.
+const KEPT_BYTES: usize = 1536 << 10;
+
+/// The [`cost`] that a flow may propose in each [`TICK`] while the write buffer is nearly full.
+const ALLOWANCE: usize = ENTRY_BYTES;
+
+/// At this interval, cancelled proposals are freed and allowances are renewed. So a storage engine that hangs still
+/// fills the write buffer, and counts as a stall.
+pub(crate) const TICK: Duration = Duration::from_millis(250);
+
+/// Capacity of the queue of forwarded batches. Each member has only a few in flight.
+pub(crate) const MAX_FORWARDED: usize = 64;
+
+/// Returns the part of an entry that `proposals` take, by their number, `bytes`, weight or kept values. A whole entry costs
+/// [`ENTRY_BYTES`].
+fn cost(proposals: &[kvpb::Proposal], bytes: usize) -> usize {
+    let weight: usize = proposals.iter().map(command::weight).sum();
+    bytes
+        .max(proposals.len() * (ENTRY_BYTES / ENTRY_PROPOSALS))
+        .max(weight * (ENTRY_BYTES / ENTRY_WEIGHT))
+        .max(if weight > 0 { kept_cost(proposals) } else { 0 })
+}
+
+/// The kept values of a whole entry can take half of the memory limit.
+fn kept_cost(proposals: &[kvpb::Proposal]) -> usize {
+    let parts = proposals
+        .iter()
+        .flat_map(command::of)
+        .flat_map(command::stored);
+    let kept = parts.filter(|part| matches!(part, Stored::Reused(put) if put.ignore_value));
+    kept.count() * KEPT_COPIES * KEPT_BYTES / (BUDGET.limit() / 2 / ENTRY_BYTES).max(1)
+}
+
+/// Returns true if `cost` may be added to an entry of which `used` is taken. An empty entry takes any cost.
+fn fits(used: usize, cost: usize) -> bool {
+    used == 0 || used + cost <= ENTRY_BYTES
+}
+
+/// A proposal and its waiter.
+pub(crate) struct Pending {
+    proposal: kvpb::Proposal,
+    waiter: Waiter,
+    cost: usize,
+    since: Instant,
+    /// Charges the proposal to its client until it is in an entry. `None` if it is repeated.
+    memory: Option<Charge>,
+}
+
+impl Pending {
+    pub(crate) fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
+        Pending {
+            cost: cost(std::slice::from_ref(&proposal), proposal.encoded_len()),
+            proposal,
+            waiter,
+            since: Instant::now(),
+            memory: None,
+        }
+    }
+
+    /// Assigns the proposal to the client of `memory`. Applying it will handle `stored_bytes` that it does not contain.
+    pub(crate) fn charged(mut self, memory: Charge, stored_bytes: usize) -> Pending {
+        let stored = stored_bytes / (ENTRY_STORED_BYTES / ENTRY_BYTES);
+        (self.cost, self.memory) = (self.cost.max(stored), Some(memory));
+        self
+    }
+}
+
+/// Reports the outcome of forwarded proposals: false if they were certainly not appended, else true.
+pub(crate) type Taken = oneshot::Sender<bool>;
+
+/// Proposals that another member has forwarded to the leader of `term`. Their waiters stay on that member.
+pub(crate) struct Forwarded {
+    pub(crate) term: u64,
+    pub(crate) proposals: Vec<kvpb::Proposal>,
+    /// The total size of `proposals` in bytes, when they are encoded.
+    pub(crate) bytes: usize,
+    pub(crate) taken: Taken,
+}
+
+/// Queues proposals, and selects those for the next log entry.
+///
+/// Repeated proposals go first. The other local ones wait in a [`FairQueue`], where each costs its part of an entry.
+/// Forwarded proposals have a separate, equal part of each entry, in the order of their arrival.
+///
+/// A full write buffer blocks apply, and so all clients. While the buffer is nearly full, each flow therefore gets only
+/// an [`ALLOWANCE`]. The flows that fill the buffer then wait here, and the others use the rest of it.
+#[derive(Default)]
+struct Queue {
+    repeated: VecDeque<Pending>,
+    own: FairQueue<Pending>,
+    forwarded: VecDeque<Forwarded>,
+    /// The cost that each flow has proposed in this tick, since the write buffer is nearly full.
+    rationed: BTreeMap<u64, usize>,
+    last_tick: Option<Instant>,
+}
+
+impl Queue {
+    /// Returns true if no local proposal is queued.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.repeated.is_empty() && self.own.is_empty()
+    }
+
+    /// Returns true if proposals may wait for the write buffer.
+    pub(crate) fn is_rationed(&self) -> bool {
+        !self.rationed.is_empty()
+    }
+
+    /// Frees the cancelled proposals and renews the allowances, if a [`TICK`] has passed.
+    pub(crate) fn tick(&mut self, now: Instant) {
+        if self.last_tick.is_none_or(|last| now >= last + TICK) {
+            self.last_tick = Some(now);
+            self.repeated.retain(|pending| !pending.waiter.is_closed());
+            self.own.retain(|pending| !pending.waiter.is_closed());
+            self.rationed.clear();
+        }
+    }
+
+    pub(crate) fn can_queue_forwarded(&self) -> bool {
+        self.forwarded.len() < MAX_FORWARDED
+    }
+
+    pub(crate) fn push(&mut self, pending: Pending) {
+        match &pending.memory {
+            Some(memory) => self.own.push(memory.account().clone(), pending),
+            None => self.repeated.push_back(pending),
+        }
+    }
+
+    pub(crate) fn push_forwarded(&mut self, forwarded: Forwarded) {
+        debug_assert!(
+            self.can_queue_forwarded(),
+            "the caller checks the capacity before it queues a forwarded batch"
+        );
+        self.forwarded.push_back(forwarded);
+    }
+
+    /// Puts proposals back to the front, in their old order.
+    pub(crate) fn put_back(&mut self, pending: Vec<Pending>) {
+        for pending in pending.into_iter().rev() {
+            self.repeated.push_front(pending);
+        }
+    }
+
+    /// Refuses forwarded proposals, unless this member leads in the term that they were meant for.
+    pub(crate) fn refuse_outdated(&mut self, to: Route) {
+        for _ in 0..self.forwarded.len() {
+            let Some(next) = self.forwarded.pop_front() else {
+                return;
+            };
+            match to {
+                Route::Here { term } if term == next.term => self.forwarded.push_back(next),
+                _ => drop(next.taken.send(false)),
+            }
+        }
+    }
+
+    /// Takes the next local proposal for an entry of which `used` is taken.
+    fn pop(&mut self, used: usize, is_buffer_short: bool, now: Instant) -> Option<Pending> {
+        if !self.repeated.is_empty() {
+            return self.repeated.pop_front_if(|next| fits(used, next.cost));
+        }
+        let (account, next) = self.own.pop_if(|account, next| {
+            let rationed = self.rationed.get(&account.flow().id());
+            fits(used, next.cost) && rationed.is_none_or(|cost| *cost < ALLOWANCE)
+        })?;
+        self.own.spend(&account, next.cost as u64);
+        account.flow().note_wait(now - next.since);
+        if is_buffer_short {
+            *self.rationed.entry(account.flow().id()).or_default() += next.cost;
+        }
+        Some(next)
+    }
+
+    /// Returns the next entry, the waiters of its first proposals, and the result senders of the forwarded batches that
+    /// follow them. Cancelled proposals are left out.
+    ///
+    /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
+    pub(crate) fn next_entry(
+        &mut self,
+        now_ms: i64,
+        is_buffer_short: bool,
+    ) -> Option<(Batch, Vec<Waiter>, Vec<Taken>)> {
+        if !is_buffer_short {
+            self.rationed.clear();
+        }
+        let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
+        let (mut used, now) = (0, Instant::now());
+        while let Some(next) = self.pop(used, is_buffer_short, now) {
+            if !next.waiter.is_closed() {
+                used += next.cost;
+                proposals.push(next.proposal);
+                waiters.push(next.waiter);
+            }
+        }
+        let (mut taken, mut used) = (Vec::new(), 0);
+        while let Some(next) = self.forwarded.front() {
+            let cost = cost(&next.proposals, next.bytes);
+            if !fits(used, cost) {
+                break;
+            }
+            let next = self.forwarded.pop_front().expect("it has a front");
+            used += cost;
+            proposals.extend(next.proposals);
+            taken.push(next.taken);
+        }
+        if proposals.is_empty() {
+            return None;
+        }
+        for origin in proposals
+            .iter_mut()
+            .flat_map(|proposal| &mut proposal.origin)
+        {
+            origin.wall_time_ms = now_ms;
+        }
+        Some((Batch::new(proposals), waiters, taken))
+    }
+}
+
+/// Receives the result of one proposal.
+pub(crate) type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
+
+/// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
+/// arrives only by applying the log.
+#[derive(Default)]
+pub(crate) struct Waiters {
+    /// The waiters, by proposal ID. The proposer inserts them, and the applier removes them.
+    parked: Mutex<HashMap<u64, Parked>>,
+}
+
+struct Parked {
+    term: u64,
+    batch: Batch,
+    /// The index of the proposal in the batch.
+    at: usize,
+    waiter: Waiter,
+}
+
+impl Waiters {
+    /// Adds the waiters of the first proposals of `batch`, before it is sent to the leader of `term`.
+    pub(crate) fn add(&self, batch: &Batch, waiters: Vec<Waiter>, term: u64) {
+        let mut parked = self.parked.lock();
+        parked.retain(|_, entry| !entry.waiter.is_closed());
+        for (at, waiter) in waiters.into_iter().enumerate() {
+            let id = entry::proposal_id(&batch.proposals()[at]);
+            let batch = batch.clone();
+            parked.insert(
+                id,
+                Parked {
+                    term,
+                    batch,
+                    at,
+                    waiter,
+                },
+            );
+        }
+    }
+
+    /// Removes the waiter of the proposal, if it has one on this member.
+    pub(crate) fn take(&self, proposal: &kvpb::Proposal) -> Option<Waiter> {
+        self.take_if(proposal, |_| true)
+    }
+
+    /// Removes the waiter of a proposal that the leader of `term` has rejected, unless it was resent in another term.
+    pub(crate) fn take_refused(&self, proposal: &kvpb::Proposal, term: u64) -> Option<Waiter> {
+        self.take_if(proposal, |entry| entry.term == term)
+    }
+
+    fn take_if(&self, proposal: &kvpb::Proposal, fits: impl Fn(&Parked) -> bool) -> Option<Waiter> {
+        let mut parked = self.parked.lock();
+        match parked.entry(entry::proposal_id(proposal)) {
+            hash_map::Entry::Occupied(slot) if fits(slot.get()) => Some(slot.remove().waiter),
+            _ => None,
+        }
+    }
+
+    /// Fails the proposals of `term` and earlier terms after a snapshot was installed. The snapshot may or may not
+    /// contain them, so their outcome is unknown.
+    pub(crate) fn fail_covered(&self, term: u64) {
+        let mut parked = self.parked.lock();
+        let covered: Vec<_> = parked.extract_if(|_, entry| entry.term <= term).collect();
+        drop(parked);
+        for (_, entry) in covered {
+            entry.waiter.send(Err(ApiError::LeaderChanged.into())).ok();
+        }
+    }
+
+    /// Removes the proposals of terms before `term`. Call it once an entry of `term` is applied here. Terms never
+    /// decrease in the log, so these proposals will never be applied, and can be proposed again.
+    pub(crate) fn take_lost(&self, term: u64) -> Vec<(kvpb::Proposal, Waiter)> {
+        let mut parked = self.parked.lock();
+        let mut lost: Vec<_> = parked.extract_if(|_, entry| entry.term < term).collect();
+        lost.sort_unstable_by_key(|(id, _)| *id);
+        let lost = lost.into_iter();
+        lost.map(|(_, entry)| (entry.batch.proposals()[entry.at].clone(), entry.waiter))
+            .collect()
     }
 }

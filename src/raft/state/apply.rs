@@ -27,11 +27,11 @@ use tracing::{info, warn};
 use super::State;
 use super::recent_changes::{Change, RecentChanges};
 use super::schedule::SnapshotSchedule;
-use super::waiters::{Waiter, Waiters};
 use crate::fatal::Fatal;
 use crate::identity::Identity;
 use crate::log::entry::{Batch, Entry};
 use crate::log::{Log, entry};
+use crate::propose::{Waiter, Waiters};
 
 /// Applies entries to the state, and sends the results to their waiters.
 pub(crate) struct Applier {

@@ -10,7 +10,6 @@ pub(crate) mod recent_changes;
 pub(crate) mod schedule;
 pub(crate) mod snapshot;
 pub(crate) mod space;
-pub(crate) mod waiters;
 
 use std::mem;
 use std::sync::Arc;

@@ -55,7 +55,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::log::entry;
 use super::log::store::LogStore;
-use super::propose::queue::Pending;
+use super::propose::Pending;
 use super::*;
 use crate::testing::{Alone, Held};
 
