@@ -17,7 +17,6 @@ use openraft::{OptionalSend, RaftLogReader, RaftSnapshotBuilder, StorageError};
 use tempfile::TempDir;
 
 use super::entry::{Batch, Types};
-use super::store::LogStore;
 use super::*;
 use crate::log::entry::{Payload, Snapshot, SnapshotMeta, StoredMembership, log_id};
 

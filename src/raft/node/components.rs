@@ -10,9 +10,9 @@ use openraft::storage::RaftLogStorage;
 use openraft::{Config, LogIdOptionExt, Raft};
 use tokio::sync::mpsc;
 
+use crate::log::LogStore;
 use crate::log::entry::{Runtime, Types};
 use crate::log::retention::Retention;
-use crate::log::store::LogStore;
 use crate::options::{Environment, Options};
 use crate::peers::link::Links;
 use crate::peers::network::Network;

@@ -53,8 +53,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::log::entry;
-use super::log::store::LogStore;
+use super::log::{LogStore, entry};
 use super::propose::Pending;
 use super::*;
 use crate::testing::{Alone, Held};
