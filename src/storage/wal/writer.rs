@@ -1,22 +1,401 @@
-//! Writes the log: collects records into a group, writes and syncs the group, then runs the callbacks.
-//!
-//! This file has no threads and no waiting. The owner of the writer decides when to flush.
+//! Writes the log. [`Wal`] queues records, and its thread passes them to the [`Writer`]. That collects them into a group,
+//! writes and syncs the group, then runs the callbacks.
 //!
 //! A group never spans two segments. A callback runs only when all earlier records are durable and readable.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_base::tables::Result;
-use kv_base::{metrics, text};
+use kv_base::{Fault, metrics, text};
+use kv_runtime::worker::Worker;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::index::{Change, Index, Published, Slot, State};
 use super::record::{Group, Record, SECTOR, seal_sector};
 use super::recover::{Found, Listing, droppable, is_droppable};
 use super::segment::{Active, Header, Spares};
-use super::{Done, Options};
-use crate::disk::Disk;
+use super::{Done, Entry, Options, Position, Recovered};
+use crate::disk::{DirLock, Disk};
+
+/// The log of a member. Its directory is locked while it is open.
+pub struct Wal {
+    pub(super) shared: Arc<Shared>,
+    /// The directory lock, held until [`Wal::close`].
+    lock: Mutex<Option<DirLock>>,
+}
+
+impl Wal {
+    /// Opens or creates the log in `dir` and starts its thread. `fatal` is called once, with the reason, when
+    /// a write or sync fails.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: Options,
+        fatal: Box<dyn Fn(&Fault) + Send + Sync>,
+    ) -> Result<(Wal, Recovered)> {
+        assert!(
+            options.segment_bytes.is_multiple_of(SECTOR as u64) && options.segment_bytes <= 1 << 30,
+            "segment size {}",
+            options.segment_bytes
+        );
+        disk.create_dir(dir)?;
+        let lock = disk.lock(dir)?;
+        let (writer, recovered) = Writer::open(disk, dir, options)?;
+        if !recovered.foreign.is_empty() {
+            tracing::warn!(files = ?recovered.foreign, "ignoring unknown files in the directory of the write-ahead log");
+        }
+        let shared = Arc::new(Shared {
+            published: writer.published().clone(),
+            queue: Mutex::new(Queue {
+                next: recovered.last.map(|last| last.index + 1),
+                after_purge: recovered.purged.map(|purged| purged.index + 1),
+                removal: writer.next_removal(),
+                ..Queue::default()
+            }),
+            work: Condvar::new(),
+            drained: Condvar::new(),
+            writer: Mutex::new(writer),
+            worker: Worker::new(),
+            fatal,
+        });
+        let for_worker = shared.clone();
+        let started = shared.worker.start("wal", move || for_worker.run());
+        started.map_err(|error| Fault::io("start the write-ahead log thread for", dir, error))?;
+        let wal = Wal {
+            shared,
+            lock: Mutex::new(Some(lock)),
+        };
+        Ok((wal, recovered))
+    }
+
+    /// Queues entries; their indexes follow the last one without a gap. `done` is called when they are durable.
+    /// Waits while the queue is full.
+    pub fn append(&self, entries: Vec<Entry>, done: Done) {
+        let bytes = entries
+            .iter()
+            .map(|entry| entry.data.len() + RECORD_BYTES)
+            .sum();
+        let mut queue = self.shared.reserve(bytes);
+        for entry in &entries {
+            let expected = queue.next.unwrap_or(entry.index);
+            assert_eq!(entry.index, expected, "gap in the log");
+            queue.next = Some(entry.index + 1);
+        }
+        let records = entries.into_iter().map(Record::Entry).collect();
+        let done = Some(done);
+        self.shared.submit(queue, Request { records, done });
+    }
+
+    /// Queues the vote; `done` is called when it is durable.
+    pub fn save_vote(&self, vote: Bytes, done: Done) {
+        let queue = self.shared.reserve(vote.len() + RECORD_BYTES);
+        let request = Request {
+            records: vec![Record::Vote(vote)],
+            done: Some(done),
+        };
+        self.shared.submit(queue, request);
+    }
+
+    /// Queues the commit index. It becomes durable with the next sync.
+    pub fn save_committed(&self, committed: Bytes) {
+        let mut queue = self.shared.queue.lock();
+        if queue.failed.is_none() {
+            queue.committed = Some(committed);
+        }
+    }
+
+    /// Queues the removal of every entry after `last` (all of them if `None`).
+    pub fn truncate_after(&self, last: Option<Position>) {
+        let mut queue = self.shared.reserve(RECORD_BYTES);
+        let next = last.map(|last| last.index + 1).max(queue.after_purge);
+        if next.is_some() && next >= queue.next {
+            return;
+        }
+        queue.next = next;
+        let kept = next.map_or(0, |next| next - 1);
+        self.shared.published.cut(kept);
+        let request = Request::without_callback(Record::Truncate(last));
+        self.shared.submit(queue, request);
+    }
+
+    /// Queues the removal of entries up to `upto`; whole segments are recycled once nothing in them is needed.
+    /// If `upto` is beyond the last entry, the log continues after `upto`.
+    pub fn purge(&self, upto: Position) {
+        let mut queue = self.shared.reserve(RECORD_BYTES);
+        let after = upto.index + 1;
+        queue.after_purge = queue.after_purge.max(Some(after));
+        queue.next = queue.next.max(Some(after));
+        let request = Request::without_callback(Record::Purge(upto));
+        self.shared.submit(queue, request);
+    }
+
+    /// Reads durable entries from the start of `range`, up to about `max_bytes`, but at least one.
+    ///
+    /// Shows the log as of the last sync, without queued entries and truncations. Every entry up to `durable` can be
+    /// read. Returns nothing if the first entry of the range is purged or not yet written.
+    pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>> {
+        self.shared.published.read(range, max_bytes)
+    }
+
+    /// The index up to which entries are durable on this member, or purged. A queued truncation lowers it immediately.
+    pub fn durable(&self) -> u64 {
+        self.shared.published.durable()
+    }
+
+    /// Returns true while an entry, a vote or a truncation is queued or being written.
+    pub fn is_writing(&self) -> bool {
+        let queue = self.shared.queue.lock();
+        queue.busy || !queue.requests.is_empty()
+    }
+
+    /// Returns true if half of the queue is full. An append to a full queue blocks its thread.
+    pub fn has_backlog(&self) -> bool {
+        self.shared.queue.lock().bytes > QUEUE_BYTES / 2
+    }
+
+    /// The index up to which the log must be purged to fit in `bytes`, accurate to one segment. `None` if it fits.
+    pub fn surplus(&self, bytes: u64) -> Option<u64> {
+        self.shared.published.index.read().surplus(bytes)
+    }
+
+    /// The bytes of the written entries after `index`, without purged ones. Visits each of them.
+    pub fn bytes_after(&self, index: u64) -> usize {
+        self.shared.published.index.read().bytes_after(index)
+    }
+
+    /// Returns statistics of the writes since the log was opened.
+    #[cfg(test)]
+    pub(crate) fn counters(&self) -> Counters {
+        self.shared.writer.lock().counters()
+    }
+
+    /// Writes and syncs all queued records, then stops the thread and unlocks the directory.
+    pub fn close(&self) -> Result<()> {
+        if std::mem::replace(&mut self.shared.queue.lock().closing, true) {
+            return Ok(());
+        }
+        self.shared.work.notify_all();
+        let joined = self.shared.worker.finish(|| self.shared.write_queued());
+        let failed = self.shared.queue.lock().failed.clone();
+        let result = match (joined, failed) {
+            (Ok(()), None) => self.shared.writer.lock().close(),
+            (Ok(()), Some(fault)) => Err(Fault::Stopped(format!(
+                "the write-ahead log failed earlier: {fault}"
+            ))),
+            (Err(_), _) => Err(Fault::Stopped("the write-ahead log thread panicked".into())),
+        };
+        self.shared.fail(Arc::new(Fault::Stopped(
+            "the write-ahead log is closed".into(),
+        )));
+        self.lock.lock().take();
+        result
+    }
+}
+
+impl Drop for Wal {
+    fn drop(&mut self) {
+        if let Err(fault) = self.close() {
+            tracing::warn!(error = %fault, "the write-ahead log was not closed cleanly; the next start checks and repairs its end");
+        }
+    }
+}
+
+/// Callers block while the queued records have more bytes than this.
+pub(super) const QUEUE_BYTES: usize = 32 << 20;
+/// Bytes charged for each queued record in addition to its data.
+const RECORD_BYTES: usize = 64;
+
+/// Records to write, and an optional callback for when they are durable.
+struct Request {
+    records: Vec<Record>,
+    done: Option<Done>,
+}
+
+impl Request {
+    fn without_callback(record: Record) -> Request {
+        Request {
+            records: vec![record],
+            done: None,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    requests: Vec<Request>,
+    bytes: usize,
+    /// The newest commit index. It is added to the next write.
+    committed: Option<Bytes>,
+    /// Index that the next entry must have.
+    next: Option<u64>,
+    /// The index after the last purged entry. An empty log continues there.
+    after_purge: Option<u64>,
+    /// True while the log's thread is writing.
+    busy: bool,
+    /// If a purged segment is waiting to be removed, how long to wait before removing it.
+    pub(super) removal: Option<Duration>,
+    /// Used only in simulations: true while a step that writes the queued records is scheduled.
+    scheduled: bool,
+    closing: bool,
+    failed: Option<Arc<Fault>>,
+}
+
+impl Queue {
+    /// Returns true if no log record waits to be written.
+    fn is_idle(&self) -> bool {
+        self.requests.is_empty() && !(self.closing && self.committed.is_some())
+    }
+
+    /// Takes all queued requests, followed by the commit index.
+    fn take(&mut self) -> Vec<Request> {
+        self.bytes = 0;
+        let mut requests = std::mem::take(&mut self.requests);
+        let committed = self.committed.take().map(Record::Committed);
+        requests.extend(committed.map(Request::without_callback));
+        requests
+    }
+}
+
+pub(super) struct Shared {
+    /// The operations that wait to be written, in order.
+    pub(super) queue: Mutex<Queue>,
+    /// Notified when there is something to write.
+    work: Condvar,
+    /// Notified when the queue was emptied.
+    drained: Condvar,
+    /// The writer of the log.
+    pub(super) writer: Mutex<Writer>,
+    published: Arc<Published>,
+    worker: Worker,
+    fatal: Box<dyn Fn(&Fault) + Send + Sync>,
+}
+
+impl Shared {
+    /// Blocks while the log's write queue is full. Then adds `bytes` to the size of the queue, and returns its lock.
+    fn reserve(&self, bytes: usize) -> MutexGuard<'_, Queue> {
+        let mut queue = self.queue.lock();
+        while queue.failed.is_none() && queue.bytes > QUEUE_BYTES {
+            self.worker.wait(&mut queue, &self.drained, |queue| {
+                MutexGuard::unlocked(queue, || self.write_queued());
+            });
+        }
+        queue.bytes += bytes;
+        queue
+    }
+
+    fn submit(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>, request: Request) {
+        if let Some(fault) = queue.failed.clone() {
+            drop(queue);
+            if let Some(done) = request.done {
+                done(Err(fault));
+            }
+            return;
+        }
+        queue.requests.push(request);
+        drop(queue);
+        // A simulation has no thread to wake, and schedules a write step instead.
+        self.worker.call(&self.work, |turns| {
+            if std::mem::replace(&mut self.queue.lock().scheduled, true) {
+                return;
+            }
+            let for_worker = self.clone();
+            turns.take(Duration::ZERO, move || {
+                for_worker.queue.lock().scheduled = false;
+                for_worker.write_queued();
+            });
+        });
+    }
+
+    /// The thread's main loop. Writes queued records until the log is closed.
+    fn run(&self) {
+        let mut queue = self.queue.lock();
+        loop {
+            if !queue.is_idle() {
+                self.write(&mut queue, Queue::take);
+            } else if queue.closing {
+                return;
+            } else {
+                self.wait_for_work(&mut queue);
+            }
+        }
+    }
+
+    /// Sleeps until notified. If the log stays idle for the removal pause, removes a purged segment.
+    fn wait_for_work(&self, queue: &mut MutexGuard<'_, Queue>) {
+        let Some(pause) = queue.removal else {
+            return self.work.wait(queue);
+        };
+        if self.work.wait_for(queue, pause).timed_out() && queue.is_idle() {
+            self.write(queue, |_| Vec::new());
+        }
+    }
+
+    /// Writes the queued records in a simulation, where the log has no thread.
+    fn write_queued(&self) {
+        let mut queue = self.queue.lock();
+        if !queue.is_idle() {
+            self.write(&mut queue, Queue::take);
+        }
+    }
+
+    /// Writes the requests that `take` returns. The queue is unlocked meanwhile.
+    fn write(&self, queue: &mut MutexGuard<'_, Queue>, take: fn(&mut Queue) -> Vec<Request>) {
+        let batch = take(queue);
+        self.drained.notify_all();
+        queue.busy = true;
+        let removal = MutexGuard::unlocked(queue, || self.write_batch(batch));
+        queue.busy = false;
+        // After a failed write, remove no more segments: a removal flushes the writer, which would repeat that write.
+        queue.removal = removal.filter(|_| queue.failed.is_none());
+    }
+
+    /// Writes a batch, and returns [`Writer::next_removal`].
+    fn write_batch(&self, batch: Vec<Request>) -> Option<Duration> {
+        let mut writer = self.writer.lock();
+        let mut batch = batch.into_iter();
+        let mut written = Ok(());
+        for request in batch.by_ref() {
+            written = request
+                .records
+                .iter()
+                .try_for_each(|record| writer.add(record));
+            request
+                .done
+                .into_iter()
+                .for_each(|done| writer.on_durable(done));
+            if written.is_err() {
+                break;
+            }
+        }
+        if let Err(fault) = written.and_then(|()| writer.flush()) {
+            let fault = Arc::new(fault);
+            (self.fatal)(&fault);
+            let waiting = writer.take_waiting();
+            let rest = batch.filter_map(|request| request.done);
+            for done in waiting.into_iter().chain(rest) {
+                done(Err(fault.clone()));
+            }
+            self.fail(fault);
+        }
+        writer.next_removal()
+    }
+
+    /// Fails all queued and future requests. The first fault is the one that is reported.
+    fn fail(&self, fault: Arc<Fault>) {
+        let mut queue = self.queue.lock();
+        let fault = queue.failed.get_or_insert(fault).clone();
+        let waiting = queue.take();
+        drop(queue);
+        self.drained.notify_all();
+        for done in waiting.into_iter().filter_map(|request| request.done) {
+            done(Err(fault.clone()));
+        }
+    }
+}
 
 /// The collected records are written once they reach this many bytes, so that the buffer and the duration of one write
 /// stay bounded.
@@ -66,7 +445,7 @@ impl Writer {
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: Options,
-    ) -> Result<(Writer, super::Recovered)> {
+    ) -> Result<(Writer, Recovered)> {
         let listing = Listing::of(&*disk, dir)?;
         let found = listing.recover(&*disk, dir, &options)?;
         let spares = Spares::new(disk, dir, options.segment_bytes, options.no_sync);
@@ -74,7 +453,7 @@ impl Writer {
             Some(found) => found,
             None => fresh(&spares, &options)?,
         };
-        let recovered = super::Recovered {
+        let recovered = Recovered {
             cluster_id: found.cluster_id,
             member_id: found.member_id,
             vote: found.state.vote.clone(),

@@ -9,9 +9,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 
 use crate::testing::sim_disk::{Failure, SimDisk};
-use crate::wal::record::SECTOR;
+use crate::wal::record::{Record, SECTOR};
+use crate::wal::writer::Writer;
 use crate::wal::*;
 
 fn dir() -> &'static Path {

@@ -9,11 +9,13 @@ use std::sync::mpsc;
 use std::{fs, thread};
 
 use kv_runtime::testing::wait::holds_within;
+use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
 
-use super::queue::QUEUE_BYTES;
+use super::record::Record;
+use super::writer::{QUEUE_BYTES, Writer};
 use super::*;
-use crate::disk::{File, RealDisk};
+use crate::disk::{DirLock, File, RealDisk};
 use crate::testing::sim_disk::{Failure, SimDisk};
 
 /// The names of the segments and spares.
