@@ -63,7 +63,7 @@ use super::role::Role;
 use super::start::initial::Plan;
 use super::start::open::Opened;
 use super::state::State;
-use super::state::adapter::Adapter;
+use super::state::apply::Adapter;
 use super::state::checkpoint::{CheckpointConfig, Checkpointer};
 use super::state::install::Installer;
 use super::state::purger::Purger;

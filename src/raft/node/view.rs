@@ -27,7 +27,7 @@ use crate::options::Rules;
 use crate::peers::Peers;
 use crate::peers::link::Links;
 use crate::role::Leadership;
-use crate::state::adapter::Adapter;
+use crate::state::apply::Adapter;
 use crate::state::install::Installer;
 use crate::state::{Applied, State};
 use crate::tail::Tail;

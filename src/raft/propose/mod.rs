@@ -42,7 +42,7 @@ use crate::log::{Log, entry};
 use crate::peers::link::{Answer, Ask, Links};
 use crate::peers::wire::Lane;
 use crate::role::{Role, Route};
-use crate::state::adapter::Adapter;
+use crate::state::apply::Adapter;
 
 /// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
 /// entries, not more throughput.

@@ -1,6 +1,5 @@
 //! The state that results from applying the log on this member.
 
-pub(crate) mod adapter;
 pub(crate) mod apply;
 pub(crate) mod checkpoint;
 pub(crate) mod hashes;
@@ -11,13 +10,12 @@ pub(crate) mod schedule;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 
-use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use kv_base::{Uptime, metrics};
+use kv_base::Uptime;
 use kv_runtime::threads;
 use kv_state::cluster::Cluster;
 use kv_state::machine::Machine;
@@ -159,40 +157,6 @@ impl State {
         let is_urgent = machine.is_over_quota(growth / 3, size);
         (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
     }
-
-    /// Publishes the state that can be read without the lock. The caller holds the write lock, so a thread that has
-    /// seen a change in `machine` also sees it in the published state.
-    ///
-    /// The order matters. Permissions are published before the events (`extend_history`), because the watch hub checks
-    /// permissions after it has read events. `applied` comes last, because a thread that waits for it then reads the
-    /// rest.
-    pub(crate) fn publish<T>(
-        &self,
-        machine: &Machine,
-        extend: impl FnOnce(&RecentChanges) -> T,
-    ) -> T {
-        if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
-            let is_learner = is_learner(&machine.cluster, self.member_id);
-            self.is_learner.store(is_learner, Ordering::Release);
-            self.cluster.store(machine.cluster.clone());
-        }
-        send_if_changed(&self.compacted, machine.store.compacted());
-        send_if_changed(&self.auth, machine.auth.epoch());
-        let result = extend(&self.recent_changes);
-        let last = machine.applied().unwrap_or_default();
-        send_if_changed(&self.term, last.term);
-        self.applied.send_replace(Applied {
-            term: last.term,
-            index: last.index,
-            revision: machine.store.revision(),
-        });
-        metrics::PROPOSALS_APPLIED.set(last.index as i64);
-        result
-    }
-}
-
-fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
-    sender.send_if_modified(|known| mem::replace(known, value) != value);
 }
 
 fn is_learner(cluster: &Cluster, id: u64) -> bool {

@@ -10,7 +10,7 @@ use openraft::errors::Fatal as Ended;
 use tracing::info;
 
 use super::State;
-use super::adapter::Adapter;
+use super::apply::Adapter;
 use super::schedule::SnapshotSchedule;
 use crate::log::entry::Types;
 use crate::log::retention::Retention;

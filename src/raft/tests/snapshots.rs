@@ -17,7 +17,7 @@ use crate::peers::sender::{CHUNK_TIMEOUT, Sender};
 use crate::peers::wire;
 use crate::peers::wire::Frames;
 use crate::state;
-use crate::state::adapter::Adapter;
+use crate::state::apply::Adapter;
 use crate::state::snapshot::Content;
 
 /// Enough keys for a snapshot and a range to take several steps.
