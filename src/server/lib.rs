@@ -7,7 +7,7 @@
 //! |---|---|
 //! | command line and configuration | [`flags`], [`config`] |
 //! | sockets, membership, the Raft node, shutdown | `startup`, [`discovery`] |
-//! | services for clients and peers | `router`, `grpc`, `http`, the watch `hub` |
+//! | services for clients and peers | `grpc`, `http`, the watch `hub` |
 //! | authentication | `call`, `logins`, `tls` |
 //! | the flow of each call | `call`, `priority` |
 //! | leases, compaction and checks in the background | `tasks` |
@@ -26,7 +26,6 @@ mod hub;
 mod logins;
 mod member;
 mod priority;
-mod router;
 mod startup;
 mod tasks;
 #[cfg(any(test, feature = "testing"))]

@@ -32,7 +32,7 @@ use super::config::Config;
 use super::config::proxy::{Mode, Options};
 use super::discovery;
 use super::http::{EXPOSITION, JSON, MAX_FORM_BYTES, answer, empty, error_response};
-use super::router::settings;
+use super::startup::addresses::settings;
 use super::tls::Tls;
 
 /// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.

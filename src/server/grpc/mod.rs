@@ -45,6 +45,7 @@ use super::call::Call;
 use super::member::Member;
 use crate::grpc::call_metrics::CallMetrics;
 use crate::grpc::ids::Ids;
+use crate::http::Http;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -78,6 +79,33 @@ impl Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             engine_waits: Workers::new(4),
             lock_keys: Mutex::default(),
+        }
+    }
+}
+
+/// The services of one client address. Requests that are not gRPC calls go to plain HTTP.
+pub(crate) struct Router {
+    pub(crate) grpc: Option<Arc<Grpc>>,
+    pub(crate) http: Option<Arc<Http>>,
+}
+
+impl kv_net::Service for Router {
+    type Body = Body;
+
+    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
+        self.http.is_some() && crate::http::is_probe(request.uri().path())
+    }
+
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
+        kv_cli::headers::show(&request);
+        // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
+        let grpc = request.version() == http::Version::HTTP_2
+            && (!remote.is_secure || head::is_grpc(request.headers()));
+        match (&self.grpc, &self.http) {
+            (Some(service), _) if grpc => service.call(request, remote).await,
+            // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
+            (_, Some(service)) => Box::pin(service.call(request, remote)).await,
+            _ => crate::http::empty(http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
         }
     }
 }

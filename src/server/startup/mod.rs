@@ -3,6 +3,7 @@
 //! Addresses are bound first, so that a port in use is reported before any file is changed. Clients are served last,
 //! after the member is published to the cluster.
 
+pub(crate) mod addresses;
 pub(crate) mod import;
 pub(crate) mod join;
 pub(crate) mod late_disk;
@@ -36,12 +37,12 @@ use kv_storage::disk::RealDisk;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
+use self::addresses::settings;
 use super::config::Config;
 use super::discovery;
 use super::discovery::Refusal;
 use super::logins::Logins;
 use super::member::Member;
-use super::router::settings;
 use super::tls::Tls;
 use crate::config::load::Configured;
 use crate::startup::late_disk::Directories;

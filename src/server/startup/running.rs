@@ -18,12 +18,12 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::config::Config;
-use crate::grpc::{Grpc, Services};
+use crate::grpc::{Grpc, Router, Services};
 use crate::http::{Http, Surface};
 use crate::hub::{Hub, HubTask};
 use crate::logins::Logins;
 use crate::member::Member;
-use crate::router::{Router, greet, settings};
+use crate::startup::addresses::{greet, settings};
 use crate::tasks::compactor::ReclaimLimits;
 use crate::tasks::{compactor, corruption, leases, monitor, quorum, version};
 use crate::tls::Tls;

@@ -9,9 +9,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::config::Config;
 use crate::flags;
-use crate::grpc::Grpc;
+use crate::grpc::{Grpc, Router};
 use crate::logins::Logins;
-use crate::router::Router;
 use crate::startup::running::{Running, Security};
 use crate::tls::Tls;
 

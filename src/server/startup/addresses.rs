@@ -1,46 +1,11 @@
-//! Routes each request on a client address to gRPC or to plain HTTP. Also prints the startup message for a terminal.
+//! The settings of the listeners, and the startup message for a terminal.
 
-use std::sync::Arc;
-
-use ::http::{Request, Response};
+use kv_cli::terminal;
 use kv_cli::terminal::Terminal;
-use kv_cli::{headers, terminal};
-use kv_net::rpc::head;
-use kv_net::{Remote, RequestBody, Settings, Url};
+use kv_net::{Settings, Url};
 use kv_runtime::telemetry;
 
-use super::body::Body;
-use super::config::Config;
-use super::grpc::Grpc;
-use super::http;
-use super::http::Http;
-
-/// The services of one client address.
-pub(crate) struct Router {
-    pub(crate) grpc: Option<Arc<Grpc>>,
-    pub(crate) http: Option<Arc<Http>>,
-}
-
-impl kv_net::Service for Router {
-    type Body = Body;
-
-    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
-        self.http.is_some() && http::is_probe(request.uri().path())
-    }
-
-    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
-        headers::show(&request);
-        // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
-        let grpc = request.version() == ::http::Version::HTTP_2
-            && (!remote.is_secure || head::is_grpc(request.headers()));
-        match (&self.grpc, &self.http) {
-            (Some(service), _) if grpc => service.call(request, remote).await,
-            // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
-            (_, Some(service)) => Box::pin(service.call(request, remote)).await,
-            _ => http::empty(::http::StatusCode::UNSUPPORTED_MEDIA_TYPE),
-        }
-    }
-}
+use crate::config::Config;
 
 /// Returns the connection settings for a listener, without TLS.
 pub(crate) fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
