@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Upgrades three members one at a time, and downgrades them again: tests/cluster/upgrade.py PREVIOUS CURRENT [ENGINE…]
+"""Upgrades three members one at a time, and downgrades them again: tests/cluster/upgrade.py PREVIOUS CURRENT
 
 A client writes all the time. In every mix of the two binaries, each member becomes the leader once, and must have all
 acknowledged writes, the same hash, and the lease and the user from the start. Finally, each binary restores a backup
@@ -23,9 +23,9 @@ FLAGS = ["--snapshot-count=20", "--snapshot-catchup-entries=5"]
 
 
 class Server(Member):
-    def start(self, binary, members, engine):
+    def start(self, binary, members):
         self.binary = binary
-        self.spawn([binary, "server"], [initial_cluster(members), *FLAGS, f"--storage-engine={engine}"])
+        self.spawn([binary, "server"], [initial_cluster(members), *FLAGS])
 
     def ctl(self, *words):
         if not self.is_running():
@@ -100,9 +100,9 @@ def snapshots_sent(members):
     return sum(member.log.read_text().count("sent database snapshot") for member in members)
 
 
-def upgrade_and_downgrade(members, previous, current, engine):
+def upgrade_and_downgrade(members, previous, current):
     for member in members:
-        member.start(previous, members, engine)
+        member.start(previous, members)
     first = members[0]
     lease = until(lambda: first.ctl("lease", "grant", "3600")).split()[1]
     until(lambda: first.ctl("put", "session", "open", f"--lease={lease}"))
@@ -118,13 +118,13 @@ def upgrade_and_downgrade(members, previous, current, engine):
             snapshots = snapshots_sent(members)
             # The first member gets a snapshot from the other binary. The others continue from their own files.
             writer.wait_for_writes(MISSED_WRITES if member is first else 1)
-            member.start(binary, members, engine)
+            member.start(binary, members)
             check_cluster(members, writer, lease)
             if member is first:
                 until(lambda: snapshots_sent(members) > snapshots)
             # A member that cannot read its files would get new data and a new ID from the others.
             assert member_ids(member) == ids, f"{member.name} was replaced"
-            print(f"{engine}: {step} {member.name}, {len(writer.acknowledged)} writes are on all members", flush=True)
+            print(f"{step} {member.name}, {len(writer.acknowledged)} writes are on all members", flush=True)
         backups.append((first.data.with_name(f"{step}.db"), other, list(writer.acknowledged)))
         first.ctl("snapshot", "save", backups[-1][0])
     writer.done.set()
@@ -135,28 +135,27 @@ def upgrade_and_downgrade(members, previous, current, engine):
     for backup, binary, acknowledged in backups:
         first.data = backup.with_suffix(".restored")
         identity = [f"--name={first.name}", initial_cluster([first]), f"--initial-advertise-peer-urls={first.peer_url}"]
-        run(binary, "utl", "snapshot", "restore", backup, f"--data-dir={first.data}", *identity, f"--storage-engine={engine}")
-        first.start(binary, [first], engine)
+        run(binary, "utl", "snapshot", "restore", backup, f"--data-dir={first.data}", *identity)
+        first.start(binary, [first])
         check_data(first, acknowledged, lease)
         first.stop()
-    print(f"{engine}: each binary restores the backup of the other")
+    print("each binary restores the backup of the other")
 
 
-def main(previous, current, *engines):
+def main(previous, current):
     for name in [name for name in os.environ if name.startswith("ETCD")]:
         del os.environ[name]
-    for engine in engines or ["sled", "redb"]:
-        with tempfile.TemporaryDirectory() as directory:
-            members = [Server(Path(directory), f"m{number + 1}") for number in range(3)]
-            try:
-                upgrade_and_downgrade(members, os.path.abspath(previous), os.path.abspath(current), engine)
-            except Exception:
-                for log in sorted(Path(directory).glob("*.log")):
-                    print(f"== {log.name}", log_tail(log), sep="\n")
-                raise
-            finally:
-                for member in members:
-                    member.close()
+    with tempfile.TemporaryDirectory() as directory:
+        members = [Server(Path(directory), f"m{number + 1}") for number in range(3)]
+        try:
+            upgrade_and_downgrade(members, os.path.abspath(previous), os.path.abspath(current))
+        except Exception:
+            for log in sorted(Path(directory).glob("*.log")):
+                print(f"== {log.name}", log_tail(log), sep="\n")
+            raise
+        finally:
+            for member in members:
+                member.close()
 
 
 if __name__ == "__main__":

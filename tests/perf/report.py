@@ -181,7 +181,7 @@ class Page:
 def write(runs, docs):
     """Writes the page and its plots; returns where."""
     page = Page(docs)
-    paired, grown, engines = (of_kind(runs, kind) for kind in ("pairs", "growth", "engines"))
+    paired, grown = of_kind(runs, "pairs"), of_kind(runs, "growth")
     results = Results(paired)
     introduction(page, runs, results)
     if paired:
@@ -191,9 +191,6 @@ def write(runs, docs):
     if grown:
         growth(page, Results(grown))
         page.add(measured_at(grown))
-    if engines:
-        by_engine(page, Results(engines), [name for run in engines for name in run["servers"]])
-        page.add(measured_at(engines))
     how(page, runs)
     docs.mkdir(parents=True, exist_ok=True)
     path = docs / "performance.md"
@@ -219,7 +216,7 @@ def introduction(page, runs, results):
     )
     if not all(run.get("distinct_values") for run in runs):
         page.add(
-            "**Results on this page were measured with one repeated value.** sled, kv's default engine, compresses it, and etcd does not.",
+            "**Results on this page were measured with one repeated value.** kv's storage at that time compressed it, and etcd does not.",
             "So their figures about the disk are left out, and other figures may favour kv too. In a separate test, 100,000 puts of etcd's",
             "tool, kv wrote 1.5 to 1.9 times as many bytes as etcd on one member, and 2.4 times as many on three.",
         )
@@ -333,30 +330,11 @@ def growth(page, results):
         page.plot(name, title, plot.lines(title, x_label, y_label, series))
 
 
-def by_engine(page, results, servers):
-    servers = list(dict.fromkeys(servers))
-    page.add("## Storage engines")
-    page.add(
-        "The main scenarios with each storage engine. The write-ahead log makes puts durable, so the engine mainly affects the work",
-        "that happens later. Both engines must pass the same tests with killed processes, power failures and flipped bits (`make test-long SUITE=crash`,",
-        "`make test-long SUITE=bit-flips`). The last results are from commit 9dcafcbe4f83. With sled, 60 kills and 200 power failures lost no acknowledged",
-        "write. With redb, 60 kills and 60 power failures lost none. Of 100 flipped bits with each engine, none reached a client.",
-    )
-    wanted = {row.figure: (row.title, row.unit) for row in ROWS}
-    wanted |= {name: (title, unit) for title, name, unit in DETAIL}
-    lines = []
-    for name, (title, unit) in wanted.items():
-        values = [median(results.figures(server, name)) for server in servers]
-        if any(value is not None for value in values):
-            lines.append((title, *(figure(value, unit) for value in values)))
-    page.add(*markdown(("measure", *servers), lines))
-
-
 def how(page, runs):
     page.add("## Method")
     page.add(
         "`make bench ETCD=/path/to/etcd` repeats the comparison. It needs etcd's `benchmark` in the same directory. `make bench SUITE=growth`",
-        "and `make bench SUITE=engines` measure the other sections. `make bench SUITE=report` creates this page from `docs/performance/raw/`.",
+        "measures the other section. `make bench SUITE=report` creates this page from `docs/performance/raw/`.",
         "",
         "There are three clients: etcd's own `benchmark` (the Go tool), `kv bench` (own tool), and h2load with a fixed gRPC message,",
         "which uses the least CPU. With a rate, `kv bench` is an open loop: a latency starts when the request was due. Client and",

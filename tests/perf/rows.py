@@ -119,7 +119,7 @@ class Results:
         for number, run in enumerate(runs):
             for trial in run["trials"]:
                 pair = self.pairs.setdefault((trial["scenario"], number, trial["pair"]), {})
-                # With one repeated value, which sled compresses, a figure about the disk is meaningless.
+                # With one repeated value, which a server may compress, a figure about the disk is meaningless.
                 figures = trial["figures"].items()
                 figures = {name: it for name, it in figures if run.get("distinct_values") or not DISK.search(name)}
                 pair[trial["server"]] = {**trial, "figures": figures}

@@ -627,4 +627,3 @@ SCENARIOS = {
 }
 # The large data set is made once for four scenarios.
 ALIASES = {"S6": "S5", "S11": "S5", "S12": "S5", "BIG": "S5"}
-CORE = ["S1", "S2", "S4", "S5"]

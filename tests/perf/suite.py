@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
 """The benchmark suite: our server and a real etcd in turn, on the same machine, disk and flags.
 
-    suite.py run [--quick] [--etcd PATH] [--pairs N] [--only S1,S4] [--engine sled|redb] [--keys N] [--out DIR]
+    suite.py run [--quick] [--etcd PATH] [--pairs N] [--only S1,S4] [--keys N] [--out DIR]
     suite.py run --growth          how cost grows: one pass over the axes
-    suite.py run --engines         the core scenarios with each storage engine
     suite.py report RESULTS.json…  writes docs/performance.md and its plots from raw results
 
 Results go to DIR/results.json after every trial, so a run that is cut short still counts.
@@ -29,7 +28,6 @@ from tools import Tools
 
 ROOT = Path(__file__).resolve().parents[2]
 DIST = ROOT / "target/x86_64-unknown-linux-gnu/dist/kv"
-ENGINES = ("sled", "redb")
 SCENARIOS = {**scenarios.SCENARIOS, "S14": clusters.s14}
 
 
@@ -44,13 +42,11 @@ def arguments(words):
     run.add_argument("--pairs", type=int, default=int(environment("PAIRS") or 0), help="how often each scenario runs on each server")
     run.add_argument("--quick", action="store_true", default=bool(environment("QUICK")), help="tiny totals: checks the harness")
     run.add_argument("--only", default=environment("ONLY", ""), help="scenarios, as S1,S4")
-    run.add_argument("--engine", choices=ENGINES, default=environment("ENGINE"), help="storage engine of kv")
     run.add_argument("--keys", type=int, default=int(environment("KEYS") or 0), help="keys of the large data set")
     run.add_argument("--out", default=environment("OUT"), help="where results and data go: a real disk")
     run.add_argument("--pin", action="store_true", help="server on core 0, clients on core 1")
     run.add_argument("--growth", action="store_true", help="the curves of growing cost instead of the scenarios")
     run.add_argument("--points", default="", help="points of the curves, as keys=10000,100000;watchers=1,100")
-    run.add_argument("--engines", action="store_true", help="the core scenarios on each storage engine")
     page = commands.add_parser("report", help="write the page from raw results")
     page.add_argument("results", nargs="+", help="results.json of one or more runs, merged")
     page.add_argument("--docs", default=str(ROOT / "docs"), help="where performance.md goes")
@@ -71,12 +67,7 @@ def specs(args):
         found.append(process.Spec("etcd", [args.etcd], process.first_line(args.etcd, "--version")))
     else:
         print("ETCD is not given: ours runs alone, there will be no ratios")
-    if args.engines:
-        for engine in ENGINES:
-            found.append(process.Spec(f"kv {engine}", [args.kv, "server", f"--storage-engine={engine}"], ours))
-    else:
-        chosen = [f"--storage-engine={args.engine}"] if args.engine else []
-        found.append(process.Spec("kv", [args.kv, "server", *chosen], ours))
+    found.append(process.Spec("kv", [args.kv, "server"], ours))
     return found
 
 
@@ -86,7 +77,7 @@ def chosen(args):
         return ["GROWTH"]
     names = args.only.upper().replace(" ", "").split(",") if args.only else []
     if not names:
-        return scenarios.CORE if args.engines else list(SCENARIOS)
+        return list(SCENARIOS)
     resolved = []
     for name in names:
         name = scenarios.ALIASES.get(name, name)
@@ -110,7 +101,7 @@ class Run:
         self.servers = specs(args)
         self.pairs = args.pairs or (1 if args.quick or args.growth else 5)
         self.results = {
-            "kind": "growth" if args.growth else "engines" if args.engines else "pairs",
+            "kind": "growth" if args.growth else "pairs",
             "quick": args.quick,
             "date": time.strftime("%Y-%m-%d"),
             "commit": commit(),
