@@ -7,7 +7,7 @@
 //!
 //! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -38,9 +38,6 @@ pub(crate) struct Retention {
 struct Followers {
     /// The members that were sent a snapshot and have not yet caught up.
     receivers: BTreeMap<u64, Receiver>,
-    /// The members whose last snapshot transfer was canceled for a compaction. Their next transfer is never canceled,
-    /// so that they eventually catch up.
-    canceled: BTreeSet<u64>,
 }
 
 #[derive(Default)]
@@ -81,16 +78,6 @@ impl Retention {
             retention: self,
             to,
         }
-    }
-
-    /// Records that the snapshot transfer to a member was canceled for a compaction.
-    pub(crate) fn record_canceled(&self, to: u64) {
-        self.followers.lock().canceled.insert(to);
-    }
-
-    /// Returns true if the last snapshot transfer to a member was canceled, and clears that record.
-    pub(crate) fn take_canceled(&self, to: u64) -> bool {
-        self.followers.lock().canceled.remove(&to)
     }
 
     /// Returns true if purging up to `upto` must wait for a follower. `matched` returns the match index of a member.

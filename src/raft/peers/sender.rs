@@ -29,9 +29,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader waits after the member has reported a full disk, so that the next attempt does not fill it at once.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
-/// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that compaction.
-const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The size of a snapshot chunk in bytes. It is limited because the consensus thread copies and checksums each chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
@@ -49,8 +46,6 @@ pub(crate) struct Sender {
     from: u64,
     /// True if the follower has reported a full disk.
     is_full: bool,
-    /// The revision of the compaction for which the transfer was canceled.
-    compaction: Option<i64>,
 }
 
 impl Sender {
@@ -68,7 +63,6 @@ impl Sender {
             to,
             from: meta.last_log_id.map_or(0, |id| id.index()),
             is_full: false,
-            compaction: None,
         }
     }
 
@@ -106,22 +100,7 @@ impl Sender {
         if self.is_full {
             tokio::time::sleep(DISK_FULL_PAUSE).await;
         }
-        if let Some(revision) = self.compaction {
-            self.wait_for_compaction(revision).await;
-        }
         sent.map(|(vote, _)| vote)
-    }
-
-    /// Waits until the compaction of `revision` has finished, because the next transfer would pause it again.
-    async fn wait_for_compaction(&self, revision: i64) {
-        loop {
-            let state = self.state.clone();
-            if blocking(move || state.machine.read().store.compaction_finished()).await >= revision
-            {
-                return;
-            }
-            tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
-        }
     }
 
     async fn transfer(&mut self, link: &Link) -> Result<(Vote, u64), LinkError> {
@@ -129,9 +108,7 @@ impl Sender {
         let to = self.to;
         let failed = |reason: String| LinkError::after(to, reason);
         let state = self.state.clone();
-        let begin = move || (state.tables.live(), Export::begin(&state.machine.read()));
-        let may_cancel = !self.retention.take_canceled(to);
-        let (size, mut export) = blocking(begin).await;
+        let mut export = blocking(move || Export::begin(&state.machine.read())).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
         let (mut offset, mut piece) = (0, Some(Bytes::new()));
@@ -140,21 +117,11 @@ impl Sender {
             if piece.as_ref().is_some_and(Bytes::is_empty) {
                 let state = self.state.clone();
                 let next;
-                (export, next, self.compaction) = blocking(move || {
+                (export, next) = blocking(move || {
                     let next = export.next(&*state.tables);
-                    let may_cancel = may_cancel && export.is_reading();
-                    let urgent = state.urgent_compaction(size).filter(|_| may_cancel);
-                    (export, next, urgent)
+                    (export, next)
                 })
                 .await;
-                if self.compaction.is_some() {
-                    self.retention.record_canceled(to);
-                    return Err(failed(
-                        "the snapshot delays a compaction, and the database is near its quota. It is sent again after the \
-                         compaction, and then in full; consider a larger --quota-backend-bytes"
-                            .into(),
-                    ));
-                }
                 piece = next.map_err(|fault| failed(fault.to_string()))?;
             }
             let data = piece

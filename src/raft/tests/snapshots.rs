@@ -1,7 +1,6 @@
 //! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
-use kv_state::machine::command::Quota;
 use kv_state::machine::snapshot;
 use kv_state::machine::snapshot::Export;
 use kv_state::mvcc::{HashScan, Progress};
@@ -447,49 +446,4 @@ async fn compaction_continues_when_the_receiver_of_a_snapshot_stops_answering() 
     reclaim(&node).await;
     assert!(!node.machine().store.is_reclaiming());
     node.shutdown().await;
-}
-
-/// The data has 2.3 MB when the snapshot begins, and each `fill` adds 1.15 MB.
-#[tokio::test]
-async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
-    for (quota_bytes, is_canceled) in [(6_500_000, true), (20_000_000, false)] {
-        let scratch = Scratch::new();
-        let mut options = scratch.options();
-        options.machine.quota = Quota::from_flag(quota_bytes);
-        let node = start(options).await;
-        let fill_times = async |times| {
-            for value in 0..times {
-                fill(&node, value).await;
-                node.tables().flush().expect("no engine error");
-            }
-        };
-        fill_times(2).await;
-        let (sender, link, far) = transfer(&node);
-        let (grown, has_grown) = tokio::sync::oneshot::channel();
-        let mut grown = Some(grown);
-        let receiving = receive(far, async |_| {
-            if let Some(grown) = grown.take() {
-                fill_times(3).await;
-                propose_compaction(&node).await;
-                grown.send(()).expect("the test waits");
-            }
-        });
-        let sending = async {
-            let sent = sender.send(&link).await;
-            (sent, node.machine().store.is_reclaiming())
-        };
-        let reclaiming = async {
-            has_grown.await.expect("a chunk arrives");
-            reclaim(&node).await;
-        };
-        let ((sent, is_reclaiming), ()) = tokio::select! {
-            done = async { tokio::join!(sending, reclaiming) } => done,
-            () = receiving => panic!("the connection has ended"),
-        };
-        assert_eq!(sent.is_err(), is_canceled, "{sent:?}");
-        if is_canceled {
-            assert!(!is_reclaiming, "the next attempt would stop the compaction");
-        }
-        node.shutdown().await;
-    }
 }

@@ -227,11 +227,6 @@ impl Export {
         })
     }
 
-    /// Returns true while records remain to be read. No compaction frees any space until then.
-    pub fn is_reading(&self) -> bool {
-        self.pin.is_some()
-    }
-
     /// Stops protecting the snapshot's records from compaction. The export then fails if it still has records to read.
     pub fn give_up(&mut self) {
         self.pin = None;
