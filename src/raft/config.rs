@@ -37,8 +37,8 @@ impl Timing {
     }
 }
 
-/// Returns openraft's settings. `keep` is the number of entries that the log retains although a snapshot covers them.
-pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
+/// Returns openraft's settings.
+pub(crate) fn config(timing: &Timing) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
@@ -54,10 +54,9 @@ pub(crate) fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         // openraft limits the number of entries in a message. The log reader limits the bytes.
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
-        // Turn off openraft's automatic snapshots: `Purger` decides when to take one.
+        // Turn off openraft's automatic snapshots and purges: `Purger` decides on both.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: keep,
-        purge_batch_size: keep.clamp(1, 256),
+        max_in_snapshot_log_to_keep: u64::MAX,
         // openraft stops all its work while its queue for the state machine is full. That queue waits for the main thread
         // during a snapshot.
         enable_unbounded_state_machine_buffer: Some(true),
@@ -81,7 +80,7 @@ mod tests {
 
     #[test]
     fn unsuitable_openraft_defaults_are_overridden() {
-        let config = config(&Timing::default(), 5000).expect("etcd's defaults");
+        let config = config(&Timing::default()).expect("etcd's defaults");
         assert_eq!(config.heartbeat_interval, 100);
         assert_eq!(config.election_timeout_min, 500);
         assert_eq!(config.election_timeout_max, 1000);
@@ -90,8 +89,7 @@ mod tests {
         assert_eq!(config.max_payload_entries, 1024);
         assert_eq!(config.max_append_entries, Some(4096));
         assert_eq!(config.snapshot_policy, SnapshotPolicy::Never);
-        assert_eq!(config.max_in_snapshot_log_to_keep, 5000);
-        assert_eq!(config.purge_batch_size, 256);
+        assert_eq!(config.max_in_snapshot_log_to_keep, u64::MAX);
         assert_eq!(config.backoff.as_deref(), Some("50ms 100ms 200ms ..1s"));
         assert_eq!(config.removed_leader_step_down, StepDownPolicy::After(150));
         assert_eq!(config.allow_log_reversion, None);
@@ -116,7 +114,7 @@ mod tests {
                 election: Duration::from_millis(election),
                 pre_vote: false,
             };
-            let config = config(&timing, 10);
+            let config = config(&timing);
             let got = config
                 .as_ref()
                 .ok()

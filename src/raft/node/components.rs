@@ -19,7 +19,6 @@ use crate::peers::network::Network;
 use crate::start::open::Opened;
 use crate::state::apply::{Adapter, Answer, Applier};
 use crate::state::install::Installer;
-use crate::state::schedule::SnapshotSchedule;
 use crate::state::snapshot;
 use crate::state::snapshot::Incoming;
 use crate::state::space::{Space, Writes};
@@ -38,13 +37,11 @@ impl Components {
         // The channel is unbounded, because applying entries must not block. It stays short: only proposals from before
         // the NOSPACE alarm send a message.
         let (out_of_space, full) = mpsc::unbounded_channel();
-        let purged = log.bounds().1.map(|id| id.index());
         let applier = Arc::new(Applier {
             identity: opened.identity,
             state: state.clone(),
             log: log.clone(),
             waiters: Arc::default(),
-            schedule: Arc::new(SnapshotSchedule::resume(options, purged, state.index())),
             clock: environment.clock.clone(),
             out_of_space,
             warn_apply: options.warn_apply,
@@ -64,12 +61,10 @@ impl Components {
             incoming: Incoming::default(),
             ahead_of_log: opened.ahead_of_log.into(),
         };
-        let log_disk = environment.disk.free(&opened.dir.wal);
-        let max_log_bytes = log_disk.map_or(u64::MAX, |(_, size)| size / 4);
         Components {
             applier,
             installer: Arc::new(installer),
-            retention: Arc::new(Retention::new(options.kept_log_bytes, max_log_bytes)),
+            retention: Arc::default(),
             full,
         }
     }

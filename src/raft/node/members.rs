@@ -17,8 +17,8 @@ use openraft::raft::Precondition;
 use tracing::{info, warn};
 
 use super::Node;
+use crate::log::entry;
 use crate::log::entry::{Membership, Payload, Peer, Types};
-use crate::log::{entry, retention};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::wire::Lane;
 use crate::role::Route;
@@ -340,29 +340,30 @@ impl Node {
     /// Returns true if a learner may be promoted. etcd requires only 90% of the leader's log. But the quorum may need
     /// the new voter at once, and a tenth of an old log can be a whole snapshot.
     fn has_caught_up(&self, id: u64) -> bool {
-        let (matched, last) = self.progress_of(id);
+        let (matched, last) = (self.matched(id).unwrap_or(0), self.log().last_index());
         matched > 0 && matched * 10 >= last * 9 && self.takes_entries(id)
     }
 
     /// Returns true if a quorum that needs this member would commit the next entry soon.
     fn takes_entries(&self, id: u64) -> bool {
-        let (matched, _) = self.progress_of(id);
+        let matched = self.matched(id).unwrap_or(0);
         id == self.identity().member_id || self.peers().is_fit(id) && self.is_near_log_end(matched)
     }
 
-    /// Returns the member's match index (0 if unknown) and this leader's last index.
-    fn progress_of(&self, id: u64) -> (u64, u64) {
+    /// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
+    fn matched(&self, id: u64) -> Option<u64> {
         let metrics = self.raft().data_metrics();
         let metrics = metrics.borrow_watched();
-        let last = metrics.last_log.map_or(0, |last| last.index());
-        (retention::matched(&metrics, id).unwrap_or(0), last)
+        metrics
+            .replication
+            .as_ref()?
+            .get(&id)?
+            .map(|last| last.index())
     }
 
     /// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.
     fn has_responded(&self, id: u64) -> bool {
-        let metrics = self.raft().data_metrics();
-        let matched = retention::matched(&metrics.borrow_watched(), id);
-        matched.is_some() || self.peers().version(id).is_some()
+        self.matched(id).is_some() || self.peers().version(id).is_some()
     }
 
     /// Returns the newest membership in the log, committed or not, and its log ID.

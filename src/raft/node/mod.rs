@@ -14,6 +14,7 @@ mod local_writes;
 mod members;
 mod origins;
 mod pings;
+mod purger;
 mod ranges;
 mod reads;
 mod serve;
@@ -43,6 +44,7 @@ use tracing::{error, info};
 
 use self::components::{Components, cannot_start};
 use self::leases::LateRenewals;
+use self::purger::Purger;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::LastQuorum;
@@ -66,7 +68,6 @@ use super::state::State;
 use super::state::apply::Adapter;
 use super::state::checkpoint::{CheckpointConfig, Checkpointer};
 use super::state::install::Installer;
-use super::state::purger::Purger;
 #[cfg(test)]
 use super::state::recent_changes::RecentChanges;
 
@@ -138,6 +139,7 @@ struct Queues {
 struct Startup {
     plan: Option<Plan>,
     components: Components,
+    purger: Purger,
     proposals: mpsc::UnboundedReceiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
     reads: mpsc::Receiver<reads::Waiter>,
@@ -186,7 +188,7 @@ async fn open_storage(
 impl Node {
     /// Starts the member that `options` describes, or the one that its data directory holds.
     pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
-        let config = config::config(&options.timing, options.snapshot_catchup_entries)?;
+        let config = config::config(&options.timing)?;
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;
         let (node, mut startup) = Node::assemble(config, options, environment, opened).await?;
@@ -235,7 +237,7 @@ impl Node {
         let (send_reads, reads) = mpsc::channel(reads::QUEUED_READS);
         let node = Node(Arc::new(Inner {
             identity,
-            version: options.version,
+            version: options.version.clone(),
             timing,
             requests: Requests::new(&timing, &environment.clock),
             clock: environment.clock,
@@ -272,8 +274,15 @@ impl Node {
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
+        let log_disk = environment.disk.free(&opened.dir.wal);
         let startup = Startup {
             plan: opened.plan,
+            purger: Purger {
+                node: node.clone(),
+                options,
+                retention: components.retention.clone(),
+                disk_bytes: log_disk.map_or(u64::MAX, |(_, size)| size),
+            },
             components,
             proposals,
             forwarded,
@@ -331,25 +340,16 @@ impl Node {
             forwarded: startup.forwarded,
             stop: inner.tasks.stop.clone(),
         };
-        let purger = Purger {
-            raft: inner.raft.clone(),
-            log: inner.log.clone(),
-            state: inner.state.clone(),
-            schedule: components.applier.schedule.clone(),
-            retention: components.retention,
-            clock: inner.clock.clone(),
-        };
         let tasks = &inner.tasks;
         tasks.spawn_graceful("propose", proposer.run());
         tasks.spawn("read index", self.clone().confirm_reads(startup.reads));
         tasks.spawn_consensus("publish leader", self.clone().publish_leader());
         tasks.spawn("promote lessor", self.clone().time_leases_while_leading());
-        tasks.spawn("purge log", purger.run());
+        tasks.spawn("purge log", startup.purger.run());
         tasks.spawn_graceful("checkpoint", self.checkpointer().run());
         let alarms = self.clone().raise_space_alarms(components.full);
         tasks.spawn("space alarms", alarms);
-        let schedule = components.applier.schedule.clone();
-        tasks.spawn("free space", self.clone().watch_free_space(schedule));
+        tasks.spawn("free space", self.clone().watch_free_space());
     }
 
     /// Returns the task that maintains the index checkpoint.

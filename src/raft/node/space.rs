@@ -3,7 +3,6 @@
 //! A member whose disk is low is unfit to lead. While it leads anyway, it rejects the commands that add data. So does a
 //! leader whose quorum needs a low disk. It raises no alarm, so writes resume as soon as there is space.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -12,13 +11,12 @@ use kv_runtime::blocking::blocking;
 use tracing::{info, warn};
 
 use super::Node;
-use crate::state::schedule::SnapshotSchedule;
 
 /// How often free disk space is measured. A fast disk writes 20 MB in this time, less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
 impl Node {
-    pub(super) async fn watch_free_space(self, schedule: Arc<SnapshotSchedule>) {
+    pub(super) async fn watch_free_space(self) {
         let mut was_low = false;
         loop {
             let (space, buffered) = (self.0.free_space.clone(), self.tables().buffered());
@@ -30,8 +28,6 @@ impl Node {
                         "the disk of this member is nearly full. Delete other files or enlarge the disk; or delete keys, \
                          compact and defragment"
                     );
-                    // The log is purged only after a snapshot, and may get no further entries that make one due.
-                    schedule.due.notify_one();
                 }
                 (true, None) => info!("the disk of this member has enough free space again"),
                 _ => {}

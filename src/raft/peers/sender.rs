@@ -104,7 +104,7 @@ impl Sender {
     }
 
     async fn transfer(&mut self, link: &Link) -> Result<(Vote, u64), LinkError> {
-        let (sending, since) = (self.retention.sending(self.to), Instant::now());
+        self.retention.keep_for(self.to);
         let to = self.to;
         let failed = |reason: String| LinkError::after(to, reason);
         let state = self.state.clone();
@@ -136,7 +136,6 @@ impl Sender {
             offset += part.data.len() as u64;
             let last = part.last;
             let answer = if last {
-                sending.arrived(since.elapsed());
                 link.ask(Ask::Snapshot(part)).await
             } else {
                 link.ask_within(Ask::Snapshot(part), CHUNK_TIMEOUT).await
@@ -152,7 +151,6 @@ impl Sender {
             if last || vote > self.vote {
                 return Ok((vote, offset));
             }
-            sending.taken(offset);
             // Leave CPU and disk time for other work, on both members.
             tokio::time::sleep(start.elapsed().min(MAX_PAUSE)).await;
         }

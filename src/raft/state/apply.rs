@@ -39,7 +39,6 @@ use tracing::{info, warn};
 
 use super::install::Installer;
 use super::recent_changes::{Change, RecentChanges};
-use super::schedule::SnapshotSchedule;
 use super::snapshot::Content;
 use super::{Applied, State, is_learner, snapshot};
 use crate::fatal::Fatal;
@@ -55,7 +54,6 @@ pub(crate) struct Applier {
     pub(crate) log: Arc<Log>,
     /// The local requests that wait for proposals which were submitted to openraft or forwarded to the leader.
     pub(crate) waiters: Arc<Waiters>,
-    pub(crate) schedule: Arc<SnapshotSchedule>,
     pub(crate) clock: Arc<dyn Clock>,
     /// Gets a message for each proposal that exceeds the quota, with the response to send once the alarm is raised.
     pub(crate) out_of_space: mpsc::UnboundedSender<Option<Answer>>,
@@ -256,7 +254,6 @@ impl Applier {
             revision: machine.store.revision(),
         });
         metrics::PROPOSALS_APPLIED.set(last.index as i64);
-        self.schedule.passed(last.index, self.log.appended());
         result
     }
 

@@ -4,9 +4,7 @@ pub(crate) mod apply;
 pub(crate) mod checkpoint;
 pub(crate) mod hashes;
 pub(crate) mod install;
-pub(crate) mod purger;
 pub(crate) mod recent_changes;
-pub(crate) mod schedule;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 

@@ -182,8 +182,8 @@ async fn the_log_is_purged_behind_snapshots() {
     for number in 0..800 {
         put_at(&node, "k", &number.to_string()).await;
     }
-    // The bound adds up the catch-up entries, the entries between two snapshots, and openraft's purge batch.
-    let bound = 20 + 50 + 256 + 50;
+    // The bound adds up the catch-up entries and the entries between two snapshots.
+    let bound = 20 + 50;
     until("purged", || {
         let (last, purged) = purged(&node);
         last - purged <= bound

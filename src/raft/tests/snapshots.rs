@@ -326,7 +326,7 @@ async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let (sender, link, far) = transfer_with(&node, &retention);
     drop(far);
     sender.send(&link).await.expect_err("it is down");
-    assert!(!retention.holds(u64::MAX, |_| 0, node.clock().uptime()));
+    assert_eq!(retention.held(u64::MAX, &[(2, 0)]), None);
     node.shutdown().await;
 }
 
