@@ -178,7 +178,6 @@ refusals! {
     MemberStuck Unavailable "etcdserver: this member cannot apply the changes of its cluster; use another member",
     DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client read it too slowly; start it again",
-    SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
     NeedsV2Root PermissionDenied "etcdserver: this request could expose the v2 keys; send it as a v2 user with the role root, with a client certificate or as JSON with Basic authentication",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",

@@ -20,8 +20,6 @@ use crate::start::open::Opened;
 use crate::state::apply::{Adapter, Answer, Applier};
 use crate::state::install::Installer;
 use crate::state::snapshot;
-use crate::state::snapshot::Incoming;
-use crate::state::space::{Space, Writes};
 
 pub(crate) struct Components {
     pub(crate) applier: Arc<Applier>,
@@ -47,18 +45,13 @@ impl Components {
             warn_apply: options.warn_apply,
             fatal: environment.fatal.clone(),
         });
-        let space = Space {
+        let installer = Installer {
+            applier: applier.clone(),
             disk: environment.disk.clone(),
             dir: opened.dir.snap.clone(),
             free_space: opened.free_space.clone(),
-            writes: Writes::default(),
-        };
-        let installer = Installer {
-            applier: applier.clone(),
-            space: Arc::new(space),
             lock: Arc::downgrade(&opened.dir.lock),
             machine: options.machine.clone(),
-            incoming: Incoming::default(),
             ahead_of_log: opened.ahead_of_log.into(),
         };
         Components {

@@ -378,10 +378,8 @@ impl Node {
         }
         inner.tasks.finish().await;
         let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
-        let (checkpointer, installer) = (self.checkpointer(), inner.installer.clone());
+        let checkpointer = self.checkpointer();
         let closed = blocking(move || {
-            // Drop any partly received snapshot, because it holds the directory lock.
-            drop(installer.incoming.begin());
             checkpointer.close();
             [tables.close(), log.close()]
         });

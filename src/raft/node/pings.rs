@@ -83,7 +83,6 @@ impl Node {
                         self.mark_removed();
                     }
                     self.0.pinged.notify_one();
-                    self.drop_outdated_snapshot();
                 }
             }
         }

@@ -2,13 +2,13 @@
 //! main thread.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use bytes::BytesMut;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use kv_api::error::{ApiError, Error, Unlisted};
+use kv_api::error::{ApiError, Error};
 use kv_api::kvpb::{
     Append, Forward, Forwarded, Greeting, Introduction, LogEntry, PeerRequest, PeerResponse, Pong,
     Proposal, Refusal, RequestVote, SnapshotPart, TransferReply,
@@ -18,6 +18,7 @@ use kv_runtime::blocking::{blocking, discard};
 use kv_runtime::threads::run_on;
 use kv_state::cluster::cluster_id;
 use openraft::vote::RaftLeaderId;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
@@ -29,8 +30,10 @@ use crate::peers::introduction::{Receiver, Rejection};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
 use crate::peers::metered::Metered;
+use crate::peers::sender::CHUNK_TIMEOUT;
 use crate::peers::wire::{Frames, Wire, send, write_frame};
 use crate::propose;
+use crate::state::snapshot;
 use crate::state::snapshot::Content;
 
 /// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
@@ -50,8 +53,8 @@ struct Connection {
     /// What the sender knows about this member, from the first request of the connection. A sender without a log omits
     /// it.
     introduction: OnceLock<Introduction>,
-    /// The number of the last snapshot transfer that began on this connection.
-    snapshot: AtomicU64,
+    /// The partly received snapshot, between two chunks. Each transfer has its own connection, and ends with it.
+    snapshot: Mutex<Option<snapshot::Receiver>>,
     /// One permit for each of [`MAX_CLIENT_REQUESTS`].
     clients: Semaphore,
 }
@@ -85,7 +88,7 @@ impl Node {
             from,
             is_addressed,
             introduction: OnceLock::new(),
-            snapshot: AtomicU64::new(0),
+            snapshot: Mutex::default(),
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
         });
         let (read, mut write) = tokio::io::split(Metered::new(wire, from));
@@ -113,6 +116,7 @@ impl Node {
                     let connection = connection.clone();
                     answers.push(async move { (number, connection.respond(request).await) });
                 }
+                () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
             }
         }
     }
@@ -140,13 +144,6 @@ impl Node {
         );
         self.end(&fault);
         Err(fault)
-    }
-
-    /// Frees a partly received snapshot whose sender is no longer the leader.
-    pub(super) fn drop_outdated_snapshot(&self) {
-        if let Some(outdated) = self.installer().incoming.take_outdated(self.vote()) {
-            discard(outdated);
-        }
     }
 
     fn pong(&self, from: u64) -> Pong {
@@ -209,7 +206,23 @@ fn refuse(reason: impl ToString) -> Answer {
     })
 }
 
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(receiver) = self.snapshot.get_mut().take() {
+            discard(receiver);
+        }
+    }
+}
+
 impl Connection {
+    /// Returns if the next chunk of a snapshot does not arrive. A leader can vanish without closing its connection.
+    async fn abandoned(&self) {
+        if self.snapshot.lock().is_none() {
+            std::future::pending::<()>().await;
+        }
+        tokio::time::sleep(2 * CHUNK_TIMEOUT).await;
+    }
+
     async fn respond(&self, request: PeerRequest) -> PeerResponse {
         if let Some(introduction) = request.introduction {
             self.introduction.get_or_init(|| introduction);
@@ -459,33 +472,17 @@ impl Connection {
             return Ok(refuse(stall));
         }
         let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));
-        let known = self.snapshot.load(Ordering::Relaxed);
-        let (number, begun) = match part.offset {
-            0 => installer.incoming.begin(),
-            _ => (known, installer.incoming.take(known)),
+        let begun = self.snapshot.lock().take();
+        let push = move || {
+            let mut receiver = begun.map_or_else(|| installer.receive(&from), Ok)?;
+            receiver.push(part.offset, &part.data).map(|()| receiver)
         };
-        self.snapshot.store(number, Ordering::Relaxed);
-        if part.offset > 0 && begun.is_none() {
-            return Err(Unlisted::SnapshotChunkMissing.into());
-        }
-        let taken = blocking(move || {
-            // Drop the partly received snapshot of an earlier transfer before starting a new one: the disk may not have
-            // space for both.
-            let mut receiver = match begun.filter(|_| part.offset > 0) {
-                Some(receiver) => receiver,
-                None => Box::new(installer.receive(&from)?),
-            };
-            receiver.push(part.offset, &part.data)?;
-            if part.last {
-                receiver.finish().map(Some)
-            } else {
-                installer.incoming.keep(number, vote, receiver);
-                Ok(None)
-            }
-        });
-        let Some((meta, received)) = taken.await? else {
+        let receiver = blocking(push).await?;
+        if !part.last {
+            *self.snapshot.lock() = Some(receiver);
             return Ok(Answer::Snapshot(entry::vote_record(&vote)));
-        };
+        }
+        let (meta, received) = blocking(move || receiver.finish()).await?;
         let snapshot = Snapshot {
             meta,
             snapshot: Content(Some(Box::new(received))),

@@ -137,8 +137,6 @@ struct Watchdog {
     apply: Wait,
     stuck: Wait,
     engine: Wait,
-    /// The engine of an incoming snapshot.
-    snapshot: Wait,
     /// One empty task for each monitored thread. If a task has not finished by the next stall check, its thread has
     /// made no progress.
     probes: Vec<Task>,
@@ -158,8 +156,6 @@ impl Watchdog {
         let (log, tables) = (node.log(), node.tables());
         let (is_flushing, flushes) = tables.progress();
         let flush = self.engine.check(is_flushing, flushes);
-        let (is_writing, written) = node.installer().space.writes.progress();
-        let flush = flush.max(self.snapshot.check(is_writing, written));
         let applied = node.state().index();
         let is_locked = node.state().machine.is_locked();
         let cpu_time = is_locked.then(threads::cpu_time).flatten();

@@ -1,11 +1,13 @@
 //! Installs a snapshot from the leader, which replaces the whole state of this member.
 
 use std::mem;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use kv_base::{Fault, metrics, text};
 use kv_state::machine;
-use kv_storage::disk::DirLock;
+use kv_storage::disk::{DirLock, Disk};
+use kv_storage::free_space::FreeSpace;
 use kv_storage::successor;
 use parking_lot::Mutex;
 use tracing::info;
@@ -13,34 +15,25 @@ use tracing::info;
 use super::Applied;
 use super::apply::Applier;
 use super::recent_changes::RecentChanges;
-use super::snapshot::{Incoming, Received, Receiver};
-use super::space::Space;
+use super::snapshot::Received;
 use crate::log::entry;
 use crate::log::entry::SnapshotMeta;
 
 pub(crate) struct Installer {
     pub(crate) applier: Arc<Applier>,
-    /// Creates the engine for an incoming snapshot.
-    pub(crate) space: Arc<Space>,
+    pub(crate) disk: Arc<dyn Disk>,
+    /// The directory of the tables.
+    pub(crate) dir: PathBuf,
+    pub(crate) free_space: Arc<FreeSpace>,
     /// The lock of the data directory. This weak reference is dead once the member has stopped.
     pub(crate) lock: Weak<DirLock>,
     pub(crate) machine: machine::Options,
-    pub(crate) incoming: Incoming,
     /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0. The lock is held
     /// while the marker file of a snapshot is written or removed.
     pub(crate) ahead_of_log: Mutex<u64>,
 }
 
 impl Installer {
-    /// Creates a second engine for the snapshot that member `from` sends. Blocks.
-    pub(crate) fn receive(&self, from: &str) -> Result<Receiver, Fault> {
-        let lock = self.lock.upgrade();
-        let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
-        let receiver = Receiver::begin(&self.space, self.machine.clone(), from, lock)?;
-        info!("receiving database snapshot");
-        Ok(receiver)
-    }
-
     /// Replaces the engine and the state machine with the received ones. Blocks. Returns the old data, which can take
     /// seconds to drop.
     pub(crate) fn install(
@@ -101,7 +94,7 @@ impl Installer {
     pub(crate) fn follow_log(&self) -> Result<(), Fault> {
         let mut ahead = self.ahead_of_log.lock();
         if *ahead > 0 && self.applier.log.durable() >= *ahead {
-            successor::forget(&*self.space.disk, &self.space.dir)?;
+            successor::forget(&*self.disk, &self.dir)?;
             *ahead = 0;
         }
         Ok(())

@@ -6,7 +6,6 @@ pub(crate) mod hashes;
 pub(crate) mod install;
 pub(crate) mod recent_changes;
 pub(crate) mod snapshot;
-pub(crate) mod space;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,6 +1,6 @@
 //! Receives a snapshot from the leader.
 //!
-//! The member writes the chunks into a second engine, and restores a state machine from it. Only the final swap blocks
+//! The member writes the chunks into new tables, and restores a state machine from them. Only the final swap blocks
 //! requests. The sending side is in `peers/sender.rs`.
 
 use std::io;
@@ -9,19 +9,17 @@ use std::time::Instant;
 
 use kv_base::{Fault, metrics, text};
 use kv_runtime::blocking::discard;
-use kv_state::machine;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
 use kv_storage::disk::DirLock;
 use kv_storage::prefetch;
 use kv_storage::successor::{Ready, Successor};
-use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
-use tracing::info;
+use tracing::{info, warn};
 
-use super::space::Space;
+use super::install::Installer;
 use crate::log::entry;
-use crate::log::entry::{SnapshotMeta, Vote};
+use crate::log::entry::SnapshotMeta;
 
 /// The receiver of a snapshot syncs after this many bytes, because one large sync would delay the writes of every log
 /// on the same disk.
@@ -40,58 +38,10 @@ impl Drop for Content {
     }
 }
 
-/// The newest incoming transfer. It replaces any earlier one, because a deposed leader abandons its transfer silently.
-#[derive(Default)]
-pub(crate) struct Incoming(Mutex<Newest>);
-
-#[derive(Default)]
-struct Newest {
-    number: u64,
-    /// The sender's vote, and the data received so far. `None` while a chunk is being written.
-    begun: Option<(Vote, Box<Receiver>)>,
-}
-
-impl Incoming {
-    /// Starts a new transfer. Returns its number, and the receiver of the previous transfer.
-    pub(crate) fn begin(&self) -> (u64, Option<Box<Receiver>>) {
-        let mut newest = self.0.lock();
-        newest.number += 1;
-        let before = newest.begun.take();
-        (newest.number, before.map(|(_, receiver)| receiver))
-    }
-
-    /// Takes the receiver of a transfer. `None` if another transfer has begun since.
-    pub(crate) fn take(&self, number: u64) -> Option<Box<Receiver>> {
-        let mut newest = self.0.lock();
-        let begun = if newest.number == number {
-            newest.begun.take()
-        } else {
-            None
-        };
-        begun.map(|(_, receiver)| receiver)
-    }
-
-    /// Puts the receiver back for the next chunk, or drops it if another transfer has begun. Blocks.
-    pub(crate) fn keep(&self, number: u64, vote: Vote, receiver: Box<Receiver>) {
-        let mut newest = self.0.lock();
-        if newest.number == number {
-            newest.begun = Some((vote, receiver));
-        }
-    }
-
-    /// Takes the receiver if its sender's vote is lower than `own`, which means that the sender was deposed.
-    pub(crate) fn take_outdated(&self, own: Vote) -> Option<Box<Receiver>> {
-        let mut newest = self.0.lock();
-        let begun = newest.begun.take_if(|(vote, _)| own > *vote);
-        begun.map(|(_, receiver)| receiver)
-    }
-}
-
 /// The receiving side of a snapshot transfer.
 pub(crate) struct Receiver {
     successor: Successor,
-    space: Arc<Space>,
-    options: machine::Options,
+    installer: Arc<Installer>,
     import: Import,
     offset: u64,
     synced: u64,
@@ -126,18 +76,16 @@ pub(crate) struct Received {
     pub(crate) lock: Arc<DirLock>,
 }
 
-impl Receiver {
-    /// Creates an engine for the snapshot that member `from` sends. Blocks.
-    pub(crate) fn begin(
-        space: &Arc<Space>,
-        options: machine::Options,
-        from: &str,
-        lock: Arc<DirLock>,
-    ) -> Result<Receiver, Fault> {
+impl Installer {
+    /// Creates the tables for the snapshot that member `from` sends. Blocks.
+    pub(crate) fn receive(self: &Arc<Self>, from: &str) -> Result<Receiver, Fault> {
+        let lock = self.lock.upgrade();
+        let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
+        self.check_space(0)?;
+        info!("receiving database snapshot");
         Ok(Receiver {
-            successor: space.begin()?,
-            space: space.clone(),
-            options,
+            successor: Successor::create(self.disk.clone(), &self.dir)?,
+            installer: self.clone(),
             import: Import::new(),
             offset: 0,
             synced: 0,
@@ -150,6 +98,21 @@ impl Receiver {
         })
     }
 
+    /// Aborts the transfer while some space is still left, because a full disk would stop the member. `bytes` is the
+    /// amount received so far.
+    fn check_space(&self, bytes: u64) -> Result<(), Fault> {
+        if !self.free_space.is_data_disk_low() {
+            return Ok(());
+        }
+        let reason = format!("not enough disk space, after receiving {} MiB", bytes >> 20);
+        let error = io::Error::new(io::ErrorKind::StorageFull, reason);
+        let fault = Fault::io("receive a database snapshot in", &self.dir, error);
+        warn!(error = %fault, "cannot store a database snapshot; free disk space for a second copy of the data");
+        Err(fault)
+    }
+}
+
+impl Receiver {
     /// Writes the next chunk. Blocks.
     pub(crate) fn push(&mut self, offset: u64, data: &[u8]) -> Result<(), Fault> {
         if offset != self.offset {
@@ -164,9 +127,9 @@ impl Receiver {
         tables.write(batch, index);
         if self.offset - self.synced >= SYNC_BYTES {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
-            self.space.writes.track(|| tables.flush())?;
+            tables.flush()?;
             timer.observe_duration();
-            self.space.check(self.offset)?;
+            self.installer.check_space(self.offset)?;
             self.synced = self.offset;
         }
         Ok(())
@@ -176,13 +139,13 @@ impl Receiver {
     pub(crate) fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
         let status = self.import.finish()?;
         let tables = self.successor.tables();
-        let machine = Machine::restore_from(None, prefetch::loader(tables), &self.options)?;
+        let machine =
+            Machine::restore_from(None, prefetch::loader(tables), &self.installer.machine)?;
         status.check_keys(&machine.store)?;
         let meta = meta(&machine)
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
-        let successor = self.successor;
-        let ready = self.space.writes.track(|| successor.finish())?;
+        let ready = self.successor.finish()?;
         timer.observe_duration();
         let took = self.start.elapsed().as_secs_f64();
         metrics::SNAP_DB_SAVE.observe(took);

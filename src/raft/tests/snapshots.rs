@@ -144,34 +144,6 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
     node.shutdown().await;
 }
 
-/// The member gets no entries meanwhile, so its own log and engine are idle.
-#[tokio::test]
-async fn disk_that_hangs_while_a_snapshot_is_received_is_a_stall() {
-    let (scratch, held) = (Scratch::new(), Held::default());
-    let (mut environment, _) = environment();
-    environment.disk = Arc::new(held.clone());
-    let node = Node::start(scratch.options(), environment).await;
-    let node = node.expect("the member starts");
-    put_at(&node, "k", "v").await;
-    node.tables().flush().expect("flushed");
-    let receiver = node.installer().receive("2");
-    let mut receiver = receiver.expect("space for both engines");
-
-    held.flushes.store(true, Ordering::SeqCst);
-    receiver.push(0, &export(&node)).expect("a valid snapshot");
-    let finished = tokio::task::spawn_blocking(move || receiver.finish().is_ok());
-    retry("the stall is detected", async || {
-        let stall = node.stall_after_a_minute().await;
-        stall.filter(|stall| *stall == Stall::Engine)
-    })
-    .await;
-
-    held.flushes.store(false, Ordering::SeqCst);
-    assert!(finished.await.expect("no panic"));
-    assert_ne!(node.stall_after_a_minute().await, Some(Stall::Engine));
-    node.shutdown().await;
-}
-
 /// A shutdown does not wait for the thread that writes a snapshot, so that thread must hold the directory lock.
 #[tokio::test]
 async fn directory_stays_locked_while_a_snapshot_is_written() {
@@ -221,7 +193,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_accepted_with_space() {
 }
 
 #[tokio::test]
-async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
+async fn partial_snapshot_is_deleted_when_its_connection_ends() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let persistent = |options: &mut Options| {
         options.timing.election = Duration::from_secs(1);
@@ -263,19 +235,15 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
     let snapshot = export(own);
     let (first, second) = snapshot.split_at(snapshot.len() / 2);
     let (old, new) = (connect(), connect());
-    for link in [&old, &new] {
-        let answer = send(link, 0, first).await;
-        assert!(matches!(answer, Answer::Snapshot(_)), "{answer:?}");
-        assert_eq!(unfinished(), 1);
-    }
-    let late = send(&old, first.len(), second).await;
-    assert!(matches!(late, Answer::Refusal(_)), "{late:?}");
-    let next = send(&new, first.len(), second).await;
+    let answer = send(&old, 0, first).await;
+    assert!(matches!(answer, Answer::Snapshot(_)), "{answer:?}");
+    let stray = send(&new, first.len(), second).await;
+    assert!(matches!(stray, Answer::Refusal(_)), "{stray:?}");
+    let next = send(&old, first.len(), second).await;
     assert!(matches!(next, Answer::Snapshot(_)), "{next:?}");
     assert_eq!(unfinished(), 1);
 
-    let elected = other.raft().trigger().elect(false).await;
-    elected.expect("openraft is running");
+    drop(old);
     until("it is gone", || unfinished() == 0).await;
     for node in nodes {
         net.stop(node).await;
