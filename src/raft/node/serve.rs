@@ -29,7 +29,6 @@ use crate::log::entry::Snapshot;
 use crate::peers::introduction::{Receiver, Rejection};
 use crate::peers::link::{Answer, Ask};
 use crate::peers::message;
-use crate::peers::metered::Metered;
 use crate::peers::sender::CHUNK_TIMEOUT;
 use crate::peers::wire::{Frames, Wire, send, write_frame};
 use crate::propose;
@@ -91,33 +90,35 @@ impl Node {
             snapshot: Mutex::default(),
             clients: Semaphore::new(MAX_CLIENT_REQUESTS),
         });
-        let (read, mut write) = tokio::io::split(Metered::new(wire, from));
-        let mut frames = Frames::new(read);
+        let (read, mut write) = tokio::io::split(wire);
+        let mut frames = Frames::new(read).counted(from);
+        let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{from:x}")]);
         // The futures are first polled in arrival order, so the requests reach openraft in that order.
         let mut answers = FuturesUnordered::new();
         let mut out = BytesMut::new();
         loop {
             let for_clients = MAX_CLIENT_REQUESTS - connection.clients.available_permits();
             tokio::select! {
-                biased;
-                () = self.stopped() => return Ok(()),
-                Some((number, response)) = answers.next() => {
-                    write_frame(&mut out, number, &response);
-                    while let Some(Some((number, response))) = answers.next().now_or_never() {
-                        write_frame(&mut out, number, &response);
-                    }
-                    send(&mut write, &out).await?;
-                    out.clear();
-                }
-                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
-                    let Some((number, request)) = next? else {
-                        return Ok(());
-                    };
-                    let connection = connection.clone();
-                    answers.push(async move { (number, connection.respond(request).await) });
-                }
-                () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
-            }
+                            biased;
+                            () = self.stopped() => return Ok(()),
+                            Some((number, response)) = answers.next() => {
+                                write_frame(&mut out, number, &response);
+                                while let Some(Some((number, response))) = answers.next().now_or_never() {
+                                    write_frame(&mut out, number, &response);
+                                }
+                                send(&mut write, &out).await?;
+            sent.inc_by(out.len() as u64);
+                                out.clear();
+                            }
+                            next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS + for_clients => {
+                                let Some((number, request)) = next? else {
+                                    return Ok(());
+                                };
+                                let connection = connection.clone();
+                                answers.push(async move { (number, connection.respond(request).await) });
+                            }
+                            () = connection.abandoned() => return Err(io::ErrorKind::TimedOut.into()),
+                        }
         }
     }
 

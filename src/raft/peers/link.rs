@@ -23,7 +23,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::followed::Followed;
-use super::metered::Metered;
 use super::traffic::Appends;
 use super::wire::{Connect, Frames, Lane, Wire, send, write_frame};
 use crate::identity::Identity;
@@ -302,12 +301,13 @@ impl LinkTask {
 
     /// Uses a connection until it breaks.
     async fn use_connection(&mut self, wire: Box<dyn Wire>, first: Request) {
-        let (read, write) = tokio::io::split(Metered::new(wire, self.to));
+        let (read, write) = tokio::io::split(wire);
+        let frames = Frames::new(read).counted(self.to);
         let waiting = Waiting::default();
         let (timeout, interval) = (self.timeout, self.connect_timeout);
         let error = tokio::select! {
             biased;
-            error = read_responses(read, &waiting, timeout, interval) => error,
+            error = read_responses(frames, &waiting, timeout, interval) => error,
             error = self.write_requests(write, &waiting, first) => error,
         };
         for (_, _, waiter) in waiting.into_inner().requests.into_values() {
@@ -317,13 +317,14 @@ impl LinkTask {
 
     async fn write_requests(
         &mut self,
-        mut write: WriteHalf<Metered>,
+        mut write: WriteHalf<Box<dyn Wire>>,
         waiting: &Waiting,
         first: Request,
     ) -> io::Error {
         let mut out = BytesMut::new();
         let mut next = Some(first);
         let mut is_first = true;
+        let sent = metrics::PEER_SENT_BYTES.with_label_values(&[&format!("{:x}", self.to)]);
         loop {
             while let Some(Request { ask, waiter }) = next {
                 // Skip cancelled requests, which would only delay others on a slow network.
@@ -352,6 +353,7 @@ impl LinkTask {
             if let Err(error) = send(&mut write, &out).await {
                 return error;
             }
+            sent.inc_by(out.len() as u64);
             out.clear();
             next = self.requests.recv().await;
             if next.is_none() {
@@ -377,12 +379,11 @@ pub(crate) async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<An
 
 /// Returns when the connection fails, or a request is older than `timeout`. That is checked at least once per `interval`.
 async fn read_responses(
-    read: ReadHalf<Metered>,
+    mut frames: Frames<ReadHalf<Box<dyn Wire>>>,
     waiting: &Waiting,
     timeout: Duration,
     interval: Duration,
 ) -> io::Error {
-    let mut frames = Frames::new(read);
     loop {
         let next = tokio::time::timeout(interval, frames.next::<PeerResponse>()).await;
         match next {

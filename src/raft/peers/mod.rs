@@ -5,7 +5,6 @@ pub(crate) mod foreign;
 pub(crate) mod introduction;
 pub(crate) mod link;
 pub(crate) mod message;
-pub(crate) mod metered;
 pub(crate) mod network;
 pub(crate) mod sender;
 pub(crate) mod traffic;

@@ -8,7 +8,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use kv_base::metrics;
 use openraft::base::BoxFuture;
+use prometheus::IntCounter;
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
@@ -94,6 +96,8 @@ pub(crate) struct Frames<R> {
     buffer: BytesMut,
     /// When the last bytes arrived.
     last_read: Instant,
+    /// Counts the bytes that arrive.
+    received: Option<IntCounter>,
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
@@ -102,7 +106,15 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             wire,
             buffer: BytesMut::new(),
             last_read: Instant::now(),
+            received: None,
         }
+    }
+
+    /// Counts the bytes in etcd's metric for the member `peer`.
+    pub(crate) fn counted(mut self, peer: u64) -> Frames<R> {
+        self.received =
+            Some(metrics::PEER_RECEIVED_BYTES.with_label_values(&[&format!("{peer:x}")]));
+        self
     }
 
     /// Returns the next message and its number, or `None` if the stream ends between frames. Cancel safe.
@@ -123,6 +135,9 @@ impl<R: AsyncRead + Unpin> Frames<R> {
                 tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??
             };
             self.last_read = Instant::now();
+            if let Some(received) = &self.received {
+                received.inc_by(read as u64);
+            }
             if read == 0 {
                 return if self.buffer.is_empty() {
                     Ok(None)
@@ -193,6 +208,19 @@ mod tests {
             };
             tokio::join!(writing, reading);
         }
+    }
+
+    #[tokio::test]
+    async fn received_bytes_are_counted() {
+        let mut bytes = BytesMut::new();
+        write_frame(&mut bytes, 5, &id(9));
+        let mut frames = Frames::new(&bytes[..]).counted(0xabc);
+        frames.next::<LogId>().await.expect("no fault");
+        let line = format!(
+            "etcd_network_peer_received_bytes_total{{From=\"abc\"}} {}\n",
+            bytes.len()
+        );
+        assert!(metrics::text().contains(&line), "{line}");
     }
 
     #[tokio::test]
