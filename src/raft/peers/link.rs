@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -75,8 +74,6 @@ struct Request {
 pub(crate) struct Link {
     pub(crate) to: u64,
     queue: mpsc::UnboundedSender<Request>,
-    appends: Arc<Appends>,
-    pub(crate) followed: Arc<Followed>,
 }
 
 impl Link {
@@ -85,9 +82,6 @@ impl Link {
         &self,
         ask: Ask,
     ) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
-        if matches!(ask, Ask::Append(_)) {
-            self.appends.sent.fetch_add(1, Ordering::Relaxed);
-        }
         let (waiter, answer) = oneshot::channel();
         let sent = self.queue.send(Request { ask, waiter }).is_ok();
         let to = self.to;
@@ -115,7 +109,7 @@ pub(crate) struct Links {
     timeout: Duration,
     /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
-    pub(crate) appends: Arc<Appends>,
+    pub(crate) appends: Appends,
     pub(crate) followed: Arc<Followed>,
     tasks: Tasks,
 }
@@ -142,7 +136,7 @@ impl Links {
             connect,
             timeout,
             links: Mutex::default(),
-            appends: Arc::default(),
+            appends: Appends::default(),
             followed: Arc::default(),
             tasks,
         }
@@ -214,12 +208,7 @@ impl Links {
         };
         self.tasks
             .spawn_consensus("peer link", use_connection.run());
-        Link {
-            to,
-            queue,
-            appends: self.appends.clone(),
-            followed: self.followed.clone(),
-        }
+        Link { to, queue }
     }
 }
 
