@@ -318,11 +318,8 @@ impl Connection {
             Ask::Transfer(transfer) => {
                 let request = message::read_transfer(&transfer).map_err(damaged)?;
                 let done = node.raft().handle_transfer_leader(request).await;
-                let refusal = match done.map_err(stopped)? {
-                    Ok(()) => String::new(),
-                    Err(refusal) => refusal.to_string(),
-                };
-                Answer::TransferReply(TransferReply { refusal })
+                done.map_err(stopped)?
+                    .map_or_else(refuse, |()| Answer::TransferReply(TransferReply {}))
             }
             Ask::Forward(forward) => self.forward(forward).await?,
             Ask::ReadIndex(request) => {

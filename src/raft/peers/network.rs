@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
@@ -245,12 +245,7 @@ impl RaftNetworkV2<Types> for Client {
         let ask = Ask::Transfer(message::transfer(&request));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
-            Answer::TransferReply(done) if done.refusal.is_empty() => Ok(Ok(())),
-            // Report every refusal as `LogNotFlushed`: the exact reason matters only for openraft's log messages.
-            Answer::TransferReply(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
-                expected: request.last_log_id().copied(),
-                actual: None,
-            })),
+            Answer::TransferReply(_) => Ok(Ok(())),
             answer => Err(self.unexpected(answer)),
         }
     }
