@@ -149,11 +149,8 @@ impl Node {
     ) -> Result<Unfilled, Error> {
         let inner = &self.0;
         let mut memory = client.charge(Kind::Requests);
-        // The limits depend on the stored data, which a follower that lags does not know yet. For a deletion, a single
-        // missing entry can matter.
-        let is_far_behind =
-            inner.is_far_behind.load(Ordering::Relaxed) && command::cost(&command) > 0;
-        if (is_far_behind || deletes_range(&command)) && !self.is_leader() {
+        // The memory of a deletion depends on the stored data, which a follower that lags does not know yet.
+        if deletes_range(&command) && !self.is_leader() {
             memory.set(command.encoded_len());
             // Box the futures that few commands need, so that those of ordinary puts stay small.
             Box::pin(self.read_index()).await?;

@@ -105,8 +105,6 @@ struct Inner {
     free_space: Arc<FreeSpace>,
     /// True if the voters with enough disk space were no quorum at the last check.
     is_quorum_low: AtomicBool,
-    /// True if the log of another member was far longer at the last round of pings.
-    is_far_behind: AtomicBool,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
     /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
@@ -258,7 +256,6 @@ impl Node {
             progress: watch::Sender::default(),
             free_space: opened.free_space,
             is_quorum_low: AtomicBool::new(false),
-            is_far_behind: AtomicBool::new(false),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
             compaction_key_second: AtomicU64::new(u64::MAX),

@@ -3,7 +3,6 @@
 //! to campaign.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -16,7 +15,6 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::Node;
-use super::election::MAX_LAG_ENTRIES;
 use crate::peers::link::{Answer, Ask, LinkError};
 use crate::peers::wire::Lane;
 use crate::state::hashes;
@@ -69,8 +67,6 @@ impl Node {
                     }
                     self.log_foreign();
                     self.stop_if_damaged();
-                    let is_far_behind = self.lacks_entries_beyond(MAX_LAG_ENTRIES);
-                    self.0.is_far_behind.store(is_far_behind, Ordering::Relaxed);
                     let others = self.others();
                     self.peers().retain(&others);
                     self.links().retain(|id| others.contains(&id) || self.peers().is_connected(id));

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv_api::kvpb::LogId;
 use kv_runtime::blocking::blocking;
 use tracing::{info, warn};
 
@@ -55,12 +54,5 @@ impl Node {
     /// Returns true while this member, as the leader, rejects the commands that add data.
     pub(crate) fn lacks_space(&self) -> bool {
         (self.is_disk_low() || self.0.is_quorum_low.load(Ordering::Relaxed)) && self.is_leader()
-    }
-
-    /// Returns true if a running member has more than `count` entries after the end of this member's log.
-    pub(super) fn lacks_entries_beyond(&self, count: u64) -> bool {
-        let own = self.log_end().map(|end| end.index + count);
-        let is_longer = |(_, last): &(u64, Option<LogId>)| last.map(|last| last.index) > own;
-        self.peers().active().iter().any(is_longer)
     }
 }
