@@ -13,7 +13,7 @@ pub(crate) mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_api::kvpb::{LogId, Pong, StateMark};
+use kv_api::kvpb::{LogId, Pong};
 use kv_base::Uptime;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -41,25 +41,14 @@ pub struct Peers {
 struct Peer {
     /// The time since which the peer has responded to every ping.
     active_since: Option<Uptime>,
-    /// The version that the peer runs; empty if it has never responded.
-    version: String,
-    marks: Vec<StateMark>,
-    /// The ID of the peer's last log entry.
-    last: Option<LogId>,
+    /// The last response to a ping; the default if there was none.
+    pong: Pong,
     /// The number of open connections from the peer.
     connections: usize,
     /// The number of consecutive pings to the peer that have failed.
     missed: u32,
-    /// When the first of the consecutive failed pings occurred.
+    /// When the first of the consecutive failed pings occurred, or when the silence was last logged.
     silent_since: Option<Uptime>,
-    /// When the peer's silence was last logged.
-    silence_logged: Option<Uptime>,
-    /// True if the peer reports that its pings to this member fail.
-    unanswered: bool,
-    /// True if the peer's disk is nearly full.
-    is_disk_low: bool,
-    /// See [`Pong::unfit`].
-    is_unfit: bool,
     trips: RoundTrips,
 }
 
@@ -68,15 +57,9 @@ impl Peers {
     pub(super) fn answered(&self, id: u64, pong: &Pong, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
-        peer.version.clone_from(&pong.version);
-        peer.marks.clone_from(&pong.marks);
-        peer.last = pong.last;
-        peer.unanswered = pong.unanswered;
-        peer.is_disk_low = pong.disk_low;
-        peer.is_unfit = pong.unfit;
+        peer.pong.clone_from(pong);
         peer.missed = 0;
         peer.silent_since = None;
-        peer.silence_logged = None;
         peer.active_since
             .replace(peer.active_since.unwrap_or(now))
             .is_none()
@@ -97,12 +80,10 @@ impl Peers {
     pub(super) fn silence_to_log(&self, id: u64, now: Uptime) -> Option<RoundTrips> {
         let mut peers = self.known.lock();
         let peer = peers.get_mut(&id)?;
-        let since = peer.silence_logged.or(peer.silent_since)?;
-        let is_due = now.saturating_sub(since) >= LOG_SILENCE_EVERY;
-        is_due.then(|| {
-            peer.silence_logged = Some(now);
-            peer.trips
-        })
+        peer.silent_since
+            .take_if(|since| now.saturating_sub(*since) >= LOG_SILENCE_EVERY)?;
+        peer.silent_since = Some(now);
+        Some(peer.trips)
     }
 
     /// Records that the member has opened a connection.
@@ -147,12 +128,12 @@ impl Peers {
 
     /// Returns true if the disk of the member is nearly full.
     pub(super) fn is_disk_low(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.is_disk_low)
+        self.is(id, |peer| peer.pong.disk_low)
     }
 
     /// Returns true if the member responds to pings, and reports nothing that would delay new entries.
     pub(super) fn is_fit(&self, id: u64) -> bool {
-        self.is(id, |peer| peer.active_since.is_some() && !peer.is_unfit)
+        self.is(id, |peer| peer.active_since.is_some() && !peer.pong.unfit)
     }
 
     /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
@@ -164,7 +145,7 @@ impl Peers {
     pub(super) fn is_unreachable_for_majority(&self, voters: Vec<u64>) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());
         let without = voters.into_iter().filter_map(|id| peers.get(&id));
-        let without = without.filter(|peer| peer.active_since.is_some() && peer.unanswered);
+        let without = without.filter(|peer| peer.active_since.is_some() && peer.pong.unanswered);
         without.count() > count / 2
     }
 
@@ -179,14 +160,14 @@ impl Peers {
     pub(crate) fn active(&self) -> Vec<(u64, Option<LogId>)> {
         let peers = self.known.lock();
         let active = peers.iter().filter(|(_, peer)| peer.active_since.is_some());
-        active.map(|(id, peer)| (*id, peer.last)).collect()
+        active.map(|(id, peer)| (*id, peer.pong.last)).collect()
     }
 
     /// Returns the state hash that each member has reported for the entry at `index`.
     pub(super) fn hashes(&self, index: u64) -> Vec<(u64, u64)> {
         let peers = self.known.lock();
         let reported = peers.iter().filter_map(|(id, peer)| {
-            let mark = peer.marks.iter().find(|mark| mark.index == index)?;
+            let mark = peer.pong.marks.iter().find(|mark| mark.index == index)?;
             Some((*id, mark.hash))
         });
         reported.collect()
@@ -206,7 +187,7 @@ impl Peers {
     /// Returns the version that the member runs, once it has reported one.
     pub fn version(&self, id: u64) -> Option<String> {
         let peers = self.known.lock();
-        let version = peers.get(&id).map(|peer| peer.version.clone());
+        let version = peers.get(&id).map(|peer| peer.pong.version.clone());
         version.filter(|version| !version.is_empty())
     }
 }

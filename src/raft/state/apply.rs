@@ -40,7 +40,7 @@ use tracing::{info, warn};
 use super::install::Installer;
 use super::recent_changes::{Change, RecentChanges};
 use super::snapshot::Content;
-use super::{Applied, State, is_learner, snapshot};
+use super::{Applied, State, snapshot};
 use crate::fatal::Fatal;
 use crate::identity::Identity;
 use crate::log::entry::{Batch, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
@@ -240,8 +240,6 @@ impl Applier {
         let (state, last) = (&self.state, machine.applied().unwrap_or_default());
         self.log.set_applied(last.index);
         if !Arc::ptr_eq(&state.cluster.load(), &machine.cluster) {
-            let is_learner = is_learner(&machine.cluster, state.member_id);
-            state.is_learner.store(is_learner, Ordering::Release);
             state.cluster.store(machine.cluster.clone());
         }
         send_if_changed(&state.compacted, machine.store.compacted());

@@ -8,7 +8,7 @@ pub(crate) mod recent_changes;
 pub(crate) mod snapshot;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -60,7 +60,6 @@ pub(crate) struct State {
     pub(crate) compacted: watch::Sender<i64>,
     /// The version of the users and roles. It is updated before any later event becomes visible.
     pub(crate) auth: watch::Sender<u64>,
-    is_learner: AtomicBool,
     /// How many stored values were loaded to apply entries. One entry can need millions.
     pub(crate) loaded: AtomicU64,
 }
@@ -112,7 +111,6 @@ impl State {
             term: watch::Sender::new(last.term),
             compacted: watch::Sender::new(machine.store.compacted()),
             auth: watch::Sender::new(machine.auth.epoch()),
-            is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
             cluster: ArcSwap::new(machine.cluster.clone()),
             loaded: AtomicU64::new(0),
             machine: StoreLock(RwLock::new(machine)),
@@ -129,7 +127,10 @@ impl State {
 
     /// Returns true if this member is a learner, which rejects most client requests.
     pub(crate) fn is_learner(&self) -> bool {
-        self.is_learner.load(Ordering::Acquire)
+        let cluster = self.cluster.load();
+        cluster
+            .member(self.member_id)
+            .is_some_and(|member| member.is_learner)
     }
 
     /// The incarnation of the cluster, or 0 while it is not known.
@@ -154,8 +155,4 @@ impl State {
         let is_urgent = machine.is_over_quota(growth / 3, size);
         (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
     }
-}
-
-fn is_learner(cluster: &Cluster, id: u64) -> bool {
-    cluster.member(id).is_some_and(|member| member.is_learner)
 }
