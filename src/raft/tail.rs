@@ -12,12 +12,12 @@ use kv_runtime::blocking::blocking;
 use kv_state::mvcc::Event;
 
 use super::state::State;
-use super::state::recent_changes::{Behind, Change, Cursor};
+use super::state::recent_changes::{Behind, Change};
 
 pub struct Tail {
     state: Arc<State>,
-    /// All changes up to this cursor have been read or skipped.
-    cursor: Cursor,
+    /// All changes up to this revision have been read or skipped.
+    revision: i64,
 }
 
 /// The result of reading earlier revisions with [`Tail::read_back`].
@@ -35,26 +35,25 @@ pub enum Slice {
 impl Tail {
     /// Returns a reader that starts after the newest revision, and that revision.
     pub(crate) fn new(state: &Arc<State>) -> (Tail, i64) {
-        let (revision, cursor) = newest(state);
+        let revision = state.machine.read().store.revision();
         let state = state.clone();
-        (Tail { state, cursor }, revision)
+        (Tail { state, revision }, revision)
     }
 
     /// Returns up to `limit` unread changes, without waiting.
     pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
-        self.state.recent_changes.read(&mut self.cursor, limit)
+        self.state.recent_changes.read(&mut self.revision, limit)
     }
 
     /// Skips all unread changes, and returns the newest revision.
     pub fn skip(&mut self) -> i64 {
-        let (revision, cursor) = newest(&self.state);
-        self.cursor = cursor;
-        revision
+        self.revision = self.state.machine.read().store.revision();
+        self.revision
     }
 
     /// Returns once there are unread changes, or this reader has fallen behind the history.
     pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_> {
-        self.state.recent_changes.wait(&self.cursor)
+        self.state.recent_changes.wait(self.revision)
     }
 
     /// Reads revisions `from..=upto`, but stops after about `revisions` revisions or `bytes` bytes. Reports damage only
@@ -107,8 +106,7 @@ impl Tail {
         bytes: usize,
     ) -> Option<(Vec<Arc<Event>>, i64)> {
         let recent_changes = &self.state.recent_changes;
-        let mut cursor = recent_changes.after(from - 1)?;
-        let changes = recent_changes.read(&mut cursor, revisions).ok()?;
+        let changes = recent_changes.read(&mut (from - 1), revisions).ok()?;
         let (mut events, mut next, mut size) = (Vec::new(), from, 0);
         for change in changes {
             if change.revision > upto || size > bytes {
@@ -126,16 +124,4 @@ impl Tail {
         }
         (next > from).then_some((events, next))
     }
-}
-
-/// Returns the newest revision, and a cursor right after it.
-fn newest(state: &State) -> (i64, Cursor) {
-    let machine = state.machine.read();
-    let revision = machine.store.revision();
-    let cursor = state.recent_changes.after(revision);
-    debug_assert!(cursor.is_some(), "{revision} is applied, and not announced");
-    (
-        revision,
-        cursor.unwrap_or_else(|| state.recent_changes.tip()),
-    )
 }

@@ -1,13 +1,13 @@
 //! The buffer of recent changes, shared by all watchers.
 //!
-//! The applier appends changes to a linked list, and readers follow the list with cursors, without a lock. A cursor is
-//! a weak reference, so a slow reader keeps no memory alive. If the cursor's link was evicted, the reader is behind and
-//! reads from the store. The list is limited in bytes. The two newest changes always stay, and a change that exceeds
-//! the limit is at first not counted. So one large change does not put an up-to-date reader behind.
+//! The applier appends changes, and each reader asks for those after its revision. So a slow reader keeps no memory
+//! alive. If its next change was evicted, the reader is behind and reads from the store.
+//!
+//! The buffer is limited in bytes. The two newest changes always stay, and a change that exceeds the limit is at first
+//! not counted. So one large change does not put an up-to-date reader behind.
 
 use std::collections::VecDeque;
-use std::future::Future;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::Arc;
 
 use kv_base::Uptime;
 use kv_runtime::sync::{Mutex, Notify};
@@ -42,66 +42,42 @@ impl Change {
     }
 }
 
-struct Link {
-    /// The change that this link holds. The first link of a new buffer holds a placeholder without events, which only
-    /// marks the starting revision.
-    change: Arc<Change>,
-    bytes: usize,
-    next: OnceLock<Arc<Link>>,
-}
-
-/// Drops the following links in a loop, because recursion would overflow the stack. A reader that holds a link while
-/// the buffer restarts is the last owner of all later links.
-impl Drop for Link {
-    fn drop(&mut self) {
-        let mut next = self.next.take();
-        while let Some(link) = next {
-            next = Arc::into_inner(link).and_then(|mut link| link.next.take());
-        }
-    }
-}
-
-/// Changes that were evicted from the buffer. Dropping this value frees them.
-pub(crate) struct Evicted {
-    _links: Vec<Arc<Link>>,
-}
-
 /// The newest changes, in order.
 pub(crate) struct RecentChanges {
     limit: usize,
-    /// The changes in the buffer. Appending takes this lock; readers take it only to create a cursor.
-    chain: Mutex<Chain>,
+    buffer: Mutex<Buffer>,
     more: Notify,
 }
 
-/// Keeps the links of the buffer alive. It always has at least one link.
-struct Chain {
-    links: VecDeque<Arc<Link>>,
+struct Buffer {
+    /// The changes with their bytes. Never empty: the first one only marks the revision after which reads can begin.
+    changes: VecDeque<(Arc<Change>, usize)>,
     bytes: usize,
     /// The bytes of the last change that has exceeded the limit, and for how many more pushes they are not counted.
     uncounted: (usize, usize),
 }
 
-impl Chain {
-    fn new(start: Change) -> Chain {
-        let root = Arc::new(Link {
-            change: Arc::new(start),
-            bytes: 0,
-            next: OnceLock::new(),
-        });
-        Chain {
-            links: VecDeque::from([root]),
+impl Buffer {
+    fn new(start: Change) -> Buffer {
+        Buffer {
+            changes: VecDeque::from([(Arc::new(start), 0)]),
             bytes: 0,
             uncounted: (0, 0),
         }
     }
+
+    fn newest(&self) -> &Change {
+        &self.changes.back().expect("it is never empty").0
+    }
+
+    /// Returns the position of the last change for which `is_past` is true. `None` if that change was evicted.
+    fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<usize> {
+        let later = self.changes.partition_point(|(change, _)| is_past(change));
+        later.checked_sub(1)
+    }
 }
 
-/// A position in the buffer. All changes up to this position have been read.
-#[derive(Clone)]
-pub(crate) struct Cursor(Weak<Link>);
-
-/// The error for a reader that is too slow: the changes after its cursor were evicted from the buffer.
+/// The error for a reader that is too slow: the changes after its revision were evicted from the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behind;
 
@@ -111,69 +87,59 @@ impl RecentChanges {
     pub(crate) fn new(start: Change, limit: usize) -> RecentChanges {
         RecentChanges {
             limit,
-            chain: Mutex::new(Chain::new(start)),
+            buffer: Mutex::new(Buffer::new(start)),
             more: Notify::new(),
         }
     }
 
-    /// Discards all changes, and continues the buffer after the revision of `start`. Every existing cursor becomes
-    /// invalid, so its reader must catch up from the store.
+    /// Discards all changes, and continues the buffer after the revision of `start`. Readers at earlier revisions must
+    /// catch up from the store.
     pub(crate) fn restart(&self, start: Change) {
-        let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
-        // Drop the old links before waking the readers: only a dropped link shows a reader that it is behind.
-        drop(old);
-        self.more.notify_waiters();
+        let _old = std::mem::replace(&mut *self.buffer.lock(), Buffer::new(start));
+        self.notify();
     }
 
     /// Appends changes, oldest first. Readers can see them at once; [`RecentChanges::notify`] wakes waiting readers. Returns
     /// the evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
-    pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
-        let mut chain = self.chain.lock();
+    pub(crate) fn push(&self, changes: impl IntoIterator<Item = Change>) -> Vec<Arc<Change>> {
+        let mut buffer = self.buffer.lock();
         for change in changes {
-            let link = Arc::new(Link {
-                bytes: change.bytes(),
-                change: Arc::new(change),
-                next: OnceLock::new(),
-            });
-            let tip = chain.links.back().expect("a chain is never empty");
             assert!(
-                link.change.revision > tip.change.revision,
+                change.revision > buffer.newest().revision,
                 "a change out of order"
             );
-            assert!(tip.next.set(link.clone()).is_ok(), "two links after one");
-            if link.bytes > self.limit {
-                chain.uncounted = (link.bytes, UNCOUNTED_PUSHES);
+            let bytes = change.bytes();
+            if bytes > self.limit {
+                buffer.uncounted = (bytes, UNCOUNTED_PUSHES);
             }
-            chain.bytes += link.bytes;
-            chain.links.push_back(link);
+            buffer.bytes += bytes;
+            buffer.changes.push_back((Arc::new(change), bytes));
         }
-        let (bytes, pushes) = chain.uncounted;
-        chain.uncounted.1 = pushes.saturating_sub(1);
+        let (bytes, pushes) = buffer.uncounted;
+        buffer.uncounted.1 = pushes.saturating_sub(1);
         let limit = self.limit + if pushes > 0 { bytes } else { 0 };
-        let mut dropped = Vec::new();
-        while chain.bytes > limit && chain.links.len() > 2 {
-            let oldest = chain.links.pop_front().expect("more than two");
-            chain.bytes -= oldest.bytes;
-            dropped.push(oldest);
+        let mut evicted = Vec::new();
+        while buffer.bytes > limit && buffer.changes.len() > 2 {
+            let (oldest, bytes) = buffer.changes.pop_front().expect("more than two");
+            buffer.bytes -= bytes;
+            evicted.push(oldest);
         }
-        Evicted { _links: dropped }
+        evicted
     }
 
     /// Evicts all changes if they exceed the limit, and the newest was applied before `before`. Only later changes would
     /// otherwise free a large deletion, and a member whose memory is full accepts few.
     pub(crate) fn evict_if_idle(&self, before: Uptime) {
-        let mut chain = self.chain.lock();
-        let newest = &chain.links.back().expect("a chain is never empty").change;
-        if chain.bytes <= self.limit || newest.at >= before {
+        let mut buffer = self.buffer.lock();
+        if buffer.bytes <= self.limit || buffer.newest().at >= before {
             return;
         }
         let start = Change {
             events: Vec::new(),
-            ..**newest
+            ..*buffer.newest()
         };
-        let old = std::mem::replace(&mut *chain, Chain::new(start));
-        drop((chain, old));
-        self.notify();
+        let old = std::mem::replace(&mut *buffer, Buffer::new(start));
+        drop((buffer, old));
     }
 
     /// Wakes the waiting readers.
@@ -181,74 +147,51 @@ impl RecentChanges {
         self.more.notify_waiters();
     }
 
-    /// Returns a cursor after the newest change.
-    pub(crate) fn tip(&self) -> Cursor {
-        let chain = self.chain.lock();
-        let tip = chain.links.back().expect("a chain is never empty");
-        Cursor(Arc::downgrade(tip))
-    }
-
-    /// Returns a cursor that reads the changes after `revision`. `None` if some of them were already evicted from the
-    /// history.
-    pub(crate) fn after(&self, revision: i64) -> Option<Cursor> {
-        self.with_last(
-            |change| change.revision <= revision,
-            |link| Cursor(Arc::downgrade(link)),
-        )
-    }
-
     /// Returns the last change for which `is_past` is true. `None` if that change was evicted.
     pub(crate) fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
-        self.with_last(is_past, |link| link.change.clone())
+        let buffer = self.buffer.lock();
+        Some(buffer.changes[buffer.last(is_past)?].0.clone())
     }
 
-    /// Does not return the link: it would keep the later ones alive, so a reader could miss a restart.
-    fn with_last<T>(
-        &self,
-        is_past: impl Fn(&Change) -> bool,
-        read: fn(&Arc<Link>) -> T,
-    ) -> Option<T> {
-        let chain = self.chain.lock();
-        let later = chain.links.partition_point(|link| is_past(&link.change));
-        chain.links.get(later.checked_sub(1)?).map(read)
-    }
-
-    /// Reads up to `limit` changes after `cursor`, and advances it. Takes no lock.
+    /// Reads up to `limit` changes after `revision`, and advances it.
     pub(crate) fn read(
         &self,
-        cursor: &mut Cursor,
+        revision: &mut i64,
         limit: usize,
     ) -> Result<Vec<Arc<Change>>, Behind> {
-        let mut position = cursor.0.upgrade().ok_or(Behind)?;
-        let mut changes = Vec::new();
-        while changes.len() < limit
-            && let Some(next) = position.next.get().cloned()
-        {
-            changes.push(next.change.clone());
-            position = next;
-        }
-        cursor.0 = Arc::downgrade(&position);
+        let buffer = self.buffer.lock();
+        let last = buffer
+            .last(|change| change.revision <= *revision)
+            .ok_or(Behind)?;
+        let unread = buffer.changes.range(last + 1..).take(limit);
+        let changes: Vec<_> = unread.map(|(change, _)| change.clone()).collect();
+        *revision = changes.last().map_or(*revision, |last| last.revision);
         Ok(changes)
     }
 
-    /// Returns once there is a change after `cursor`, or the cursor is behind the buffer.
-    pub(crate) fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
-        let position = cursor.0.clone();
-        async move {
-            let is_ready = || {
-                position
-                    .upgrade()
-                    .is_none_or(|position| position.next.get().is_some())
-            };
-            loop {
-                let mut more = std::pin::pin!(self.more.notified());
-                more.as_mut().enable();
-                if is_ready() {
-                    return;
-                }
-                more.await;
+    /// Returns once the buffer ends after `revision`.
+    pub(crate) async fn wait(&self, revision: i64) {
+        loop {
+            let mut more = std::pin::pin!(self.more.notified());
+            more.as_mut().enable();
+            if self.buffer.lock().newest().revision > revision {
+                return;
             }
+            more.await;
         }
+    }
+}
+
+#[cfg(test)]
+impl RecentChanges {
+    /// Returns the revision of the newest change.
+    pub(crate) fn tip(&self) -> i64 {
+        self.buffer.lock().newest().revision
+    }
+
+    /// Returns `revision` unless a later change was evicted.
+    fn after(&self, mut revision: i64) -> Option<i64> {
+        self.read(&mut revision, 0).ok().map(|_| revision)
     }
 }
 
@@ -348,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_has_a_cursor_until_it_is_evicted() {
+    fn revision_can_be_read_until_it_is_evicted() {
         let recent = RecentChanges::new(start(1), 1000);
         recent.push([change(2, 1), change(4, 1), change(5, 1)]);
         for (revision, rest) in [
@@ -380,22 +323,12 @@ mod tests {
         recent.push([change(2, 1)]);
         let mut cursor = recent.tip();
         recent.restart(start(90));
-        recent.wait(&cursor).await;
+        recent.wait(cursor).await;
         assert_eq!(recent.read(&mut cursor, 9).unwrap_err(), Behind);
         assert!(recent.after(2).is_none());
         let mut cursor = recent.after(90).expect("where it begins");
         recent.push([change(91, 1)]);
         assert_eq!(revisions(&recent.read(&mut cursor, 9).unwrap()), [91]);
-    }
-
-    #[test]
-    fn dropping_a_long_history_does_not_overflow_the_stack() {
-        let recent = RecentChanges::new(start(1), 1000);
-        let position = recent.tip().0.upgrade();
-        recent.push((2..300_000).map(start));
-        recent.restart(start(300_000));
-        drop(position);
-        assert!(recent.after(300_000).is_some());
     }
 
     #[tokio::test]
@@ -404,7 +337,7 @@ mod tests {
         let cursor = recent.tip();
         let waiting = {
             let recent = recent.clone();
-            tokio::spawn(async move { recent.wait(&cursor).await })
+            tokio::spawn(async move { recent.wait(cursor).await })
         };
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
@@ -432,7 +365,7 @@ mod tests {
                 let mut read = Vec::new();
                 while let Ok(changes) = recent.read(&mut cursor, 2) {
                     read.extend(revisions(&changes));
-                    shuttle::future::block_on(recent.wait(&cursor));
+                    shuttle::future::block_on(recent.wait(cursor));
                 }
                 assert!([2, 3, 4, 5].starts_with(&read), "{read:?}");
             });

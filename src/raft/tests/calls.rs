@@ -270,7 +270,7 @@ async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
 
     let mut seen = Vec::new();
     while seen.len() < 500 {
-        node.recent_changes().wait(&cursor).await;
+        node.recent_changes().wait(cursor).await;
         for change in node
             .recent_changes()
             .read(&mut cursor, 64)
