@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_api::error::{ApiError, Error};
+use kv_api::etcdserverpb::MemberPromoteRequest;
 use kv_api::kvpb::member_change::Change;
 use kv_api::kvpb::{LogId, MemberChange, Removed};
 use kv_state::cluster::Cluster;
@@ -27,14 +28,11 @@ use crate::role::Route;
 /// conditions end within a few round trips.
 const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a membership change was not appended to the log, or why its outcome is unknown.
-enum Failure {
-    Refused(Error),
-    /// The change was not appended to the log, so it can be retried.
-    Later,
-    /// The change may or may not have been appended to the log.
-    Unknown,
-}
+/// The error for a change that was not appended to the log, so that it can be retried.
+const LATER: ApiError = ApiError::NoLeader;
+
+/// The error for a change that may or may not have been appended to the log.
+const UNKNOWN: ApiError = ApiError::LeaderChanged;
 
 type Effective = (Option<entry::LogId>, Membership);
 
@@ -77,16 +75,15 @@ impl Node {
                     self.apply_until(log_id.index).await;
                     return Ok(());
                 }
+                Err(Error::Api(LATER)) => {}
+                // Do not retry a member update whose outcome is unknown: the retry could overwrite a later update.
+                Err(Error::Api(UNKNOWN)) if !matches!(change.change, Some(Change::Update(_))) => {
+                    unknown = true
+                }
                 // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
                 // the change.
-                Err(Failure::Refused(_)) if unknown && self.is_done(change).await => return Ok(()),
-                Err(Failure::Refused(error)) => return Err(error),
-                Err(Failure::Later) => {}
-                // Do not retry a member update whose outcome is unknown: the retry could overwrite a later update.
-                Err(Failure::Unknown) if matches!(change.change, Some(Change::Update(_))) => {
-                    return Err(ApiError::LeaderChanged.into());
-                }
-                Err(Failure::Unknown) => unknown = true,
+                Err(_) if unknown && self.is_done(change).await => return Ok(()),
+                Err(error) => return Err(error),
             }
             tokio::select! {
                 _ = views.changed() => {}
@@ -95,30 +92,28 @@ impl Node {
         }
     }
 
-    async fn try_change(&self, to: Route, change: &MemberChange) -> Result<LogId, Failure> {
+    async fn try_change(&self, to: Route, change: &MemberChange) -> Result<LogId, Error> {
         let leader = match to {
-            Route::Here { .. } => return self.change_here(change).await,
+            Route::Here { .. } => return self.lead_change(change).await,
             Route::To { leader, .. } => leader,
-            Route::Nowhere => return Err(Failure::Later),
+            Route::Nowhere => return Err(LATER.into()),
         };
         let link = self.links().separate(leader, Lane::Control);
         let mut views = self.leadership();
         let answer = tokio::select! {
             biased;
             answer = link.ask(Ask::Change(change.clone())) => answer,
-            _ = views.wait_for(|view| view.route() != to) => return Err(Failure::Unknown),
+            _ = views.wait_for(|view| view.route() != to) => return Err(UNKNOWN.into()),
         };
-        match answer {
-            Ok(Answer::Changed(log_id)) => Ok(log_id),
-            Ok(Answer::Refusal(refusal)) => match refusal.error() {
-                Some(ApiError::NoLeader) => Err(Failure::Later),
-                Some(ApiError::LeaderChanged | ApiError::Stopped) | None => Err(Failure::Unknown),
-                Some(error) => Err(Failure::Refused(error.into())),
-            },
-            Ok(_) => Err(Failure::Unknown),
-            Err(error) if error.sent => Err(Failure::Unknown),
-            Err(_) => Err(Failure::Later),
-        }
+        let error = match answer {
+            Ok(Answer::Changed(log_id)) => return Ok(log_id),
+            Ok(Answer::Refusal(refusal)) => {
+                refusal.error().filter(|error| *error != ApiError::Stopped)
+            }
+            Err(error) if !error.sent => Some(LATER),
+            Ok(_) | Err(_) => None,
+        };
+        Err(error.unwrap_or(UNKNOWN).into())
     }
 
     /// Returns true if the change is already applied. Without a quorum, only this member's state counts.
@@ -127,32 +122,21 @@ impl Node {
         let machine = self.machine();
         let cluster = &machine.cluster;
         match &change.change {
-            Some(Change::Add(_)) => cluster.member(change.new_id).is_some(),
+            Some(Change::Add(_) | Change::Replace(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Remove(request)) => cluster.is_removed(request.id),
             Some(Change::Promote(request)) => cluster
                 .member(request.id)
                 .is_some_and(|member| !member.is_learner),
-            Some(Change::Replace(_)) => cluster.member(change.new_id).is_some(),
             Some(Change::Update(_) | Change::Begin(_)) | None => false,
         }
     }
 
-    /// Handles a change that another member has sent. Fails unless this member leads.
+    /// Checks a change, and appends it to the log. Fails unless this member leads.
     pub(crate) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
-        self.change_here(change)
-            .await
-            .map_err(|failure| match failure {
-                Failure::Refused(error) => error,
-                Failure::Later => ApiError::NoLeader.into(),
-                Failure::Unknown => ApiError::LeaderChanged.into(),
-            })
-    }
-
-    async fn change_here(&self, change: &MemberChange) -> Result<LogId, Failure> {
         let _one_at_a_time = self.changing().acquire().await.expect("never closed");
         loop {
             if !self.is_leader() {
-                return Err(Failure::Later);
+                return Err(LATER.into());
             }
             if !change.skip_strict_check {
                 // A member may have crashed since its last regular ping.
@@ -163,7 +147,7 @@ impl Node {
             // previous change was cancelled.
             let newest = self.effective().0.map_or(0, |id| id.index());
             let is_applied = self.0.state.index() >= newest;
-            self.check_change(change).map_err(Failure::Refused)?;
+            self.check_change(change)?;
             if !is_applied {
                 tokio::time::sleep(CHANGE_RETRY_PAUSE).await;
                 continue;
@@ -171,12 +155,11 @@ impl Node {
             match self.append_change(change).await {
                 // Retry later: another membership change is not committed yet, or this leader has not committed any
                 // entry of its term.
-                Err(Failure::Later) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
+                Err(Error::Api(LATER)) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
                 // Validate the change again: a message that the member sent before it lost its log may have arrived
                 // meanwhile.
                 Ok(log_id) if matches!(change.change, Some(Change::Begin(_))) => {
-                    let still = self.check_change(change).map_err(Failure::Refused);
-                    return still.map(|()| log_id);
+                    return self.check_change(change).map(|()| log_id);
                 }
                 Ok(log_id) if let Some(Change::Remove(request)) = &change.change => {
                     self.notify_removed(request.id).await;
@@ -374,7 +357,7 @@ impl Node {
         (*stored.log_id(), stored.membership().clone())
     }
 
-    async fn append_change(&self, change: &MemberChange) -> Result<LogId, Failure> {
+    async fn append_change(&self, change: &MemberChange) -> Result<LogId, Error> {
         let (log_id, effective) = self.effective();
         let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
         let mut nodes: BTreeMap<u64, Peer> = effective
@@ -401,7 +384,7 @@ impl Node {
             }
             Some(Change::Update(request)) => {
                 let Some(mut peer) = nodes.remove(&request.id) else {
-                    return Err(Failure::Refused(ApiError::MemberNotFound.into()));
+                    return Err(ApiError::MemberNotFound.into());
                 };
                 peer.peer_urls = request.peer_ur_ls.clone();
                 return self.set_peer(request.id, peer).await;
@@ -410,7 +393,7 @@ impl Node {
                 let Some(mut peer) = nodes.remove(id) else {
                     // The member is in the applied state but not in the newest membership, so its removal is already in
                     // the log.
-                    return Err(Failure::Later);
+                    return Err(LATER.into());
                 };
                 peer.joins |= voters.remove(id);
                 peer.name.clear();
@@ -420,35 +403,19 @@ impl Node {
                 let joins = nodes.get(id).is_some_and(|peer| peer.joins);
                 if voters.remove(id) && !joins {
                     // openraft cannot change a member's data and the set of voters in one step. So update the member's
-                    // data now, and return `Later`: the caller's retry then updates the voters.
+                    // data now, and return `LATER`: the caller's retry then updates the voters.
                     let mut peer = nodes[id].clone();
                     peer.joins = true;
                     self.set_peer(*id, peer).await?;
-                    return Err(Failure::Later);
+                    return Err(LATER.into());
                 }
             }
-            None => return Err(Failure::Refused(ApiError::MemberNotFound.into())),
+            None => return Err(ApiError::MemberNotFound.into()),
         }
-        self.append_membership(log_id, voters, nodes).await
-    }
-
-    async fn set_peer(&self, id: u64, peer: Peer) -> Result<LogId, Failure> {
-        let set = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
-        let written = self.raft().change_membership(set, true).await;
-        read_outcome(written.map(|response| response.log_id))
-    }
-
-    async fn append_membership(
-        &self,
-        log_id: Option<entry::LogId>,
-        voters: BTreeSet<u64>,
-        nodes: BTreeMap<u64, Peer>,
-    ) -> Result<LogId, Failure> {
-        let refuse = |error: &dyn std::fmt::Display| {
+        let membership = Membership::new(vec![voters], nodes).map_err(|error| {
             warn!(error = %error, "rejecting member change: the new membership is invalid");
-            Failure::Refused(ApiError::MemberNotFound.into())
-        };
-        let membership = Membership::new(vec![voters], nodes).map_err(|error| refuse(&error))?;
+            ApiError::MemberNotFound
+        })?;
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id: log_id,
         };
@@ -456,6 +423,12 @@ impl Node {
             .raft()
             .append_membership(membership, Payload::default(), [unchanged])
             .await;
+        read_outcome(written.map(|response| response.log_id))
+    }
+
+    async fn set_peer(&self, id: u64, peer: Peer) -> Result<LogId, Error> {
+        let set = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
+        let written = self.raft().change_membership(set, true).await;
         read_outcome(written.map(|response| response.log_id))
     }
 
@@ -474,22 +447,19 @@ impl Node {
         let Ok(_one_at_a_time) = self.changing().try_acquire() else {
             return;
         };
-        let (log_id, effective) = self.effective();
-        let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
+        let (_, effective) = self.effective();
         let joining = effective
             .nodes()
-            .find(|(id, peer)| peer.joins && !voters.contains(id) && self.has_caught_up(**id));
+            .find(|(id, peer)| peer.joins && !self.has_vote(**id) && self.has_caught_up(**id));
         let Some(id) = joining.map(|(id, _)| *id) else {
             return;
         };
         self.ping_active_members().await;
-        if !self.takes_entries(id) {
-            return;
-        }
-        voters.insert(id);
-        let nodes = effective.nodes().map(|(id, peer)| (*id, peer.clone()));
-        let nodes = nodes.collect();
-        if self.append_membership(log_id, voters, nodes).await.is_ok() {
+        let promotion = MemberChange {
+            change: Some(Change::Promote(MemberPromoteRequest { id })),
+            ..MemberChange::default()
+        };
+        if self.takes_entries(id) && self.append_change(&promotion).await.is_ok() {
             info!(
                 "added-peer-id" = format!("{id:x}"),
                 "the added member has caught up and is now a voter"
@@ -525,21 +495,21 @@ fn conf_change(change: &MemberChange) -> Option<(&'static str, u64)> {
 
 type Written = Result<entry::LogId, RaftError<Types, ClientWriteError<Types>>>;
 
-fn read_outcome(written: Written) -> Result<LogId, Failure> {
+fn read_outcome(written: Written) -> Result<LogId, Error> {
     match written {
         Ok(log_id) => Ok(entry::log_id_record(&log_id)),
-        Err(RaftError::Fatal(_)) => Err(Failure::Refused(ApiError::Stopped.into())),
+        Err(RaftError::Fatal(_)) => Err(ApiError::Stopped.into()),
         Err(RaftError::APIError(error)) => Err(match error {
-            ClientWriteError::LogEntryDiscarded(_) => Failure::Unknown,
+            ClientWriteError::LogEntryDiscarded(_) => UNKNOWN.into(),
             ClientWriteError::ForwardToLeader(_)
             | ClientWriteError::PreconditionFailed(_)
             | ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_)
                 | ChangeMembershipError::UncommittedLeaderLog(_),
-            ) => Failure::Later,
+            ) => LATER.into(),
             ClientWriteError::ChangeMembershipError(error) => {
                 warn!(error = %error, "rejecting member change");
-                Failure::Refused(ApiError::Unhealthy.into())
+                ApiError::Unhealthy.into()
             }
         }),
     }
