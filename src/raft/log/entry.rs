@@ -217,29 +217,28 @@ pub(crate) fn term(id: &LogId) -> u64 {
     **id.committed_leader_id()
 }
 
-/// Encodes an entry as a `kvpb.LogEntry`, without building that message in memory.
+/// Encodes an entry as a `kvpb.LogEntry`.
 pub(crate) fn encode(entry: &Entry) -> wal::Entry {
     let payload = &entry.payload;
-    let kept = payload.plain().and_then(|batch| batch.0.encoded.get());
-    if let Some(kept) = kept {
-        return wal::Entry {
-            index: entry.log_id.index(),
-            term: term(&entry.log_id),
-            data: kept.clone(),
+    let data = if let Some(batch) = payload.plain() {
+        batch.encoded().clone()
+    } else {
+        let record = kvpb::LogEntry {
+            proposals: payload
+                .batch
+                .iter()
+                .flat_map(Batch::proposals)
+                .cloned()
+                .collect(),
+            membership: payload.membership.as_ref().map(membership_record),
+            incarnation: payload.incarnation,
         };
-    }
-    let proposals = payload.batch.as_ref().map(Batch::proposals);
-    let mut data = encode_proposals(proposals.unwrap_or_default());
-    if let Some(membership) = &payload.membership {
-        prost::encoding::message::encode(2, &membership_record(membership), &mut data);
-    }
-    if payload.incarnation != 0 {
-        prost::encoding::fixed64::encode(4, &payload.incarnation, &mut data);
-    }
+        record.encode_to_vec().into()
+    };
     wal::Entry {
         index: entry.log_id.index(),
         term: term(&entry.log_id),
-        data: data.into(),
+        data,
     }
 }
 

@@ -335,9 +335,6 @@ impl Log {
         let mut state = self.state.lock();
         for entry in entries {
             let record = entry::encode(&entry);
-            if let Some(batch) = entry.payload.plain() {
-                batch.keep_encoded(record.data.clone());
-            }
             match state.last {
                 Some(last) => assert_eq!(record.index, last.index() + 1, "gap in the log"),
                 None => state.start = record.index,

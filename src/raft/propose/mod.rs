@@ -392,9 +392,7 @@ impl Queue {
     /// Refuses forwarded proposals, unless this member leads in the term that they were meant for.
     pub(crate) fn refuse_outdated(&mut self, to: Route) {
         for _ in 0..self.forwarded.len() {
-            let Some(next) = self.forwarded.pop_front() else {
-                return;
-            };
+            let next = self.forwarded.pop_front().expect("it was counted");
             match to {
                 Route::Here { term } if term == next.term => self.forwarded.push_back(next),
                 _ => drop(next.taken.send(false)),
