@@ -35,11 +35,6 @@ const COMPUTING_TIME: Duration = Duration::from_millis(30);
 /// is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
 
-/// A member lags if entries that were committed this many checks ago are not applied yet, and there are more of them
-/// than a leader has in flight. A single long entry is no lag: it delays all members.
-const LAG_CHECKS: usize = 4;
-const LAG_ENTRIES: u64 = 16;
-
 /// A leader hands over once it has had no quorum for this many election timeouts.
 const CUT_OFF_ELECTIONS: u32 = 4;
 
@@ -63,8 +58,6 @@ pub(crate) struct Progress {
     /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
     /// entry causes this on all members at once.
     pub(crate) is_slow: bool,
-    /// True if the member applies entries two seconds or more after their commit.
-    pub(crate) lags: bool,
     /// See [`Node::stuck`].
     is_stuck: bool,
     /// For how many checks one request has been computing. It is halved at each check after that.
@@ -115,22 +108,8 @@ impl Computation {
     }
 }
 
-/// The commit indexes at the last checks, oldest first.
-#[derive(Default)]
-struct Commits([u64; LAG_CHECKS]);
-
-impl Commits {
-    /// Returns true if the member lags.
-    fn check(&mut self, committed: u64, applied: u64) -> bool {
-        let oldest = std::mem::replace(&mut self.0[0], committed);
-        self.0.rotate_left(1);
-        oldest > applied + LAG_ENTRIES
-    }
-}
-
 #[derive(Default)]
 struct Watchdog {
-    commits: Commits,
     computation: Computation,
     log: Wait,
     threads: Wait,
@@ -160,10 +139,7 @@ impl Watchdog {
         let is_locked = node.state().machine.is_locked();
         let cpu_time = is_locked.then(threads::cpu_time).flatten();
         let is_computing = self.computation.check(applied, cpu_time);
-        if is_computing {
-            // The backlog behind the request is the same on all members.
-            self.commits = Commits::default();
-        } else {
+        if !is_computing {
             self.threads.check(!is_responding, 0);
             let loaded = node.state().loaded.load(Ordering::Relaxed);
             self.apply.check(is_behind, applied + loaded);
@@ -175,14 +151,12 @@ impl Watchdog {
             (Stall::Apply, self.apply.time),
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
-        let lags = self.commits.check(log.committed(), applied);
         let computed = self.computation.checks;
         let stuck = self
             .stuck
             .check(node.has_leader() && !node.follows_leader(), 0);
         Progress {
             is_stuck: stuck >= STALLED_AFTER_ELECTIONS * node.timing().election,
-            lags,
             stall: waits.iter().find(|wait| wait.1 >= limit).map(|wait| wait.0),
             is_slow: waits.iter().any(|wait| wait.1 >= limit / 2)
                 || is_computing && CHECK_INTERVAL * computed >= limit / 2,
@@ -205,17 +179,6 @@ impl Node {
         };
         let tasks = self.supervisor().group(Group::Stalls);
         tasks.spawn_on("stalls", &self.threads().monitor, check);
-    }
-
-    /// Runs the checks of one minute without pauses, and returns the result of the last one.
-    #[cfg(test)]
-    pub(crate) async fn stall_after_a_minute(&self) -> Option<Stall> {
-        let mut watchdog = Watchdog::default();
-        for _ in 0..60_000 / CHECK_INTERVAL.as_millis() {
-            watchdog.check(self);
-            tokio::task::yield_now().await;
-        }
-        watchdog.check(self).stall
     }
 
     fn report(&self, now: Progress) {
@@ -283,17 +246,16 @@ impl Node {
 
     /// Returns why this member would delay writes as the leader. `None` if it is fit.
     pub(super) fn unfit_reason(&self) -> Option<&'static str> {
-        let progress = *self.0.progress.borrow();
         if self.is_disk_low() {
             Some("the disk of this leader is nearly full")
         } else if self.tables().damage().is_some() {
             // Such a leader cannot send a snapshot.
             Some("this leader's data is damaged")
-        } else if progress.lags || self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
+        } else if self.log().committed() > self.state().index() + MAX_LAG_ENTRIES {
             // Elections compare only logs. A leader applies its backlog first, and the writes of all members wait for that.
             Some("this leader has many entries left to apply")
         } else {
-            progress.stall.map(|_| "this leader is stalled")
+            self.stall().map(|_| "this leader is stalled")
         }
     }
 
@@ -356,20 +318,5 @@ mod tests {
             assert_eq!(computation.check(applied, cpu_time), expected, "{millis:?}");
         }
         assert!(threads::cpu_time().is_some());
-    }
-
-    #[test]
-    fn only_many_old_unapplied_entries_are_a_lag() {
-        let mut commits = Commits::default();
-        let checks = [
-            (500, 0),
-            (600, 0),
-            (700, 0),
-            (700, 0),
-            (700, 300),
-            (700, 590),
-        ];
-        let lags = checks.map(|(committed, applied)| commits.check(committed, applied));
-        assert_eq!(lags, [false, false, false, false, true, false]);
     }
 }
