@@ -133,16 +133,6 @@ struct Queues {
     reads: mpsc::Sender<reads::Waiter>,
 }
 
-/// The parts of an assembled member that are needed only to start its elections and background tasks.
-struct Startup {
-    plan: Option<Plan>,
-    components: Components,
-    purger: Purger,
-    proposals: mpsc::UnboundedReceiver<Pending>,
-    forwarded: mpsc::Receiver<Forwarded>,
-    reads: mpsc::Receiver<reads::Waiter>,
-}
-
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
 /// also adds what this member knows about the receiver.
 fn introducer(state: Arc<State>) -> Introducer {
@@ -189,9 +179,7 @@ impl Node {
         let config = config::config(&options.timing)?;
         let is_forced = options.force_new_cluster;
         let (options, environment, opened) = open_storage(options, environment).await?;
-        let (node, mut startup) = Node::assemble(config, options, environment, opened).await?;
-        node.run(startup.plan.take()).await?;
-        node.start_tasks(startup);
+        let node = Node::assemble(config, options, environment, opened).await?;
         if is_forced {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
             // Before that, a former leader could append further entries.
@@ -207,14 +195,14 @@ impl Node {
         Ok(node)
     }
 
-    /// Builds a member on top of its storage, and applies the committed entries of the log. The background tasks do
-    /// not run yet.
+    /// Builds a member on top of its storage, applies the committed entries of the log, and starts the tasks that do
+    /// not use the membership.
     async fn assemble(
         config: Config,
         options: Options,
         environment: Environment,
         opened: Opened,
-    ) -> Result<(Node, Startup), Fault> {
+    ) -> Result<Node, Fault> {
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let components = Components::new(&opened, &options, &environment);
         let (identity, timing) = (opened.identity, options.timing);
@@ -271,21 +259,40 @@ impl Node {
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
+        node.run(opened.plan).await?;
+
+        let inner = &node.0;
         let log_disk = environment.disk.free(&opened.dir.wal);
-        let startup = Startup {
-            plan: opened.plan,
-            purger: Purger {
-                node: node.clone(),
-                options,
-                retention: components.retention.clone(),
-                disk_bytes: log_disk.map_or(u64::MAX, |(_, size)| size),
-            },
-            components,
-            proposals,
-            forwarded,
-            reads,
+        let purger = Purger {
+            node: node.clone(),
+            options,
+            retention: components.retention,
+            disk_bytes: log_disk.map_or(u64::MAX, |(_, size)| size),
         };
-        Ok((node, startup))
+        let proposer = Proposer {
+            raft: inner.raft.clone(),
+            log: inner.log.clone(),
+            tables: inner.state.tables.clone(),
+            waiters: components.applier.waiters.clone(),
+            terms: inner.state.term.subscribe(),
+            role: inner.role.clone(),
+            links: inner.links.clone(),
+            clock: inner.clock.clone(),
+            queue: proposals,
+            forwarded,
+            stop: inner.tasks.stop.clone(),
+        };
+        let tasks = &inner.tasks;
+        tasks.spawn_graceful("propose", proposer.run());
+        tasks.spawn("read index", node.clone().confirm_reads(reads));
+        tasks.spawn_consensus("publish leader", node.clone().publish_leader());
+        tasks.spawn("promote lessor", node.clone().time_leases_while_leading());
+        tasks.spawn("purge log", purger.run());
+        tasks.spawn_graceful("checkpoint", node.checkpointer().run());
+        let alarms = node.clone().raise_space_alarms(components.full);
+        tasks.spawn("space alarms", alarms);
+        tasks.spawn("free space", node.clone().watch_free_space());
+        Ok(node)
     }
 
     /// Starts elections. `plan` is the initial membership of a new cluster.
@@ -320,33 +327,6 @@ impl Node {
         }
         raft.runtime_config().elect(true);
         Ok(())
-    }
-
-    fn start_tasks(&self, startup: Startup) {
-        let (inner, components) = (&self.0, startup.components);
-        let proposer = Proposer {
-            raft: inner.raft.clone(),
-            log: inner.log.clone(),
-            tables: inner.state.tables.clone(),
-            waiters: components.applier.waiters.clone(),
-            terms: inner.state.term.subscribe(),
-            role: inner.role.clone(),
-            links: inner.links.clone(),
-            clock: inner.clock.clone(),
-            queue: startup.proposals,
-            forwarded: startup.forwarded,
-            stop: inner.tasks.stop.clone(),
-        };
-        let tasks = &inner.tasks;
-        tasks.spawn_graceful("propose", proposer.run());
-        tasks.spawn("read index", self.clone().confirm_reads(startup.reads));
-        tasks.spawn_consensus("publish leader", self.clone().publish_leader());
-        tasks.spawn("promote lessor", self.clone().time_leases_while_leading());
-        tasks.spawn("purge log", startup.purger.run());
-        tasks.spawn_graceful("checkpoint", self.checkpointer().run());
-        let alarms = self.clone().raise_space_alarms(components.full);
-        tasks.spawn("space alarms", alarms);
-        tasks.spawn("free space", self.clone().watch_free_space());
     }
 
     /// Returns the task that maintains the index checkpoint.

@@ -497,11 +497,6 @@ impl Adapter {
             snapshot: Content(None),
         })
     }
-
-    fn stop(&self, fault: Fault) -> io::Error {
-        self.applier.fatal.stop(&fault);
-        io::Error::other(fault.to_string())
-    }
 }
 
 impl RaftStateMachine<Types> for Adapter {
@@ -558,7 +553,8 @@ impl RaftStateMachine<Types> for Adapter {
         self.applier.log.wait_durable().await?;
         let (installer, meta) = (self.installer.clone(), meta.clone());
         let installed = blocking(move || installer.install(&meta, *received)).await;
-        let old = installed.map_err(|fault| self.stop(fault))?;
+        let installed = installed.inspect_err(|fault| self.applier.fatal.stop(fault));
+        let old = installed.map_err(io::Error::other)?;
         // Votes and appends wait until this function returns.
         discard(old);
         Ok(())
@@ -588,20 +584,15 @@ impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot<Content>> {
         let used = || io::Error::other("the snapshot builder was already used");
         let snapshot = self.captured.take().ok_or_else(used)??;
-        make_durable(&self.tables, &snapshot).await?;
+        let tables = self.tables.clone();
+        blocking(move || tables.flush())
+            .await
+            .map_err(io::Error::other)?;
+        let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index());
+        assert!(
+            upto <= self.tables.flushed(),
+            "the tables end before entry {upto}"
+        );
         Ok(snapshot)
     }
-}
-
-/// Returns once the engine has durably stored all entries that `snapshot` covers.
-async fn make_durable(tables: &Arc<Tables>, snapshot: &Snapshot<Content>) -> io::Result<()> {
-    let tables = tables.clone();
-    let flushed = blocking(move || tables.flush().map(|()| tables.flushed())).await;
-    let flushed = flushed.map_err(|fault| io::Error::other(fault.to_string()))?;
-    let upto = snapshot.meta.last_log_id.map_or(0, |id| id.index());
-    assert!(
-        upto <= flushed,
-        "the engine ends at entry {flushed}, not {upto}"
-    );
-    Ok(())
 }
