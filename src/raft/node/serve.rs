@@ -316,7 +316,7 @@ impl Connection {
             Ask::Append(append) => self.append(append).await?,
             Ask::RequestVote(request_vote) => self.vote(&request_vote).await?,
             Ask::Transfer(transfer) => {
-                let request = message::read_transfer(&transfer).map_err(damaged)?;
+                let request = message::read_transfer(&transfer);
                 let done = node.raft().handle_transfer_leader(request).await;
                 done.map_err(stopped)?
                     .map_or_else(refuse, |()| Answer::TransferReply(TransferReply {}))
@@ -399,7 +399,7 @@ impl Connection {
     }
 
     async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
-        let request = message::read_request_vote(request_vote).map_err(damaged)?;
+        let request = message::read_request_vote(request_vote);
         let raft = self.node.raft();
         let response = if request_vote.pre {
             raft.pre_vote(request).await
@@ -457,8 +457,7 @@ impl Connection {
     }
 
     async fn receive_chunk(&self, part: SnapshotPart) -> Result<Answer, Error> {
-        let vote = part.vote.as_ref().map(entry::vote_from);
-        let vote = vote.ok_or_else(|| damaged(io::ErrorKind::InvalidData.into()))?;
+        let vote = entry::vote_from(&part.vote.unwrap_or_default());
         let own = self.node.vote();
         if own > vote {
             return Ok(Answer::Snapshot(entry::vote_record(&own)));

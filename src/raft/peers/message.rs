@@ -21,14 +21,9 @@ fn log_id(record: &Option<kvpb::LogId>) -> Option<LogId> {
     record.as_ref().map(entry::log_id_from)
 }
 
-fn missing(what: &str) -> io::Error {
-    let reason = format!("the message has no {what}");
-    io::Error::new(io::ErrorKind::InvalidData, reason)
-}
-
-fn vote(record: &Option<kvpb::Vote>) -> io::Result<entry::Vote> {
-    let record = record.as_ref().ok_or_else(|| missing("vote"))?;
-    Ok(entry::vote_from(record))
+/// A missing vote counts as the lowest one, which every member rejects.
+fn vote(record: &Option<kvpb::Vote>) -> entry::Vote {
+    entry::vote_from(&record.unwrap_or_default())
 }
 
 pub(crate) fn append(request: &AppendEntriesRequest<Types>) -> kvpb::Append {
@@ -62,7 +57,7 @@ pub(crate) fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesReque
         Ok(entry)
     });
     Ok(AppendEntriesRequest {
-        vote: vote(&append.vote)?,
+        vote: vote(&append.vote),
         prev_log_id: log_id(&append.previous),
         leader_commit: log_id(&append.committed),
         entries: entries.collect::<io::Result<_>>()?,
@@ -81,22 +76,19 @@ pub(crate) fn appended(result: &AppendResult<Types>) -> kvpb::Appended {
     }
 }
 
-/// Reads the response to an append whose entries follow `previous` and end at `last`.
+/// Reads the response to an append whose entries follow `previous` and end at `last`. `None` if it is invalid.
 pub(crate) fn read_appended(
     appended: &kvpb::Appended,
     previous: Option<LogId>,
     last: Option<LogId>,
-) -> io::Result<AppendResult<Types>> {
-    Ok(match &appended.result {
-        Some(appended::Result::Success(_)) => Ok(last),
-        Some(appended::Result::Conflict(_)) => Err(AppendError::Conflict {
-            log_id: previous.ok_or_else(|| missing("previous entry"))?,
+) -> Option<AppendResult<Types>> {
+    Some(match appended.result.as_ref()? {
+        appended::Result::Success(_) => Ok(last),
+        appended::Result::Conflict(_) => Err(AppendError::Conflict {
+            log_id: previous?,
             hint: None,
         }),
-        Some(appended::Result::Higher(vote)) => {
-            Err(AppendError::HigherVote(entry::vote_from(vote)))
-        }
-        None => return Err(missing("result")),
+        appended::Result::Higher(vote) => Err(AppendError::HigherVote(entry::vote_from(vote))),
     })
 }
 
@@ -112,14 +104,12 @@ pub(crate) fn request_vote(request: &VoteRequest<Types>, pre: bool) -> kvpb::Req
     }
 }
 
-pub(crate) fn read_request_vote(
-    request_vote: &kvpb::RequestVote,
-) -> io::Result<VoteRequest<Types>> {
-    Ok(VoteRequest {
-        vote: vote(&request_vote.vote)?,
+pub(crate) fn read_request_vote(request_vote: &kvpb::RequestVote) -> VoteRequest<Types> {
+    VoteRequest {
+        vote: vote(&request_vote.vote),
         last_log_id: log_id(&request_vote.last),
         leadership_transfer_from: request_vote.transfer_from.as_ref().map(entry::vote_from),
-    })
+    }
 }
 
 pub(crate) fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
@@ -130,12 +120,12 @@ pub(crate) fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
     }
 }
 
-pub(crate) fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> io::Result<VoteResponse<Types>> {
-    Ok(VoteResponse {
-        vote: vote(&vote_reply.vote)?,
+pub(crate) fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> VoteResponse<Types> {
+    VoteResponse {
+        vote: vote(&vote_reply.vote),
         vote_granted: vote_reply.granted,
         last_log_id: log_id(&vote_reply.last),
-    })
+    }
 }
 
 pub(crate) fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer {
@@ -146,10 +136,10 @@ pub(crate) fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer
     }
 }
 
-pub(crate) fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLeaderRequest<Types>> {
-    let from = vote(&transfer.from)?;
+pub(crate) fn read_transfer(transfer: &kvpb::Transfer) -> TransferLeaderRequest<Types> {
+    let from = vote(&transfer.from);
     let last = log_id(&transfer.last);
-    Ok(TransferLeaderRequest::new(from, transfer.to, last))
+    TransferLeaderRequest::new(from, transfer.to, last)
 }
 
 #[cfg(test)]
@@ -183,22 +173,13 @@ mod tests {
         }
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer_from = Some(vote);
-        let read = read_request_vote(&request_vote(&request, false)).expect("our own message");
+        let read = read_request_vote(&request_vote(&request, false));
         assert_eq!(read, request);
         let response = VoteResponse::new(vote, last, true);
-        let read = read_vote_reply(&vote_reply(&response)).expect("our own message");
+        let read = read_vote_reply(&vote_reply(&response));
         assert_eq!(read, response);
         let request = TransferLeaderRequest::new(vote, 8, last);
-        let read = read_transfer(&transfer(&request)).expect("our own message");
+        let read = read_transfer(&transfer(&request));
         assert_eq!(read, request);
-    }
-
-    #[test]
-    fn a_message_without_its_vote_is_refused() {
-        assert!(read_append(kvpb::Append::default()).is_err());
-        assert!(read_appended(&kvpb::Appended::default(), None, None).is_err());
-        assert!(read_request_vote(&kvpb::RequestVote::default()).is_err());
-        assert!(read_vote_reply(&kvpb::VoteReply::default()).is_err());
-        assert!(read_transfer(&kvpb::Transfer::default()).is_err());
     }
 }

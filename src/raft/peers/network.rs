@@ -118,13 +118,14 @@ impl Client {
         links.appends.sent.fetch_add(1, Ordering::Relaxed);
         let answer = self.link.ask(Ask::Append(append));
         async move {
-            let result = match answer.await.map_err(|error| unreachable(&error))? {
+            let answer = answer.await.map_err(|error| unreachable(&error))?;
+            let result = match &answer {
                 Answer::Appended(appended) => {
-                    message::read_appended(&appended, previous, last.or(previous))
+                    message::read_appended(appended, previous, last.or(previous))
                 }
-                answer => return Err(self.unexpected(answer)),
+                _ => None,
             };
-            let result = result.map_err(|error| self.failed(error))?;
+            let result = result.ok_or_else(|| self.unexpected(answer))?;
             match &result {
                 Ok(matched) => {
                     links.followed.accepted(to, term, last, commit);
@@ -151,9 +152,7 @@ impl Client {
         let ask = Ask::RequestVote(message::request_vote(request, pre));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
-            Answer::VoteReply(vote_reply) => {
-                message::read_vote_reply(&vote_reply).map_err(|error| self.failed(error))
-            }
+            Answer::VoteReply(vote_reply) => Ok(message::read_vote_reply(&vote_reply)),
             answer => Err(self.unexpected(answer)),
         }
     }
