@@ -466,8 +466,8 @@ mod tests {
             let read = decode(&encode(&entry)).expect("our own bytes");
             assert_eq!(read, entry);
             let proposals = read.payload.batch.expect("a batch").proposals().to_vec();
-            let engine = Memory::default();
-            let mut machine = Machine::restore(&engine, &Options::default()).expect("no tables");
+            let tables = Memory::default();
+            let mut machine = Machine::restore(&tables, &Options::default()).expect("no tables");
             let context = Context {
                 index: 1,
                 term: 1,

@@ -31,7 +31,7 @@ const STALLED_AFTER_ELECTIONS: u32 = 3;
 /// A process that uses this much CPU time between two checks is computing. Heartbeats alone take far less.
 const COMPUTING_TIME: Duration = Duration::from_millis(30);
 
-/// A flush of the storage engine may take this many times longer than other work before it counts as stalled. A flush
+/// A flush of the tables may take this many times longer than other work before it counts as stalled. A flush
 /// is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
 
@@ -45,8 +45,8 @@ pub enum Stall {
     Log,
     #[error("a thread of this member does not respond")]
     Thread,
-    #[error("disk writes of this member's storage engine hang")]
-    Engine,
+    #[error("disk writes of this member's tables hang")]
+    Flush,
     #[error("this member does not apply committed entries")]
     Apply,
 }
@@ -115,7 +115,7 @@ struct Watchdog {
     threads: Wait,
     apply: Wait,
     stuck: Wait,
-    engine: Wait,
+    flush: Wait,
     /// One empty task for each monitored thread. If a task has not finished by the next stall check, its thread has
     /// made no progress.
     probes: Vec<Task>,
@@ -134,7 +134,7 @@ impl Watchdog {
         let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
         let (log, tables) = (node.log(), node.tables());
         let (is_flushing, flushes) = tables.progress();
-        let flush = self.engine.check(is_flushing, flushes);
+        let flush = self.flush.check(is_flushing, flushes);
         let applied = node.state().index();
         let is_locked = node.state().machine.is_locked();
         let cpu_time = is_locked.then(threads::cpu_time).flatten();
@@ -147,7 +147,7 @@ impl Watchdog {
         let waits = [
             (Stall::Log, self.log.check(log.is_writing(), log.durable())),
             (Stall::Thread, self.threads.time),
-            (Stall::Engine, flush / FLUSH_FACTOR),
+            (Stall::Flush, flush / FLUSH_FACTOR),
             (Stall::Apply, self.apply.time),
         ];
         let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);

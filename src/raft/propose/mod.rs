@@ -243,7 +243,7 @@ const ENTRY_BYTES: usize = 256 * 1024;
 /// A proposal fills an entry if it handles this many bytes of stored data. That takes a few milliseconds.
 const ENTRY_STORED_BYTES: usize = 4 << 20;
 
-/// A put with `ignore_value` holds this many copies of the stored value, until the storage engine has written it.
+/// A put with `ignore_value` holds this many copies of the stored value, until the tables have written it.
 pub(crate) const KEPT_COPIES: usize = 3;
 
 /// The size that is assumed for such a value, because it can grow before the put is applied: that of a request.
@@ -252,7 +252,7 @@ const KEPT_BYTES: usize = 1536 << 10;
 /// The [`cost`] that a flow may propose in each [`TICK`] while the write buffer is nearly full.
 const ALLOWANCE: usize = ENTRY_BYTES;
 
-/// At this interval, cancelled proposals are freed and allowances are renewed. So a storage engine that hangs still
+/// At this interval, cancelled proposals are freed and allowances are renewed. So a flush that hangs still
 /// fills the write buffer, and counts as a stall.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 

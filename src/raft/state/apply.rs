@@ -82,7 +82,7 @@ const MAX_RUN_TIME: Duration = Duration::from_millis(10);
 enum Pause {
     /// The next entry depends on stored values, and some of them must first be loaded from disk.
     Load(Box<Values>),
-    /// The storage engine has no capacity for more changes.
+    /// The tables have no capacity for more changes.
     Full,
     /// The applier has run for long enough, and yields the thread to other tasks.
     Yield,
@@ -92,7 +92,7 @@ enum Pause {
 /// readers can run.
 const RUN_BYTES: usize = 128 << 10;
 
-/// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
+/// While the tables are too far behind to accept writes, how often to check whether they have caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Work for the apply task. It holds no entries, so the queue stays small while apply lags.
@@ -161,7 +161,7 @@ impl Applier {
                 Some(Pause::Yield) => tokio::task::yield_now().await,
             }
             if state.tables.has_ended() {
-                // Nothing is lost, because the entries are in the log. A failure of the engine was already logged.
+                // Nothing is lost, because the entries are in the log. A failure of the tables was already logged.
                 return Err(Fault::Stopped("the storage engine is closed".into()));
             }
         }
@@ -453,7 +453,7 @@ pub(crate) struct Adapter {
     main: Handle,
     /// The queue of the apply task. It closes when this member stops.
     queue: mpsc::UnboundedSender<Committed>,
-    /// The state that the engine had on disk at startup.
+    /// The state that the tables had on disk at startup.
     opened: SnapshotMeta,
     /// True once openraft has finished its startup.
     has_started: Arc<AtomicBool>,
@@ -571,7 +571,7 @@ impl RaftStateMachine<Types> for Adapter {
     }
 }
 
-/// Builds a snapshot by flushing the engine up to the captured index. No data is copied: the snapshot only shows
+/// Builds a snapshot by flushing the tables up to the captured index. No data is copied: the snapshot only shows
 /// openraft how far the log may be purged.
 pub(crate) struct Builder {
     captured: Option<io::Result<Snapshot<Content>>>,

@@ -34,7 +34,7 @@ pub(crate) struct Installer {
 }
 
 impl Installer {
-    /// Replaces the engine and the state machine with the received ones. Blocks. Returns the old data, which can take
+    /// Replaces the tables and the state machine with the received ones. Blocks. Returns the old data, which can take
     /// seconds to drop.
     pub(crate) fn install(
         &self,
@@ -90,7 +90,7 @@ impl Installer {
     }
 
     /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From
-    /// then on, a start that finds the log behind the engine knows that entries were lost.
+    /// then on, a start that finds the log behind the tables knows that entries were lost.
     pub(crate) fn follow_log(&self) -> Result<(), Fault> {
         let mut ahead = self.ahead_of_log.lock();
         if *ahead > 0 && self.applier.log.durable() >= *ahead {
