@@ -8,10 +8,9 @@ use std::sync::Arc;
 
 use kv_base::{Fault, tables};
 use kv_storage::disk::{DirLock, Disk, is_missing};
-use kv_storage::{disk, successor};
+use kv_storage::successor;
 use tracing::{info, warn};
 
-use crate::identity::Identity;
 use crate::log::entry;
 use crate::log::entry::LogId;
 
@@ -27,10 +26,6 @@ pub(crate) struct DataDir {
     pub(crate) has_data: bool,
     pub(crate) lock: Arc<DirLock>,
 }
-
-/// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, so the log
-/// need not be read for that check.
-const OWNER: &str = "owner";
 
 impl DataDir {
     /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
@@ -62,37 +57,15 @@ impl DataDir {
     }
 }
 
-/// Writes the [`OWNER`] file in `snap`. If the write fails, for example on a full disk, removes the file: it is rarely
-/// needed, and a missing file is better than a wrong one.
-pub(crate) fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
-    let text = format!("{:x} {:x}", identity.cluster_id, identity.member_id);
-    if noted_owner(disk, snap) != Some(identity)
-        && disk::replace_text(disk, snap, OWNER, &text).is_err()
-    {
-        disk.remove(&snap.join(OWNER)).ok();
-    }
-}
-
-/// Reads the [`OWNER`] file.
-fn noted_owner(disk: &dyn Disk, snap: &Path) -> Option<Identity> {
-    let text = disk::read_text(disk, &snap.join(OWNER)).ok()??;
-    let (cluster_id, member_id) = text.split_once(' ')?;
-    let id = |text| u64::from_str_radix(text, 16).ok();
-    Some(Identity {
-        cluster_id: id(cluster_id)?,
-        member_id: id(member_id)?,
-    })
-}
-
 /// Removes unfinished files of an earlier process. Does nothing if the directory belongs to another program, and fails
 /// if it is in use.
 pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> {
     let (member, _, snap) = member_dirs(data_dir, None);
     let _lock = disk.lock(&member)?;
-    match noted_owner(disk, &snap) {
-        Some(_) => successor::remove_unfinished(disk, &snap),
-        None => Ok(()),
+    if kv_storage::tables::exists(disk, &snap) {
+        successor::remove_unfinished(disk, &snap)?;
     }
+    Ok(())
 }
 
 /// The name of the directory that some file systems create in their root.
@@ -278,11 +251,7 @@ mod tests {
         let left = || names.map(|name| disk.contents(&snap.join(name)).is_some());
         remove_unfinished(&disk, dir).expect("there is nothing to do");
         assert_eq!(left(), [true; 4], "another program's");
-        let identity = Identity {
-            cluster_id: 1,
-            member_id: 2,
-        };
-        note_owner(&disk, &snap, identity);
+        disk.create_dir(&snap.join("db/catalog")).expect("tables");
         let lock = disk.lock(&member).expect("not locked");
         assert!(remove_unfinished(&disk, dir).is_err());
         assert_eq!(left(), [true; 4], "another process uses them");

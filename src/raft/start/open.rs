@@ -74,7 +74,6 @@ impl Opened {
         free_space.measure(0);
         let tables = open_tables(options, environment, &dir, &log)?;
         pair::check(&**disk, &dir)?;
-        data_dir::note_owner(&**disk, &dir.snap, identity);
         let checkpoint = CheckpointConfig {
             disk: disk.clone(),
             dir: dir.snap.clone(),

@@ -134,26 +134,21 @@ pub(crate) async fn wait_for_space(config: &Config) {
     }
     let (member, wal, _) = kv_raft::member_dirs(&config.data_dir, config.wal_dir.as_deref());
     let space = FreeSpace::new(Arc::new(RealDisk), &member, &wal, false);
-    let mut waits = false;
-    while let Some(path) = space.prepare_start() {
-        if !waits {
-            // Delete the unfinished files of the previous process, because they may be what fills the disk.
-            if kv_raft::remove_unfinished(&RealDisk, &config.data_dir).is_ok()
-                && space.prepare_start().is_none()
-            {
-                return;
-            }
-            error!(
-                path = %path.display(),
-                "the disk is full; this member waits for free space. Delete other files or enlarge the disk"
-            );
-        }
-        waits = true;
+    if space.prepare_start().is_some() {
+        // The unfinished files of the previous process may be what fills the disk.
+        kv_raft::remove_unfinished(&RealDisk, &config.data_dir).ok();
+    }
+    let Some(path) = space.prepare_start() else {
+        return;
+    };
+    error!(
+        path = %path.display(),
+        "the disk is full; this member waits for free space. Delete other files or enlarge the disk"
+    );
+    while space.prepare_start().is_some() {
         tokio::time::sleep(SPACE_POLL).await;
     }
-    if waits {
-        info!("the disk has free space again; starting this member");
-    }
+    info!("the disk has free space again; starting this member");
 }
 
 /// Replaces this process by a new one with the same command line. Returns only if that fails.
