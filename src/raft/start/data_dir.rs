@@ -1,7 +1,7 @@
 //! The data directory: its layout, its lock, and checks of its contents.
 //!
-//! A directory that another program wrote is rejected before anything in it is changed. The error names the foreign
-//! file. An engine and a log that cannot belong together are reported as damage.
+//! The server has already handled the directories of etcd and of a proxy. Tables and a log that cannot belong together
+//! are reported as damage.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,13 +28,10 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
-    /// directory, if that is elsewhere.
+    /// Creates missing directories, and takes the lock. `wal` is the log's directory, if that is elsewhere.
     pub(crate) fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
         let (member, wal, snap) = member_dirs(path, wal);
-        let names = names(disk, path)?;
-        classify(path, &names)?;
-        refuse_foreign(disk, &snap)?;
+        log_contents(path, &names(disk, path)?);
         // Create the log's directory first: if that fails, nothing else has been created.
         for dir in [&wal, &member, &snap] {
             disk.create_dir(dir)?;
@@ -117,26 +114,14 @@ fn names(disk: &dyn Disk, dir: &Path) -> tables::Result<Vec<String>> {
         .collect())
 }
 
-fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
-    let has = |name: &str| names.iter().any(|present| present == name);
-    match (has("member"), has("proxy")) {
-        (true, true) => {
-            return Err(Fault::WrongFiles(
-                "invalid datadir; both member and proxy directories exist".into(),
-            ));
-        }
-        (false, true) => {
-            return Err(Fault::WrongFiles(format!(
-                "{} is the data directory of an etcd v2 proxy; choose another --data-dir",
-                path.display()
-            )));
-        }
-        (true, false) => info!(
+/// Logs what etcd logs about the `names` in the data directory.
+fn log_contents(path: &Path, names: &[String]) {
+    if names.iter().any(|name| name == "member") {
+        info!(
             data_dir = %path.display(),
             dir_type = "member",
             "server has already been initialized"
-        ),
-        (false, false) => {}
+        );
     }
     let ours = ["member", "fixtures", LOST_AND_FOUND, "imported"];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
@@ -146,37 +131,6 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
             "found invalid file under data directory"
         );
     }
-    Ok(())
-}
-
-/// Rejects a directory with etcd's data. The server imports such a directory into another one first.
-fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
-    let refuse = |path: &Path| {
-        Err(Fault::Unsupported(format!(
-            "{} was written by etcd, but is among the files of kv; move it away",
-            path.display()
-        )))
-    };
-    for name in names(disk, snap)? {
-        let path = snap.join(&name);
-        if name.ends_with(".snap") || name.ends_with(".snap.db") {
-            return refuse(&path);
-        }
-        if name == "db" && starts_like_bbolt(disk, &path) {
-            return refuse(&path);
-        }
-    }
-    Ok(())
-}
-
-/// Returns true if the file has the magic number of etcd's database. The name `db` is not enough: kv's engines use it
-/// too.
-fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
-    let mut head = [0; 20];
-    let read = disk
-        .open(path, false)
-        .and_then(|file| file.read_at(&mut head, 0));
-    read.is_ok_and(|length| kv_storage::disk::is_bbolt(&head[..length]))
 }
 
 /// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`

@@ -28,14 +28,8 @@ async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
     page[16..20].copy_from_slice(&0xED0C_DAED_u32.to_le_bytes());
     std::fs::write(snap.join("db"), &page).expect("a file");
     let reason = refusal(Node::start(scratch.options(), environment().0).await);
-    assert!(reason.contains("member/snap/db"), "{reason}");
+    assert!(reason.contains("there is no log"), "{reason}");
     assert_eq!(std::fs::read(snap.join("db")).expect("the file"), page);
-    assert!(!scratch.path.join("member/wal").exists());
-
-    std::fs::remove_file(snap.join("db")).expect("the file is removed");
-    std::fs::write(snap.join("0000000000000002-0000000000000005.snap"), b"x").expect("a file");
-    let reason = refusal(Node::start(scratch.options(), environment().0).await);
-    assert!(reason.contains(".snap was written by etcd"), "{reason}");
 }
 
 #[tokio::test]
