@@ -36,7 +36,7 @@ impl InitialCluster {
         }
     }
 
-    /// The value as it was entered, for the server's log and the data directory.
+    /// The value as it was entered, for the server's log.
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -67,8 +67,6 @@ pub struct Initial {
     /// The value of `--initial-advertise-peer-urls`. The server has already checked that these URLs match this member's
     /// URLs in `cluster`, or resolve to the same addresses.
     pub advertise_peer_urls: Vec<Url>,
-    /// True if `cluster` and `token` come from discovery. The flags of the next start then do not contain them.
-    pub is_found: bool,
 }
 
 impl Default for Initial {
@@ -81,7 +79,6 @@ impl Default for Initial {
             advertise_peer_urls: vec![
                 Url::parse("http://localhost:2380").expect("a valid literal"),
             ],
-            is_found: false,
         }
     }
 }

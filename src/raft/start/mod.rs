@@ -1,7 +1,6 @@
 //! Starting a member: its identity, its data directory, and its admission by the other members.
 
 pub(crate) mod data_dir;
-mod founders;
 pub(crate) mod imported;
 pub(crate) mod initial;
 pub(crate) mod newcomer;

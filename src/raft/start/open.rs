@@ -16,7 +16,7 @@ use tracing::{info, warn};
 use super::data_dir::DataDir;
 use super::initial::{InitialState, Plan};
 use super::newcomer::Newcomer;
-use super::{data_dir, founders, pair};
+use super::{data_dir, pair};
 use crate::identity::Identity;
 use crate::log::{Log, entry};
 use crate::options::{Environment, Options};
@@ -48,10 +48,6 @@ impl Opened {
         if !dir.has_log && dir.has_data {
             return Err(lost_log(options, &**disk, &dir));
         }
-        let options = &Options {
-            initial: founders::load_or_save(&**disk, &dir, &options.initial)?,
-            ..options.clone()
-        };
         let planned = if dir.has_log {
             None
         } else {
@@ -282,9 +278,9 @@ fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     ))
 }
 
-/// Decides whether this member founds the cluster. Founding requires an empty log, and flags or a saved list of
-/// founders that still describe this member. An added or replacement member waits for the other members instead. So
-/// does a member that has voted, because a cluster then exists.
+/// Decides whether this member founds the cluster. Founding requires an empty log, and flags that still describe this
+/// member. An added or replacement member waits for the other members instead. So does a member that has voted, because
+/// a cluster then exists.
 fn plan_for(
     options: &Options,
     recovered: &Recovered,

@@ -53,33 +53,6 @@ async fn acknowledged_writes_survive_a_restart() {
 }
 
 #[tokio::test]
-async fn discovered_founders_survive_a_crash_before_the_first_entry() {
-    let scratch = Scratch::new();
-    let mut options = founder(&scratch, 1, 1);
-    options.initial.token = "found".into();
-    options.initial.is_found = true;
-    let opened = Opened::open(&options, &environment().0).expect("a new directory");
-    let identity = opened.identity;
-    opened.log.close().expect("closed");
-    drop(opened);
-
-    options.initial.cluster = InitialCluster::parse("");
-    options.initial.token = Initial::default().token;
-    let node = start(options.clone()).await;
-    assert_eq!(node.identity(), identity);
-    assert_eq!(put_at(&node, "k", "v").await, 2);
-    node.shutdown().await;
-    drop(node);
-
-    // The log has entries now, so the list of founders is no longer needed.
-    std::fs::remove_file(options.data_dir.join("member/founders")).expect("the file exists");
-    let node = start(options).await;
-    node.read_index().await.expect("a sole voter elects itself");
-    assert_eq!(get(&node, "k"), "v");
-    node.shutdown().await;
-}
-
-#[tokio::test]
 async fn force_new_cluster_accepts_a_founder_that_stopped_before_it_applied_an_entry() {
     // Columns: the founders, whether the log was created, and whether it has the first entry.
     for (members, has_log, has_entry) in [

@@ -300,13 +300,13 @@ async fn initial(
         name: config.name.clone(),
         cluster: config.initial_cluster.clone(),
         token: config.token.clone(),
-        state: if config.existing {
+        // Discovery lists the founders only once. Later, a member with an empty log waits for the other founders.
+        state: if config.existing || !blank && config.discovery.is_some() {
             kv_raft::InitialState::Existing(None)
         } else {
             kv_raft::InitialState::New
         },
         advertise_peer_urls: config.advertise_peer.clone(),
-        is_found: config.discovery.is_some(),
     };
     let others = join::others(config);
     if !blank && config.force_new_cluster {
