@@ -5,7 +5,7 @@
 //! that of the previous frame, so a missing, duplicated or reordered frame is detected.
 //!
 //! ```text
-//! header   "kv-index" | format u32 | cluster u64 | member u64 | tables u64 | commits u64 | CRC32C
+//! header   "kv-index" | format u32 | tables u64 | commits u64 | CRC32C
 //! block    length u32 | bytes | CRC32C
 //! end      a block of length 0, at the end of the file
 //! ```
@@ -13,6 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::{Buf, BufMut};
 use kv_base::tables::Result;
 use kv_base::{Fault, disk_space};
 
@@ -23,34 +24,19 @@ pub(crate) const UNFINISHED: &str = "index.tmp";
 
 const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;
-const HEADER_BYTES: usize = 48;
+const HEADER_BYTES: usize = 32;
 
 /// The checkpoint file is synced each time that this many bytes were written to it. One large sync at the end would
 /// delay the log's syncs.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// How many bytes of the checkpoint file are read at once.
-const WINDOW_BYTES: usize = 1 << 20;
-
-/// Identifies the data that a checkpoint belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owner {
-    pub cluster_id: u64,
-    pub member_id: u64,
-    /// The ID of the tables that the checkpoint describes. See [`Tables::id`](crate::tables::Tables::id).
-    pub tables: u64,
-}
-
-fn header(owner: Owner, commits: u64) -> [u8; HEADER_BYTES] {
-    let mut header = [0; HEADER_BYTES];
-    header[..8].copy_from_slice(MAGIC);
-    header[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-    let numbers = [owner.cluster_id, owner.member_id, owner.tables, commits];
-    for (field, number) in header[12..44].chunks_exact_mut(8).zip(numbers) {
-        field.copy_from_slice(&number.to_le_bytes());
-    }
-    let sum = crc32c::crc32c(&header[..44]);
-    header[44..].copy_from_slice(&sum.to_le_bytes());
+/// `tables` is the [ID](crate::tables::Tables::id) of the tables that the checkpoint describes.
+fn header(tables: u64, commits: u64) -> Vec<u8> {
+    let mut header = MAGIC.to_vec();
+    header.put_u32_le(FORMAT);
+    header.put_u64_le(tables);
+    header.put_u64_le(commits);
+    header.put_u32_le(crc32c::crc32c(&header));
     header
 }
 
@@ -130,9 +116,9 @@ impl Writer {
 
     /// Completes and syncs the file. After this many `commits`, the tables have all that it describes. A restart ignores
     /// the file until [`Writer::publish`] renames it.
-    pub fn finish(&mut self, owner: Owner, commits: u64) -> Result<()> {
+    pub fn finish(&mut self, tables: u64, commits: u64) -> Result<()> {
         self.frame(&[])?;
-        self.file.write_at(&header(owner, commits), 0)?;
+        self.file.write_at(&header(tables, commits), 0)?;
         self.file.sync()
     }
 
@@ -156,43 +142,28 @@ impl Writer {
 pub struct Reader {
     path: PathBuf,
     file: Arc<dyn File>,
-    length: u64,
     commits: u64,
     chain: u32,
-    window: Vec<u8>,
-    /// The read position in the read buffer, and the file offset at which that buffer ends.
-    at: usize,
+    /// The offset of the next block.
     offset: u64,
-    ended: bool,
+    length: u64,
 }
 
 impl Reader {
-    /// Opens the checkpoint in `dir`, if there is one.
-    ///
-    /// A checkpoint that is corrupt or has another owner is reported as damage. A newer format is rejected.
-    pub fn open(disk: &dyn Disk, dir: &Path, owner: Owner) -> Result<Option<Reader>> {
+    /// Opens the checkpoint in `dir`, if there is one. A checkpoint that is corrupt, has another format, or describes
+    /// other `tables` is reported as damage.
+    pub fn open(disk: &dyn Disk, dir: &Path, tables: u64) -> Result<Option<Reader>> {
         let path = dir.join(FILE);
         if !exists(disk, dir)? {
             return Ok(None);
         }
         let file = disk.open(&path, false)?;
         let mut found = [0; HEADER_BYTES];
-        let whole = file.read_at(&mut found, 0)? == HEADER_BYTES;
-        let sum = crc32c::crc32c(&found[..44]).to_le_bytes();
-        if !whole || &found[..8] != MAGIC || found[44..] != sum {
-            return Err(damaged(&path, "invalid header"));
-        }
-        let format = u32::from_le_bytes([found[8], found[9], found[10], found[11]]);
-        if format > FORMAT {
-            return Err(Fault::Unsupported(format!(
-                "{} has format {format}, but this version of kv reads formats up to {FORMAT}; use a newer version",
-                path.display()
-            )));
-        }
-        let (numbers, _) = found[12..44].as_chunks::<8>();
-        let commits = u64::from_le_bytes(numbers[3]);
-        if found != header(owner, commits) {
-            return Err(damaged(&path, "it belongs to another data directory"));
+        file.read_at(&mut found, 0)?;
+        let commits = (&found[20..]).get_u64_le();
+        if header(tables, commits) != found {
+            let reason = "its header is invalid, or it belongs to another data directory";
+            return Err(damaged(&path, reason));
         }
         Ok(Some(Reader {
             length: file.len()?,
@@ -200,10 +171,7 @@ impl Reader {
             file,
             commits,
             chain: 0,
-            window: Vec::new(),
-            at: 0,
             offset: HEADER_BYTES as u64,
-            ended: false,
         }))
     }
 
@@ -218,61 +186,32 @@ impl Reader {
 
     /// Returns the next block; `None` after the last one.
     pub fn block(&mut self) -> Result<Option<Vec<u8>>> {
-        if self.ended {
+        let invalid = || {
+            damaged(
+                &self.path,
+                &format!("invalid block at offset {}", self.offset),
+            )
+        };
+        let mut length = [0; 4];
+        self.file.read_at(&mut length, self.offset)?;
+        let length = u32::from_le_bytes(length) as usize;
+        let end = self.offset + length as u64 + 8;
+        // The empty block, and no other, ends the file.
+        if end > self.length || (end == self.length) != (length == 0) {
+            return Err(invalid());
+        }
+        let mut block = vec![0; length + 4];
+        self.file.read_at(&mut block, self.offset + 4)?;
+        let chain = checksum(self.chain, &block[..length]);
+        if block[length..] != chain.to_le_bytes() {
+            return Err(invalid());
+        }
+        if length == 0 {
             return Ok(None);
         }
-        let length = u32::from_le_bytes(self.take()?) as usize;
-        if length as u64 > self.length {
-            return Err(self.damaged());
-        }
-        self.fill(length + 4)?;
-        let block = self.window[self.at..self.at + length].to_vec();
-        self.at += length;
-        self.chain = checksum(self.chain, &block);
-        if u32::from_le_bytes(self.take()?) != self.chain {
-            return Err(self.damaged());
-        }
-        if length > 0 {
-            return Ok(Some(block));
-        }
-        self.ended = true;
-        if self.at == self.window.len() && self.offset == self.length {
-            Ok(None)
-        } else {
-            Err(self.damaged())
-        }
-    }
-
-    fn take(&mut self) -> Result<[u8; 4]> {
-        self.fill(4)?;
-        let mut taken = [0; 4];
-        taken.copy_from_slice(&self.window[self.at..self.at + 4]);
-        self.at += 4;
-        Ok(taken)
-    }
-
-    /// Reads from the checkpoint file until the read buffer holds at least `length` unread bytes.
-    fn fill(&mut self, length: usize) -> Result<()> {
-        if self.window.len() - self.at >= length {
-            return Ok(());
-        }
-        self.window.drain(..self.at);
-        self.at = 0;
-        let rest = self.window.len();
-        self.window.resize(rest + length.max(WINDOW_BYTES), 0);
-        let read = self.file.read_at(&mut self.window[rest..], self.offset)?;
-        self.window.truncate(rest + read);
-        self.offset += read as u64;
-        if self.window.len() >= length {
-            Ok(())
-        } else {
-            Err(damaged(&self.path, "it is truncated"))
-        }
-    }
-
-    fn damaged(&self) -> Fault {
-        let at = self.offset - (self.window.len() - self.at) as u64;
-        damaged(&self.path, &format!("invalid block before offset {at}"))
+        block.truncate(length);
+        (self.chain, self.offset) = (chain, end);
+        Ok(Some(block))
     }
 }
 
@@ -303,11 +242,7 @@ mod tests {
     use super::*;
     use crate::testing::sim_disk::SimDisk;
 
-    const OWNER: Owner = Owner {
-        cluster_id: 1,
-        member_id: 2,
-        tables: 3,
-    };
+    const TABLES: u64 = 3;
 
     fn written(blocks: &[Vec<u8>]) -> (Arc<dyn Disk>, PathBuf) {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
@@ -317,13 +252,13 @@ mod tests {
         for block in blocks {
             writer.append(block).expect("written");
         }
-        writer.finish(OWNER, 77).expect("finished");
+        writer.finish(TABLES, 77).expect("finished");
         writer.publish().expect("published");
         (disk, dir)
     }
 
-    fn read(disk: &dyn Disk, dir: &Path, owner: Owner) -> Result<Option<Vec<Vec<u8>>>> {
-        let Some(mut reader) = Reader::open(disk, dir, owner)? else {
+    fn read(disk: &dyn Disk, dir: &Path, tables: u64) -> Result<Option<Vec<Vec<u8>>>> {
+        let Some(mut reader) = Reader::open(disk, dir, tables)? else {
             return Ok(None);
         };
         assert_eq!(reader.commits(), 77);
@@ -343,9 +278,9 @@ mod tests {
         let many: Vec<_> = (0..100).map(|i| vec![i as u8; 40_000]).collect();
         for blocks in [blocks(), many, Vec::new()] {
             let (disk, dir) = written(&blocks);
-            assert_eq!(read(&*disk, &dir, OWNER).expect("sound"), Some(blocks));
+            assert_eq!(read(&*disk, &dir, TABLES).expect("sound"), Some(blocks));
             discard(&*disk, &dir).expect("removed");
-            assert_eq!(read(&*disk, &dir, OWNER).expect("nothing"), None);
+            assert_eq!(read(&*disk, &dir, TABLES).expect("nothing"), None);
         }
     }
 
@@ -375,7 +310,7 @@ mod tests {
         let mut writer = Writer::create(disk.clone(), &dir).expect("a file");
         writer.append(b"new").expect("written");
         drop(writer);
-        assert_eq!(read(&*disk, &dir, OWNER).expect("sound"), Some(blocks()));
+        assert_eq!(read(&*disk, &dir, TABLES).expect("sound"), Some(blocks()));
     }
 
     #[test]
@@ -387,45 +322,25 @@ mod tests {
         for at in 0..valid.len() {
             file.write_at(&[valid[at] ^ 0x10], at as u64)
                 .expect("written");
-            assert!(read(&*disk, &dir, OWNER).is_err(), "byte {at}");
+            assert!(read(&*disk, &dir, TABLES).is_err(), "byte {at}");
             file.write_at(&valid[at..=at], at as u64).expect("written");
         }
         file.write_at(b"x", valid.len() as u64).expect("written");
-        assert!(read(&*disk, &dir, OWNER).is_err(), "longer");
+        assert!(read(&*disk, &dir, TABLES).is_err(), "longer");
         for length in (0..valid.len()).rev() {
             file.set_len(length as u64).expect("cut");
-            assert!(read(&*disk, &dir, OWNER).is_err(), "{length} bytes");
+            assert!(read(&*disk, &dir, TABLES).is_err(), "{length} bytes");
         }
     }
 
     #[test]
-    fn other_owner_and_newer_format_are_rejected() {
+    fn checkpoint_of_other_tables_is_rejected() {
         let (disk, dir) = written(&blocks());
-        for owner in [
-            Owner { tables: 9, ..OWNER },
-            Owner {
-                cluster_id: 9,
-                ..OWNER
-            },
-            Owner {
-                member_id: 9,
-                ..OWNER
-            },
-        ] {
-            let error = read(&*disk, &dir, owner).expect_err("foreign").to_string();
-            assert!(
-                error.contains("belongs to another data directory"),
-                "{error}"
-            );
-        }
-        let mut newer = header(OWNER, 77);
-        newer[8] = FORMAT as u8 + 1;
-        let sum = crc32c::crc32c(&newer[..44]);
-        newer[44..].copy_from_slice(&sum.to_le_bytes());
-        let file = disk.open(&dir.join(FILE), false).expect("the file");
-        file.write_at(&newer, 0).expect("written");
-        let error = read(&*disk, &dir, OWNER).expect_err("newer");
-        assert!(matches!(error, Fault::Unsupported(_)), "{error}");
+        let error = read(&*disk, &dir, 9).expect_err("foreign").to_string();
+        assert!(
+            error.contains("belongs to another data directory"),
+            "{error}"
+        );
     }
 
     #[test]

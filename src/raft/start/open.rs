@@ -73,8 +73,6 @@ impl Opened {
         let checkpoint = CheckpointConfig {
             disk: disk.clone(),
             dir: dir.snap.clone(),
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
             min_records: options.checkpoint_records,
         };
         let machine = checkpoint.restore(&tables, &options.machine)?;

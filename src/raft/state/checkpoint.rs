@@ -12,7 +12,7 @@ use kv_base::{Fault, text};
 use kv_runtime::blocking::blocking;
 use kv_state::machine::{Machine, Options};
 use kv_state::mvcc::{Checkpoint, Loaded, Store};
-use kv_storage::checkpoint::{Owner, Reader, Writer};
+use kv_storage::checkpoint::{Reader, Writer};
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
 use kv_storage::{checkpoint, prefetch};
@@ -59,28 +59,17 @@ const URGENT_PAUSE_PER_SLICE: u32 = 1;
 pub(crate) struct CheckpointConfig {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
-    pub(crate) cluster_id: u64,
-    pub(crate) member_id: u64,
     /// No checkpoint is written for fewer new records than this, unless it releases tombstones. See
     /// [`Options::checkpoint_records`](crate::options::Options).
     pub(crate) min_records: u64,
 }
 
 impl CheckpointConfig {
-    fn owner(&self, tables: &Tables) -> Owner {
-        Owner {
-            cluster_id: self.cluster_id,
-            member_id: self.member_id,
-            tables: tables.id(),
-        }
-    }
-
     /// Restores the machine: from the checkpoint and the records after it, or else from every record.
     pub(crate) fn restore(&self, tables: &Tables, options: &Options) -> Result<Machine, Fault> {
         let start = Instant::now();
         let loaded = match self.load(tables) {
             Ok(loaded) => loaded,
-            Err(Fault::Unsupported(reason)) => return Err(Fault::Unsupported(reason)),
             Err(fault) => {
                 warn!(
                     error = %fault,
@@ -109,8 +98,7 @@ impl CheckpointConfig {
     }
 
     fn load(&self, tables: &Tables) -> Result<Option<Loaded>, Fault> {
-        let owner = self.owner(tables);
-        let Some(mut reader) = Reader::open(&*self.disk, &self.dir, owner)? else {
+        let Some(mut reader) = Reader::open(&*self.disk, &self.dir, tables.id())? else {
             return Ok(None);
         };
         if reader.commits() > tables.commits() {
@@ -301,7 +289,7 @@ impl Checkpointer {
             if pause > 0 && yields && machine.store.is_reclaiming() {
                 return Ok(None);
             }
-            let owner = self.place.owner(&self.state.tables);
+            let owner = self.state.tables.id();
             (Checkpoint::start(&machine.store), owner)
         };
         let revision = checkpoint.revision();
@@ -323,7 +311,7 @@ impl Checkpointer {
         }
         let store = |of: fn(&mut Store, &Checkpoint)| {
             let mut machine = self.machine().write();
-            let same = self.is_same(owner.tables);
+            let same = self.is_same(owner);
             if same {
                 of(&mut machine.store, &checkpoint);
             }
@@ -361,14 +349,14 @@ impl Checkpointer {
         &self,
         writer: &mut Writer,
         checkpoint: &mut Checkpoint,
-        owner: Owner,
+        owner: u64,
         pause: u32,
         yields: bool,
     ) -> Result<bool, Fault> {
         loop {
             let (block, took, stats) = {
                 let machine = self.machine().read();
-                if !self.is_same(owner.tables) {
+                if !self.is_same(owner) {
                     return Ok(false);
                 }
                 // Time only the encoding of the checkpoint block. Waiting for the lock or the disk uses no CPU, so it
