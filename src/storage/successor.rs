@@ -13,7 +13,7 @@ use kv_base::tables::Result;
 
 use crate::checkpoint;
 use crate::disk::{Disk, is_missing, remove_if_there};
-use crate::tables::Tables;
+use crate::tables::{DB, Tables};
 
 /// The name prefix of staging directories.
 const STAGING_PREFIX: &str = "next.";
@@ -80,7 +80,7 @@ pub struct Ready {
 }
 
 /// The files of replaced tables. Dropping this value deletes them, which takes long if they are large.
-pub type Replaced = Vec<TempPath>;
+pub type Replaced = TempPath;
 
 impl Ready {
     /// Moves the new files into the data directory. Returns where they are now, and the old files.
@@ -90,28 +90,11 @@ impl Ready {
         // This is the commit point. From now on, the next start uses the new tables.
         disk.rename(&self.staging.path, &ready)?;
         disk.sync_dir(&self.dir)?;
-        let replaced = rename_old_files(&disk, &self.dir, &ready)?;
+        let replaced = TempPath::new(disk.clone(), &self.dir);
+        disk.rename(&self.dir.join(DB), &replaced.path)?;
         move_ready_files(&*disk, &self.dir)?;
         Ok((disk, self.dir, replaced))
     }
-}
-
-/// Gives temporary names to the files in `dir` that the files in `ready` will replace. After a crash, the next start
-/// deletes the renamed files.
-fn rename_old_files(disk: &Arc<dyn Disk>, dir: &Path, ready: &Path) -> Result<Replaced> {
-    let mut replaced = Vec::new();
-    for file in disk.list(ready)? {
-        let target = dir.join(file.file_name().expect("it was listed"));
-        let old = TempPath::new(disk.clone(), dir);
-        match disk.rename(&target, &old.path) {
-            Err(fault) if is_missing(&fault) => {}
-            renamed => {
-                renamed?;
-                replaced.push(old);
-            }
-        }
-    }
-    Ok(replaced)
 }
 
 /// Completes a replacement that a crash interrupted. Returns true if the tables were replaced and [`forget`] has not
@@ -133,21 +116,18 @@ pub fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Moves the files in `ready` to `dir`. Returns false if `ready` does not exist.
+/// Moves the tables in `ready` to `dir`. Returns false if `ready` does not exist.
 fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     let ready = dir.join(READY);
     let files = match disk.list(&ready) {
         Err(fault) if is_missing(&fault) => return Ok(false),
         files => files?,
     };
-    if !files.is_empty() {
+    if files.contains(&ready.join(DB)) {
         // Delete the index checkpoint, because it describes the old records.
         checkpoint::discard(disk, dir)?;
-    }
-    for file in files {
-        let target = dir.join(file.file_name().expect("it was listed"));
-        remove_if_there(disk, &target)?;
-        disk.rename(&file, &target)?;
+        remove_if_there(disk, &dir.join(DB))?;
+        disk.rename(&ready.join(DB), &dir.join(DB))?;
     }
     disk.sync_dir(&ready)?;
     disk.sync_dir(dir)?;

@@ -27,7 +27,7 @@ use crate::catalog::Catalog;
 use crate::disk::{Disk, File, is_missing, remove_if_there};
 
 /// The directory of the tables. It has the name of etcd's database, so that the same paths work with `etcdutl`.
-const DB: &str = "db";
+pub(crate) const DB: &str = "db";
 const UNFINISHED: &str = "db.tmp";
 const CATALOG: &str = "catalog";
 const SEGMENT: &str = "segment";

@@ -22,6 +22,7 @@ use kv_runtime::process_memory;
 use kv_runtime::worker::Worker;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
+pub(crate) use self::files::DB;
 pub use self::files::exists;
 use self::files::{Files, Rewrite, Stored};
 use self::generation::{Change, Generation};
