@@ -2,7 +2,7 @@
 //!
 //! A disk is *low* with less than 64 MiB of free space, or an eighth of a small disk. Data should then stop growing, and
 //! the rest is for deletions and compactions. Another program can take that rest. So the *reserve*, the file `.reserve`
-//! in the data directory, holds some more space, which the next start frees.
+//! in the data directory, holds some more space, which the next start frees. A sparse copy of that file holds none.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,9 +35,6 @@ pub struct FreeSpace {
     /// The reserve file. `None` if it is missing or cannot be opened.
     reserve: Option<Arc<dyn File>>,
     is_low: AtomicBool,
-    /// False until this process has allocated the disk blocks of the reserve file. In a copy of a data directory, that
-    /// file may be sparse.
-    is_allocated: AtomicBool,
 }
 
 impl FreeSpace {
@@ -56,7 +53,6 @@ impl FreeSpace {
             log: log.into(),
             reserve: reserve.flatten(),
             is_low: AtomicBool::new(false),
-            is_allocated: AtomicBool::new(false),
         }
     }
 
@@ -70,8 +66,11 @@ impl FreeSpace {
             let needed = low(size) + reserve(size) + buffered.min(LOW_BYTES);
             if free + self.reserved() < needed {
                 low_dir = Some(&*self.data);
-            } else if !self.is_allocated.load(Ordering::Relaxed) {
-                self.allocate(size);
+            } else if let Some(file) = &self.reserve
+                && self.reserved() < reserve(size)
+            {
+                // If this fails, the next measurement tries again.
+                file.allocate(reserve(size)).ok();
             }
         }
         let log = self.free_in(&self.log);
@@ -117,17 +116,6 @@ impl FreeSpace {
     fn reserved(&self) -> u64 {
         let file = self.reserve.as_ref();
         file.and_then(|file| file.len().ok()).unwrap_or_default()
-    }
-
-    fn allocate(&self, size: u64) {
-        match self
-            .reserve
-            .as_ref()
-            .map(|file| file.allocate(reserve(size)))
-        {
-            Some(Err(fault)) => tracing::debug!(error = %fault, "cannot reserve disk space"),
-            _ => self.is_allocated.store(true, Ordering::Relaxed),
-        }
     }
 }
 
