@@ -236,8 +236,7 @@ fn write(directory: &Directory, dirs: &Dirs) -> Result<Contents> {
         cluster_id: log.metadata.cluster_id,
         member_id: log.metadata.member_id,
     };
-    let mut member =
-        kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), identity, *applied)?;
+    let member = kv_raft::Imported::create(&dirs.data, dirs.wal.as_deref(), identity, *applied)?;
     let mut reported = Instant::now();
     let contents = database.read(&mut |records, share| {
         if reported.elapsed() >= PROGRESS_INTERVAL {

@@ -26,15 +26,10 @@ use crate::log::entry::Vote;
 /// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.
 const TERM_GAP: u64 = 1_000_000;
 
-/// An import or a restore flushes the storage engine after this many batches of about a megabyte each, to detect a
-/// failed engine early.
-pub(super) const FLUSH_BATCHES: usize = 64;
-
 /// A member whose files are being written. The caller deletes them unless [`Imported::finish`] succeeds.
 pub struct Imported {
     member_id: u64,
     applied: Position,
-    batches: usize,
     log: Wal,
     tables: Tables,
     dir: DataDir,
@@ -54,20 +49,14 @@ impl Imported {
         Ok(Imported {
             member_id: identity.member_id,
             applied,
-            batches: 0,
             log,
             tables,
             dir,
         })
     }
 
-    pub fn write(&mut self, records: Batch) -> Result<(), Fault> {
-        self.tables.write(records, 0);
-        self.batches += 1;
-        match self.batches % FLUSH_BATCHES {
-            0 => self.tables.flush(),
-            _ => Ok(()),
-        }
+    pub fn write(&self, records: Batch) -> Result<(), Fault> {
+        write(&self.tables, records)
     }
 
     /// Appends the next entry to the log.
@@ -87,11 +76,31 @@ impl Imported {
     /// the log. `term` is etcd's last term.
     pub fn finish(self, last: Batch, committed: Position, term: u64) -> Result<(), Fault> {
         close_log(&self.log, term + TERM_GAP, self.member_id, committed)?;
-        self.tables.write(last, self.applied.index);
-        self.tables.flush()?;
-        self.tables.close()?;
-        pair::check(&RealDisk, &self.dir)
+        close_tables(&self.dir, &self.tables, last, self.applied)
     }
+}
+
+/// Adds records to the tables of a new member.
+pub(super) fn write(tables: &Tables, records: Batch) -> Result<(), Fault> {
+    tables.write(records, 0);
+    // Failed tables would buffer all further records. A flush returns their fault.
+    if tables.has_ended() {
+        tables.flush()?;
+    }
+    Ok(())
+}
+
+/// Completes the tables of a new member with the batch `last`, which records the `applied` entry.
+pub(super) fn close_tables(
+    dir: &DataDir,
+    tables: &Tables,
+    last: Batch,
+    applied: Position,
+) -> Result<(), Fault> {
+    tables.write(last, applied.index);
+    tables.close()?;
+    // Pair the log with the tables, so that an older log from elsewhere is never applied to them.
+    pair::check(&RealDisk, dir)
 }
 
 /// Creates an empty log that continues after `start`.

@@ -7,19 +7,16 @@
 use std::path::Path;
 
 use kv_base::{Fault, tables};
-use kv_storage::disk::{Disk, is_missing};
+use kv_storage::disk::{Disk, read_text};
 use kv_storage::wal::PAIR;
 use tracing::warn;
 
 use crate::start::data_dir::DataDir;
 
-/// The length of the file in bytes: the number (16 hex digits), a separator, its checksum (8 hex digits), a line break.
-const BYTES: usize = 16 + 1 + 8 + 1;
-
 /// Rejects a log and an engine with different numbers. Writes the number where it is missing.
 pub(crate) fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let dirs = [&*dir.wal, &*dir.snap];
-    let known = [read(disk, dirs[0])?, read(disk, dirs[1])?];
+    let known = dirs.map(|dir| read(disk, dir));
     let number = match known {
         [Some(log), Some(engine)] if log != engine => {
             return Err(Fault::WrongFiles(format!(
@@ -47,17 +44,11 @@ fn text(number: u64) -> String {
     format!("{digits} {sum:08x}\n")
 }
 
-/// Reads the number in a directory. A torn or corrupt file counts as missing.
-fn read(disk: &dyn Disk, dir: &Path) -> tables::Result<Option<u64>> {
-    let file = match disk.open(&dir.join(PAIR), false) {
-        Err(fault) if is_missing(&fault) => return Ok(None),
-        file => file?,
-    };
-    let mut found = [0; BYTES];
-    let length = file.read_at(&mut found, 0).unwrap_or_default();
-    let digits = str::from_utf8(&found[..16]).ok();
-    let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    Ok(number.filter(|number| text(*number).as_bytes() == &found[..length]))
+/// Reads the number in a directory. A torn, corrupt or unreadable file counts as missing.
+fn read(disk: &dyn Disk, dir: &Path) -> Option<u64> {
+    let found = read_text(disk, &dir.join(PAIR)).ok()??;
+    let number = u64::from_str_radix(found.get(..16)?, 16).ok()?;
+    found.starts_with(&text(number)).then_some(number)
 }
 
 fn write(disk: &dyn Disk, dir: &Path, number: u64) -> tables::Result<()> {
@@ -88,12 +79,10 @@ mod tests {
             file.write_at(b"x", 3).expect("written");
         };
         for place in [&one.wal, &one.snap] {
-            let before = read(&*disk, &one.wal)
-                .expect("read")
-                .or(read(&*disk, &one.snap).expect("read"));
+            let before = read(&*disk, place);
             corrupt(place);
             check(&*disk, &one).expect("the other file is intact");
-            assert_eq!(read(&*disk, place).expect("read"), before);
+            assert_eq!(read(&*disk, place), before);
         }
         let mixed = DataDir {
             snap: other.snap.clone(),

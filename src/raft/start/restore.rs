@@ -23,8 +23,8 @@ use kv_storage::wal::Position;
 use tracing::info;
 
 use super::data_dir::{DataDir, LOST_AND_FOUND, member_dirs};
+use super::imported;
 use super::initial::{Initial, Plan};
-use super::{imported, pair};
 use crate::identity::Identity;
 use crate::log::entry;
 use crate::log::entry::Membership;
@@ -166,23 +166,19 @@ impl Planned {
             term: TERM,
             index: self.plan.members.len() as u64,
         };
-        self.write_log(&dir.wal, identity, start)?;
+        let log = imported::create_log(&dir.wal, identity, start)?;
+        // Save a vote for an arbitrary member, so that no election can succeed in this term.
+        let first = self.plan.members.keys().next();
+        imported::close_log(&log, TERM, first.copied().unwrap_or_default(), start)?;
         let tables = Tables::open_offline(&dir.snap)?;
         info!("Trimming membership information from the backend...");
-        let mut batches = 0;
         let found = snapshot(&mut |mut records| {
             founding::forget_cluster(&mut records);
-            tables.write(records, 0);
-            batches += 1;
-            match batches % imported::FLUSH_BATCHES {
-                0 => tables.flush(),
-                _ => Ok(()),
-            }
+            imported::write(&tables, records)
         })?;
         if found != *status {
             return Err(Fault::damaged("snapshot", "the file changed during the restore").into());
         }
-        tables.flush()?;
         let context = Context {
             index: start.index,
             term: start.term,
@@ -193,12 +189,7 @@ impl Planned {
         let skipped = self.restore.skipped;
         let last = founding::found(prefetch::loader(&tables), status, context, &record, skipped)?;
         self.log_result(identity, status.revision);
-        tables.write(last, start.index);
-        tables.flush()?;
-        tables.close()?;
-        // Pair the log with the engine, so that an older log from elsewhere is never applied to this snapshot.
-        pair::check(&RealDisk, dir)?;
-        Ok(())
+        Ok(imported::close_tables(dir, &tables, last, start)?)
     }
 
     /// Returns the identity. The member ID is derived from the flags; the cluster ID also depends on the restored data.
@@ -209,14 +200,6 @@ impl Planned {
             cluster_id: cluster::restored_cluster_id(&ids, &data),
             ..self.plan.identity
         }
-    }
-
-    /// Creates an empty log that continues after `start`.
-    fn write_log(&self, dir: &Path, identity: Identity, start: Position) -> Result<(), Fault> {
-        let log = imported::create_log(dir, identity, start)?;
-        // Save a vote for an arbitrary member, so that no election can succeed in this term.
-        let first = self.plan.members.keys().next();
-        imported::close_log(&log, start.term, first.copied().unwrap_or_default(), start)
     }
 
     /// Logs the revision bump and the new members, as etcdutl does. `latest` is the snapshot's last revision.
