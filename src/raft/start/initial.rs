@@ -46,14 +46,44 @@ impl InitialCluster {
         self.members.as_ref().map_err(String::clone)
     }
 
-    /// Returns the URLs as text, from which the member IDs are computed.
-    fn url_texts(&self) -> Result<Members, Fault> {
-        let members = self.members().map_err(Fault::Misconfigured)?;
-        let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
-        let members = members
-            .iter()
-            .map(|(name, urls)| (name.clone(), texts(urls)));
-        Ok(members.collect())
+    /// Fails unless the member `name` is listed, and no URL is listed twice. Returns the peer URLs by member name.
+    pub fn check(&self, name: &str) -> Result<&BTreeMap<String, Vec<Url>>, String> {
+        let members = self.members()?;
+        if !members.contains_key(name) {
+            return Err(format!(
+                "couldn't find local name {name:?} in the initial cluster configuration"
+            ));
+        }
+        let mut seen = BTreeSet::new();
+        if !members.values().flatten().all(|url| seen.insert(url)) {
+            let members = canonical(members);
+            return Err(format!("initial cluster {members} has duplicate url"));
+        }
+        Ok(members)
+    }
+
+    /// Fails unless the URLs of the member `name` are exactly those of `--initial-advertise-peer-urls`.
+    pub fn check_advertised(&self, name: &str, advertised: &[Url]) -> Result<(), String> {
+        let listed = &self.check(name)?[name];
+        let of_member = |urls| canonical(&BTreeMap::from([(name.to_string(), urls)]));
+        let (mut missing, mut extra) = (listed.clone(), advertised.to_vec());
+        missing.retain(|url| !advertised.contains(url));
+        extra.retain(|url| !listed.contains(url));
+        if !missing.is_empty() {
+            return Err(format!(
+                "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
+                of_member(missing),
+                texts(advertised).join(",")
+            ));
+        }
+        if !extra.is_empty() {
+            return Err(format!(
+                "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
+                texts(&extra).join(","),
+                of_member(advertised.to_vec())
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -90,9 +120,6 @@ pub(crate) struct Plan {
     pub(crate) members: BTreeMap<u64, Peer>,
 }
 
-/// Peer URLs by member name, sorted and without repeats.
-pub(crate) type Members = BTreeMap<String, BTreeSet<String>>;
-
 impl Initial {
     /// Returns true if no other machine can reach this member.
     pub(crate) fn is_local(&self) -> bool {
@@ -116,22 +143,26 @@ impl Initial {
                 ));
             }
         }
-        let members = self.cluster.url_texts()?;
-        self.check(&members)?;
+        let members = self.cluster.check(&self.name);
+        let members = members.map_err(Fault::Misconfigured)?;
         // The first entry must be identical on all founders, but their flags may name each other differently.
         // So names are left empty, and each member publishes its own later.
         let is_alone = members.len() == 1;
         let mut by_id = BTreeMap::new();
         let mut own = 0;
         for (name, urls) in members {
-            let peer_urls: Vec<String> = urls.into_iter().collect();
+            let peer_urls = texts(urls);
             let id = cluster::member_id(&peer_urls, &self.token);
-            if name == self.name {
+            if *name == self.name {
                 own = id;
             }
             let peer = Peer {
                 peer_urls,
-                name: if is_alone { name } else { String::new() },
+                name: if is_alone {
+                    name.clone()
+                } else {
+                    String::new()
+                },
                 joins: false,
             };
             if by_id.insert(id, peer).is_some() || id == 0 {
@@ -149,68 +180,16 @@ impl Initial {
             members: by_id,
         })
     }
-
-    /// Fails unless this member is listed, and no two members share a URL.
-    fn check(&self, members: &Members) -> Result<(), Fault> {
-        let refuse = |text: String| Err(Fault::Misconfigured(text));
-        if !members.contains_key(&self.name) {
-            return refuse(format!(
-                "couldn't find local name {:?} in the initial cluster configuration",
-                self.name
-            ));
-        }
-        let mut seen = BTreeSet::new();
-        if !members.values().flatten().all(|url| seen.insert(url)) {
-            return refuse(format!(
-                "initial cluster {} has duplicate url",
-                canonical(members)
-            ));
-        }
-        Ok(())
-    }
-
-    /// Fails unless this member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` match exactly.
-    pub(crate) fn check_advertised(&self) -> Result<(), Fault> {
-        let refuse = |text: String| Err(Fault::Misconfigured(text));
-        let members = self.cluster.url_texts()?;
-        let planned = members.get(&self.name).cloned().unwrap_or_default();
-        let advertised: BTreeSet<String> = self
-            .advertise_peer_urls
-            .iter()
-            .map(Url::to_string)
-            .collect();
-        let missing: Vec<String> = planned
-            .difference(&advertised)
-            .map(|url| format!("{}={url}", self.name))
-            .collect();
-        if !missing.is_empty() {
-            return refuse(format!(
-                "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
-                missing.join(","),
-                joined(&advertised)
-            ));
-        }
-        let missing: Vec<&str> = advertised
-            .difference(&planned)
-            .map(String::as_str)
-            .collect();
-        if !missing.is_empty() {
-            let own = Members::from([(self.name.clone(), advertised.clone())]);
-            return refuse(format!(
-                "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
-                missing.join(","),
-                canonical(&own)
-            ));
-        }
-        Ok(())
-    }
 }
 
-fn joined(urls: &BTreeSet<String>) -> String {
-    urls.iter().cloned().collect::<Vec<_>>().join(",")
+/// Returns the URLs as sorted text, from which a member's ID is computed.
+fn texts(urls: &[Url]) -> Vec<String> {
+    let mut texts: Vec<String> = urls.iter().map(Url::to_string).collect();
+    texts.sort();
+    texts
 }
 
-fn canonical(members: &Members) -> String {
+fn canonical(members: &BTreeMap<String, Vec<Url>>) -> String {
     let pairs = members.iter();
     let pairs = pairs.flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     let mut pairs: Vec<String> = pairs.collect();
@@ -241,8 +220,8 @@ mod tests {
             ("a=https://[::1]:1", "a=https://[::1]:1"),
         ];
         for (text, read) in cases {
-            let members = InitialCluster::parse(text).url_texts().expect(text);
-            assert_eq!(canonical(&members), read);
+            let cluster = InitialCluster::parse(text);
+            assert_eq!(canonical(cluster.members().expect(text)), read);
         }
         let refused = [
             ("a", "empty URL given for \"a\""),
@@ -258,10 +237,7 @@ mod tests {
             ("a=http://h:1/path", "URL must not contain a path"),
         ];
         for (text, reason) in refused {
-            let error = InitialCluster::parse(text)
-                .url_texts()
-                .expect_err(text)
-                .to_string();
+            let error = InitialCluster::parse(text).members().expect_err(text);
             assert!(error.contains(reason), "{text}: {error}");
         }
     }
@@ -300,9 +276,10 @@ mod tests {
             ),
         ];
         for (cluster, advertised, reason) in cases {
-            let checked = initial("a", cluster, advertised).check_advertised();
+            let advertised = Url::parse_list(advertised).expect("URLs");
+            let checked = InitialCluster::parse(cluster).check_advertised("a", &advertised);
             let error = checked.expect_err(reason);
-            assert!(error.to_string().contains(reason), "{error}");
+            assert!(error.contains(reason), "{error}");
         }
         let existing = |identity| Initial {
             state: InitialState::Existing(identity),
@@ -334,7 +311,8 @@ mod tests {
         let plan = initial.plan().expect("the server has compared them");
         let own = &plan.members[&plan.identity.member_id];
         assert_eq!(own.peer_urls, ["http://member:2"]);
-        assert!(initial.check_advertised().is_err());
+        let advertised = &initial.advertise_peer_urls;
+        assert!(initial.cluster.check_advertised("a", advertised).is_err());
     }
 
     #[test]

@@ -48,7 +48,9 @@ impl Restore {
     /// Computes the member's identity and checks that the target directories are unused. Changes nothing.
     pub fn plan(self) -> Result<Planned, Fault> {
         let plan = self.initial.plan()?;
-        self.initial.check_advertised()?;
+        let Initial { name, cluster, .. } = &self.initial;
+        let checked = cluster.check_advertised(name, &self.initial.advertise_peer_urls);
+        checked.map_err(Fault::Misconfigured)?;
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");

@@ -17,22 +17,9 @@ impl Config {
         let members = self.initial_cluster.members();
         let members =
             members.map_err(|error| format!("error setting up initial cluster: {error}"))?;
-        let Some(own) = members.get(&self.name) else {
-            return Err(format!(
-                "couldn't find local name {:?} in the initial cluster configuration",
-                self.name
-            ));
-        };
-        let mut all: Vec<&Url> = members.values().flatten().collect();
-        all.sort();
-        if all.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(format!(
-                "initial cluster {} has duplicate url",
-                canonical(members)
-            ));
-        }
+        self.initial_cluster.check(&self.name)?;
         if !self.existing {
-            self.check_own_urls(own, members, resolve)?;
+            self.check_own_urls(&members[&self.name], resolve)?;
         }
         Ok(members.clone())
     }
@@ -40,7 +27,6 @@ impl Config {
     fn check_own_urls(
         &self,
         own: &[Url],
-        members: &BTreeMap<String, Vec<Url>>,
         resolve: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(), String> {
         let resolved = |urls: &[Url]| -> Vec<String> {
@@ -61,35 +47,9 @@ impl Config {
                 || format!("len({advertised:?}) != len({listed:?})").replace("\", \"", "\" \""),
                 |(left, right)| format!("resolved urls: {left:?} != {right:?}"),
             );
-        let join = |urls: &[Url]| -> String {
-            urls.iter()
-                .map(Url::to_string)
-                .collect::<Vec<_>>()
-                .join(",")
-        };
-        let missing: Vec<String> = own
-            .iter()
-            .filter(|url| !self.advertise_peer.contains(url))
-            .map(|url| format!("{}={url}", self.name))
-            .collect();
-        if !missing.is_empty() {
-            return Err(format!(
-                "--initial-cluster has {} but missing from --initial-advertise-peer-urls={} ({reason})",
-                missing.join(","),
-                join(&self.advertise_peer)
-            ));
-        }
-        let extra: Vec<Url> = self
-            .advertise_peer
-            .iter()
-            .filter(|url| !own.contains(url))
-            .cloned()
-            .collect();
-        Err(format!(
-            "--initial-advertise-peer-urls has {} but missing from --initial-cluster={} ({reason})",
-            join(&extra),
-            canonical(members)
-        ))
+        let cluster = &self.initial_cluster;
+        let checked = cluster.check_advertised(&self.name, &self.advertise_peer);
+        checked.map_err(|error| format!("{error} ({reason})"))
     }
 }
 
@@ -104,27 +64,20 @@ pub(crate) fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> S
     }
 }
 
-fn canonical(members: &BTreeMap<String, Vec<Url>>) -> String {
-    let mut pairs: Vec<String> = members
-        .iter()
-        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
-        .collect();
-    pairs.sort();
-    pairs.join(",")
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::config;
-    use super::*;
 
     #[test]
     fn a_new_member_must_be_listed_in_the_initial_cluster() {
         let resolve = |host: &str| (host == "member").then(|| "127.0.0.1".to_string());
         let check = |line: &str| {
-            config(line)
-                .bootstrap_members(&resolve)
-                .map(|members| canonical(&members))
+            config(line).bootstrap_members(&resolve).map(|members| {
+                let pairs = members
+                    .iter()
+                    .map(|(name, urls)| format!("{name}={}", urls[0]));
+                pairs.collect::<Vec<_>>().join(",")
+            })
         };
         let base = "--initial-advertise-peer-urls http://127.0.0.1:2";
         let cases = [
