@@ -213,8 +213,8 @@ impl Repair {
         (!founds && !has_data).then_some(own)
     }
 
-    /// Called when the cluster has removed this member. Returns true if the cluster has another member at its address,
-    /// and that address leads to this process. The next start then joins as that member.
+    /// Called when the cluster has removed this member. Returns true if the cluster has another member at its address.
+    /// The next start then joins as that member. The leader refuses that while the member runs elsewhere.
     pub async fn can_rejoin(&self, node: &Node, find: &Find<'_>) -> bool {
         let own = node.identity();
         for _ in 0..LAG_ATTEMPTS {
@@ -222,10 +222,9 @@ impl Repair {
                 // The responding member still reports this member's old identity, so it has not applied the removal
                 // yet. Ask again.
                 Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
-                Ok(known) => {
+                Ok(_) => {
                     let (now, reason) = (node.clock().wall_ms(), newcomer::removed_message());
-                    return address_is_ours(node, &known).await
-                        && self.write(REMOVED, now, &reason).is_ok();
+                    return self.write(REMOVED, now, &reason).is_ok();
                 }
                 Err(_) => return false,
             }
@@ -296,19 +295,6 @@ impl Repair {
         }
         self.clear()
     }
-}
-
-/// Checks whether this process is reachable at the peer address of the `known` member. Returns false only if a
-/// different member responds there.
-async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
-    let (own, id) = (node.identity().member_id, known.own.member_id);
-    for (member, urls) in &known.members {
-        if *member == id {
-            node.links().learn(id, urls);
-        }
-    }
-    let there = node.links().member_at_address(id, own).await;
-    there.is_none_or(|there| there == own)
 }
 
 /// Returns true if member `own` was removed from the cluster. The membership that another member has reported (`known`)
