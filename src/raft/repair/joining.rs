@@ -38,17 +38,12 @@ impl<'a> Joining<'a, '_> {
         initial: &Initial,
         is_outdated: bool,
     ) -> Result<InitialState, String> {
-        let flags = Initial {
-            state: InitialState::New,
-            ..initial.clone()
-        };
-        let founder = Newcomer::founder(&flags, self.connect.clone()).ok();
+        let founder = Newcomer::founder(initial, self.connect.clone()).ok();
         // The flags of a cluster's first member list no others, so it waits for them to connect. Outdated data of such
         // a member may be a cluster of its own with acknowledged writes, so the operator decides.
         if let Some(founder) = founder.filter(Newcomer::is_alone)
             && (self.find)().await.is_err()
-            && (is_outdated
-                || self.found(&Arc::new(founder), flags.is_local()).await? == InitialState::New)
+            && (is_outdated || self.found(&Arc::new(founder)).await? == InitialState::New)
         {
             return Err("no other member is known. To get the data of other members, start this member with an \
                 --initial-cluster that lists them. To keep its own data instead, stop them, and start it once with \
@@ -68,7 +63,7 @@ impl<'a> Joining<'a, '_> {
             return self.join(known).await.map_err(Fault::CannotJoin);
         }
         let founder = Arc::new(Newcomer::founder(initial, self.connect.clone())?);
-        let state = self.found(&founder, initial.is_local()).await;
+        let state = self.found(&founder).await;
         let state = state.map_err(Fault::CannotJoin)?;
         if state != InitialState::Existing(None) {
             return Ok(state);
@@ -98,14 +93,9 @@ impl<'a> Joining<'a, '_> {
     }
 
     /// Negotiates with the other founders. Returns `Existing(None)` if a cluster is already running.
-    fn found(&self, founder: &Arc<Newcomer>, is_local: bool) -> Decision<'a> {
+    fn found(&self, founder: &Arc<Newcomer>) -> Decision<'a> {
         let (newcomer, find) = (founder.clone(), self.find);
-        let founded = async move {
-            if newcomer.is_alone() && is_local {
-                return Ok(newcomer.found_locally().await);
-            }
-            newcomer.found(find).await
-        };
+        let founded = async move { newcomer.found(find).await };
         (self.receive)(founder.clone(), founded.boxed())
     }
 }

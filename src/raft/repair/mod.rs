@@ -31,7 +31,6 @@ pub use self::joining::Joining;
 use super::identity::Identity;
 use super::node::Node;
 use super::options::{Environment, Options};
-use super::peers::wire::Connect;
 use super::start::data_dir::SAVED_PREFIX;
 use super::start::initial::{Initial, InitialState};
 use super::start::newcomer::{Find, KnownMember, Newcomer};
@@ -65,13 +64,6 @@ pub type Decision<'a> = BoxFuture<'a, Result<InitialState, String>>;
 
 /// Serves a newcomer on this member's peer addresses until the decision is made.
 pub type Receive<'a> = dyn Fn(Arc<Newcomer>, Decision<'a>) -> Decision<'a> + Send + Sync + 'a;
-
-fn identity(owner: wal::Owner) -> Identity {
-    Identity {
-        cluster_id: owner.cluster_id,
-        member_id: owner.member_id,
-    }
-}
 
 /// Tells the next start that the data must not be used.
 struct Note {
@@ -189,8 +181,17 @@ impl Repair {
         let Some(own) = self.waiting_member(initial) else {
             return Ok(initial.state);
         };
-        let known = (joining.find)().await;
-        let is_gone = is_gone(own, &known, initial, joining.connect).await;
+        let (known, connect) = ((joining.find)().await, joining.connect.clone());
+        // Another member at this address is no proof of a removal: the reporting member may not know `own` yet.
+        let others = match &known {
+            Ok(known) if known.own == own => None,
+            Ok(known) => Some(Newcomer::new(known.own, known.members.clone(), connect)),
+            Err(_) => Newcomer::founder(initial, connect).ok(),
+        };
+        let is_gone = match others {
+            Some(others) => others.is_rejected(own).await,
+            None => false,
+        };
         match known {
             Ok(known) if is_gone => {
                 self.write(REMOVED, now, &newcomer::removed_message())?;
@@ -206,7 +207,10 @@ impl Repair {
     /// notice its removal, because its log does not list the other members.
     fn waiting_member(&self, initial: &Initial) -> Option<Identity> {
         let owner = wal::owner(&*self.disk, &self.wal).filter(|owner| owner.is_empty)?;
-        let own = identity(owner);
+        let own = Identity {
+            cluster_id: owner.cluster_id,
+            member_id: owner.member_id,
+        };
         // An initial member that has not voted yet is not waiting for data: it still founds the cluster.
         let founds = !owner.has_voted && initial.plan().is_ok_and(|plan| plan.identity == own);
         let has_data = successor::is_ahead(&*self.disk, &self.snap);
@@ -294,35 +298,6 @@ impl Repair {
             disk.sync_dir(dir)?;
         }
         self.clear()
-    }
-}
-
-/// Returns true if member `own` was removed from the cluster. The membership that another member has reported (`known`)
-/// is no proof of that: the reporting member may not know `own` yet.
-async fn is_gone(
-    own: Identity,
-    known: &Result<KnownMember, String>,
-    initial: &Initial,
-    connect: &Arc<dyn Connect>,
-) -> bool {
-    let others = match known {
-        Ok(known) if known.own == own => return false,
-        Ok(known) => Ok(Newcomer::new(
-            known.own,
-            known.members.clone(),
-            connect.clone(),
-        )),
-        Err(_) => {
-            let flags = Initial {
-                state: InitialState::New,
-                ..initial.clone()
-            };
-            Newcomer::founder(&flags, connect.clone())
-        }
-    };
-    match others {
-        Ok(others) => others.is_rejected(own).await,
-        Err(_) => false,
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncWriteExt, DuplexStream};
 use super::*;
 use crate::InitialCluster;
 use crate::peers::link::{Answer, Ask};
-use crate::peers::wire::{Frames, Lane, Wire, write_frame};
+use crate::peers::wire::{Connect, Frames, Lane, Wire, write_frame};
 
 const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;

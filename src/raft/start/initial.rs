@@ -121,28 +121,23 @@ pub(crate) struct Plan {
 }
 
 impl Initial {
-    /// Returns true if no other machine can reach this member.
-    pub(crate) fn is_local(&self) -> bool {
-        self.advertise_peer_urls.iter().all(Url::is_local)
-    }
-
     /// The identity and the members that the flags describe.
     pub(crate) fn plan(&self) -> Result<Plan, Fault> {
         match self.state {
-            InitialState::New => {}
-            InitialState::Existing(Some(identity)) => {
-                return Ok(Plan {
-                    identity,
-                    members: BTreeMap::new(),
-                });
-            }
-            InitialState::Existing(None) => {
-                return Err(Fault::WrongFiles(
-                    "cannot determine which cluster member this is: the data directory has no log"
-                        .into(),
-                ));
-            }
+            InitialState::New => self.founders(),
+            InitialState::Existing(Some(identity)) => Ok(Plan {
+                identity,
+                members: BTreeMap::new(),
+            }),
+            InitialState::Existing(None) => Err(Fault::WrongFiles(
+                "cannot determine which cluster member this is: the data directory has no log"
+                    .into(),
+            )),
         }
+    }
+
+    /// The plan of a new cluster.
+    pub(crate) fn founders(&self) -> Result<Plan, Fault> {
         let members = self.cluster.check(&self.name);
         let members = members.map_err(Fault::Misconfigured)?;
         // The first entry must be identical on all founders, but their flags may name each other differently.

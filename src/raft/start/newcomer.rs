@@ -51,6 +51,7 @@ use kv_api::kvpb::{
     Greeting, Hello, MemberChange, PeerRequest, PeerResponse, Ping, ReadIndex, Refusal,
 };
 use kv_base::Fault;
+use kv_net::Url;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -102,6 +103,8 @@ pub struct Newcomer {
     /// The peer URLs of each member, for messages.
     urls: BTreeMap<u64, String>,
     connect: Arc<dyn Connect>,
+    /// How long a sole founder waits for members to connect.
+    alone_timeout: Duration,
     /// The other founders that are also waiting to start.
     waiting: Mutex<BTreeSet<u64>>,
     /// True once a member that is not a founder has connected to any founder. The cluster then exists.
@@ -145,12 +148,16 @@ pub(crate) enum Verdict {
 }
 
 impl Newcomer {
-    /// Creates a founder from the `--initial-*` flags.
+    /// Creates a founder from the `--initial-*` flags, whatever their state.
     pub(crate) fn founder(initial: &Initial, connect: Arc<dyn Connect>) -> Result<Newcomer, Fault> {
-        let plan = initial.plan()?;
+        let plan = initial.founders()?;
         let others = plan.members.into_iter();
         let others = others.map(|(id, peer)| (id, peer.peer_urls));
-        Ok(Newcomer::new(plan.identity, others, connect))
+        let mut founder = Newcomer::new(plan.identity, others, connect);
+        if initial.advertise_peer_urls.iter().all(Url::is_local) {
+            founder.alone_timeout = LOCAL_TIMEOUT;
+        }
+        Ok(founder)
     }
 
     /// Creates a newcomer that joins a running cluster. It responds to other members under a random member ID. That ID
@@ -182,6 +189,7 @@ impl Newcomer {
             others,
             urls: known,
             connect,
+            alone_timeout: FOUNDERS_TIMEOUT,
             waiting: Mutex::default(),
             met_non_founder: AtomicBool::new(false),
             changed: Notify::new(),
@@ -301,7 +309,7 @@ impl Newcomer {
                     return Ok(InitialState::Existing(None));
                 }
             } else if (missing.is_empty() || is_enough)
-                && (!self.is_alone() || waited >= FOUNDERS_TIMEOUT)
+                && (!self.is_alone() || waited >= self.alone_timeout)
             {
                 return Ok(InitialState::New);
             }
@@ -328,12 +336,17 @@ impl Newcomer {
                     greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
                 }
                 () = self.changed.notified() => {}
-                () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
+                () = sleep_until(start + self.alone_timeout), if waited < self.alone_timeout => {}
                 () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
                 () = sleep_until(log_at) => {
                     log_at += LOG_INTERVAL;
                     if mismatched.is_empty() {
-                        self.log_waiting(&missing, &reason);
+                        warn!(
+                            reason,
+                            "this member has no data; waiting for the members of --initial-cluster at {}, to find out \
+                             whether the cluster already exists",
+                            self.urls_of(&missing)
+                        );
                         continue;
                     }
                     // The flags describe another ID if the cluster was restored, or was founded by other members.
@@ -350,24 +363,8 @@ impl Newcomer {
         }
     }
 
-    /// Like [`Newcomer::found`], for a sole founder that only its own machine can reach.
-    pub(crate) async fn found_locally(&self) -> InitialState {
-        let met = tokio::time::timeout(LOCAL_TIMEOUT, self.changed.notified()).await;
-        self.decided.cancel();
-        met.map_or(InitialState::New, |()| InitialState::Existing(None))
-    }
-
     fn urls_of(&self, ids: &BTreeSet<u64>) -> String {
         Vec::from_iter(ids.iter().map(|id| &*self.urls[id])).join(" and ")
-    }
-
-    fn log_waiting(&self, missing: &BTreeSet<u64>, reason: &str) {
-        warn!(
-            reason,
-            "this member has no data; waiting for the members of --initial-cluster at {}, to find out \
-             whether the cluster already exists",
-            self.urls_of(missing)
-        );
     }
 
     /// Handles another member's response to this founder's greeting.
@@ -470,7 +467,13 @@ impl Newcomer {
                     };
                     match verdict {
                         Verdict::Granted => {
-                            log_new_identity(own, identity);
+                            if identity != own {
+                                info!(
+                                    "former-member-id" = format!("{:x}", own.member_id),
+                                    "local-member-id" = format!("{:x}", identity.member_id),
+                                    "this member has joined the cluster again under a new ID and receives all data from the other members"
+                                );
+                            }
                             return Ok(InitialState::Existing(Some(identity)));
                         }
                         Verdict::Gone => removed_message(),
@@ -571,16 +574,6 @@ impl Newcomer {
             }
             sleep(MIN_PAUSE).await;
         }
-    }
-}
-
-fn log_new_identity(former: Identity, identity: Identity) {
-    if identity != former {
-        info!(
-            "former-member-id" = format!("{:x}", former.member_id),
-            "local-member-id" = format!("{:x}", identity.member_id),
-            "this member has joined the cluster again under a new ID and receives all data from the other members"
-        );
     }
 }
 
