@@ -22,7 +22,7 @@ pub(crate) struct DataDir {
     pub(crate) snap: PathBuf,
     /// True if the member already has a write-ahead log.
     pub(crate) has_log: bool,
-    /// True if the member already has a storage engine. The engine is created after the log.
+    /// True if the member already has tables. They are created after the log.
     pub(crate) has_data: bool,
     pub(crate) lock: Arc<DirLock>,
 }
@@ -71,7 +71,7 @@ pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// The prefix of the subdirectories in which a repair saves the old files. kv never deletes them.
 pub(crate) const SAVED_PREFIX: &str = "old.";
 
-/// Returns the member's directory, the log's directory and the engine's directory.
+/// Returns the member's directory, the log's directory and the tables' directory.
 pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
     let member = path.join("member");
     let wal = wal.map_or_else(|| member.join("wal"), Path::to_path_buf);
@@ -89,13 +89,13 @@ fn has_data(disk: &dyn Disk, snap: &Path) -> tables::Result<bool> {
     Ok(names.iter().any(|name| is_data(name)))
 }
 
-/// Returns true if `name` in the engine's directory belongs to the current data. That directory may be the root of a
+/// Returns true if `name` in the tables' directory belongs to the current data. That directory may be the root of a
 /// file system.
 pub(crate) fn is_data(name: &str) -> bool {
     name != LOST_AND_FOUND && !name.starts_with(SAVED_PREFIX)
 }
 
-/// Returns true if there is neither a log nor an engine. Only the other members can then know whether this member has
+/// Returns true if there is neither a log nor tables. Only the other members can then know whether this member has
 /// run before.
 pub fn is_blank(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<bool, Fault> {
     let (_, wal, snap) = member_dirs(path, wal);
@@ -133,9 +133,9 @@ fn log_contents(path: &Path, names: &[String]) {
     }
 }
 
-/// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`
-/// from the engine. `term_at` reads the term of an entry that is still in the log. If the engine was `replaced` from a
-/// snapshot, it may be ahead of the log.
+/// Rejects tables and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`
+/// from the tables. `term_at` reads the term of an entry that is still in the log. If the tables were `replaced` from a
+/// snapshot, they may be ahead of the log.
 pub(crate) fn check_order(
     dir: &Path,
     applied: Option<LogId>,
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_and_a_log_that_do_not_belong_together_are_damage() {
+    fn tables_and_a_log_that_do_not_belong_together_are_damage() {
         let id = |index| Some(log_id(2, index));
         let cases = [
             // Columns: applied, last, purged, term of the entry in the log, expected error.

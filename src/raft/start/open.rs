@@ -1,4 +1,4 @@
-//! Opens a member's log, engine and state machine, and checks that they belong together.
+//! Opens a member's log, tables and state machine, and checks that they belong together.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(crate) struct Opened {
     pub(crate) state: Arc<State>,
     /// Where the index checkpoint is kept.
     pub(crate) checkpoint: CheckpointConfig,
-    /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
+    /// If a snapshot replaced the tables and the log has not caught up, the tables' last applied index; otherwise 0.
     pub(crate) ahead_of_log: u64,
     pub(crate) free_space: Arc<FreeSpace>,
     /// The locked data directory. It is declared last, so that everything else is closed before it is unlocked.
@@ -181,7 +181,7 @@ impl Opened {
 }
 
 /// Checks that the log matches the state machine, and sets the log's applied index. `was_replaced` is true if a
-/// snapshot has replaced the engine. Returns the value of [`Opened::ahead_of_log`].
+/// snapshot has replaced the tables. Returns the value of [`Opened::ahead_of_log`].
 fn align_log(
     options: &Options,
     disk: &dyn Disk,

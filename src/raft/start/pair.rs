@@ -1,4 +1,4 @@
-//! Checks that a log and an engine belong together.
+//! Checks that a log and tables belong together.
 //!
 //! Both directories store the same random number. If one directory has no number, it gets the number of the other.
 //! Nothing else would reveal mixed-up disks or copies: clusters created with the same flags have the same IDs, and
@@ -13,12 +13,12 @@ use tracing::warn;
 
 use crate::start::data_dir::DataDir;
 
-/// Rejects a log and an engine with different numbers. Writes the number where it is missing.
+/// Rejects a log and tables with different numbers. Writes the number where it is missing.
 pub(crate) fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let dirs = [&*dir.wal, &*dir.snap];
     let known = dirs.map(|dir| read(disk, dir));
     let number = match known {
-        [Some(log), Some(engine)] if log != engine => {
+        [Some(log), Some(data)] if log != data => {
             return Err(Fault::WrongFiles(format!(
                 "the log in {} does not belong to the data in {}: one of them comes from another member, or from an \
                  older copy; put the right one back",
@@ -67,12 +67,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mismatched_log_and_engine_are_rejected_and_a_corrupt_file_is_rewritten() {
+    fn mismatched_log_and_tables_are_rejected_and_a_corrupt_file_is_rewritten() {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let open = |name: &str| DataDir::open(&*disk, Path::new(name), None).expect("a directory");
         let (one, other) = (open("/one"), open("/other"));
         for dir in [&one, &other, &one] {
-            check(&*disk, dir).expect("the log and the engine belong together");
+            check(&*disk, dir).expect("the log and the tables belong together");
         }
         let corrupt = |dir: &Path| {
             let file = disk.open(&dir.join(PAIR), false).expect("it is there");

@@ -100,7 +100,7 @@ pub(crate) async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
 /// first noted in the data directory. Returns if a restart cannot help.
 pub(crate) fn restart_after(fault: &Fault) {
     if fault.is_full() && MEMBER.get().is_some() {
-        // Restart after a full disk. No data is lost, but the log and the storage engine cannot continue after a failed
+        // Restart after a full disk. No data is lost, but the log and the tables cannot continue after a failed
         // write.
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
         return replace_process(true);
