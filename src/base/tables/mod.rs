@@ -1,7 +1,6 @@
 //! The interface between the state machine and storage: tables of ordered bytes, views that read them, and batches
 //! that change them.
 
-pub mod loader;
 mod memory;
 
 use std::sync::Arc;

@@ -17,7 +17,6 @@ use kv_state::cluster;
 use kv_state::machine::snapshot::{ReadError, Status};
 use kv_state::machine::{Context, founding};
 use kv_storage::disk::RealDisk;
-use kv_storage::prefetch;
 use kv_storage::tables::Tables;
 use kv_storage::wal::Position;
 use tracing::info;
@@ -189,7 +188,7 @@ impl Planned {
         let membership = self.membership()?;
         let record = entry::membership_record(&membership);
         let skipped = self.restore.skipped;
-        let last = founding::found(prefetch::loader(&tables), status, context, &record, skipped)?;
+        let last = founding::found(&tables, status, context, &record, skipped)?;
         self.log_result(identity, status.revision);
         Ok(imported::close_tables(dir, &tables, last, start)?)
     }

@@ -13,7 +13,7 @@ use kv_state::machine::{Context, Machine};
 use kv_storage::disk::RealDisk;
 use kv_storage::tables::Tables;
 use kv_storage::wal::{Position, Wal};
-use kv_storage::{prefetch, successor, wal};
+use kv_storage::{successor, wal};
 
 use super::data_dir::DataDir;
 use super::{data_dir, pair};
@@ -69,8 +69,7 @@ impl Stopped {
         let snap = &self.dir.snap;
         let was_replaced = successor::recover(&RealDisk, snap)?;
         let tables = Tables::open_offline(snap)?;
-        let mut machine =
-            Machine::restore_from(None, prefetch::loader(&tables), &Default::default())?;
+        let mut machine = Machine::restore(&tables, &Default::default())?;
         let applied = machine.applied().as_ref().map(entry::log_id_from);
         let log_id = |at: Position| entry::log_id(at.term, at.index);
         let (last, purged) = (Some(log_id(self.last)), self.purged.map(log_id));

@@ -12,10 +12,10 @@ use kv_base::{Fault, text};
 use kv_runtime::blocking::blocking;
 use kv_state::machine::{Machine, Options};
 use kv_state::mvcc::{Checkpoint, Loaded, Store};
+use kv_storage::checkpoint;
 use kv_storage::checkpoint::{Reader, Writer};
 use kv_storage::disk::Disk;
 use kv_storage::tables::Tables;
-use kv_storage::{checkpoint, prefetch};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -80,7 +80,7 @@ impl CheckpointConfig {
         };
         let upto = loaded.as_ref().map(Loaded::revision);
         let read = start.elapsed();
-        let machine = Machine::restore_from(loaded, prefetch::loader(tables), options)?;
+        let machine = Machine::restore_from(loaded, tables, options)?;
         if let Some(upto) = upto {
             info!(
                 "checkpoint-revision" = upto,

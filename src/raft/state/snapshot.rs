@@ -12,7 +12,6 @@ use kv_runtime::blocking::discard;
 use kv_state::machine::Machine;
 use kv_state::machine::snapshot::Import;
 use kv_storage::disk::DirLock;
-use kv_storage::prefetch;
 use kv_storage::successor::{Ready, Successor};
 use prometheus::{Histogram, IntGauge};
 use tracing::{info, warn};
@@ -139,8 +138,7 @@ impl Receiver {
     pub(crate) fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
         let status = self.import.finish()?;
         let tables = self.successor.tables();
-        let machine =
-            Machine::restore_from(None, prefetch::loader(tables), &self.installer.machine)?;
+        let machine = Machine::restore(tables, &self.installer.machine)?;
         status.check_keys(&machine.store)?;
         let meta = meta(&machine)
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;

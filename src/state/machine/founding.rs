@@ -5,7 +5,7 @@
 //! start from the same snapshot with the same member list have the same tables and the same state hash.
 
 use kv_api::kvpb::Membership;
-use kv_base::tables::{Batch, Table};
+use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 
 use super::drift::StateHash;
@@ -13,7 +13,7 @@ use super::snapshot::Status;
 use super::{APPLIED, Context, MEMBERSHIP};
 use crate::cluster::Cluster;
 use crate::mvcc::index::REVISION_LIMIT;
-use crate::mvcc::{Loader, Store, compact};
+use crate::mvcc::{Store, compact};
 
 /// The highest revision at which a cluster may start. It is half of the revision limit, which leaves the other half for
 /// writes.
@@ -35,14 +35,13 @@ pub fn forget_cluster(records: &mut Batch) {
 ///
 /// Fails if keys are missing: a cluster that starts without them would lose them permanently.
 pub fn found(
-    loader: Loader<'_>,
+    view: &dyn View,
     snapshot: &Status,
     context: Context,
     membership: &Membership,
     skipped: u64,
 ) -> tables::Result<Batch> {
-    let view = loader.view;
-    snapshot.check_keys(&Store::restore_from(None, loader, 0, &mut |_| {})?)?;
+    snapshot.check_keys(&Store::restore(view, 0)?)?;
     let mut batch = Batch::default();
     if skipped > 0 {
         let revision = snapshot.revision;

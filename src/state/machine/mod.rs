@@ -48,7 +48,7 @@ use crate::auth::{Auth, Who};
 use crate::cluster::Cluster;
 use crate::lease::{LeaseId, Lessor};
 use crate::mvcc::origin::Source;
-use crate::mvcc::{Checkpoint, Event, EventType, Loaded, Loader, RangeScan, Store, Values};
+use crate::mvcc::{Checkpoint, Event, EventType, Loaded, RangeScan, Store, Values};
 use crate::v2;
 
 /// The key in [`Table::Meta`] of the *applied mark*: index, term and state hash of the last applied entry, 8 bytes
@@ -130,25 +130,24 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Reads the state from the tables, on the calling thread. No lease expires until the lessor is promoted.
-    pub fn restore(view: &(dyn View + Sync), options: &Options) -> tables::Result<Machine> {
-        Machine::restore_from(None, Loader::inline(view), options)
+    /// Reads the state from the tables. No lease expires until the lessor is promoted.
+    pub fn restore(view: &dyn View, options: &Options) -> tables::Result<Machine> {
+        Machine::restore_from(None, view, options)
     }
 
     /// Restores the state from a checkpoint of the index, if there is one, and from the records after it.
     pub fn restore_from(
         mut loaded: Option<Loaded>,
-        loader: Loader<'_>,
+        view: &dyn View,
         options: &Options,
     ) -> tables::Result<Machine> {
-        let view = loader.view;
         let mut lessor = Lessor::restore(view)?;
         // The newest version of a key decides its lease. A tombstone has lease 0.
         if let Some(loaded) = &mut loaded {
             loaded.take_leases(|key, lease| lessor.attach(key, LeaseId(lease)));
         }
         let mut attach = |kv: &KeyValue| lessor.attach(&kv.key, LeaseId(kv.lease));
-        let store = Store::restore_from(loaded, loader, options.cache_bytes, &mut attach)?;
+        let store = Store::restore_from(loaded, view, options.cache_bytes, &mut attach)?;
         let (applied, hash) = match view.get(Table::Meta, APPLIED)? {
             Some(mark) => read_mark(&mark)?,
             None => (None, StateHash::default()),

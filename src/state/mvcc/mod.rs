@@ -43,7 +43,6 @@ pub use hash::{HashKv, HashScan};
 use kv_api::etcdserverpb::PutRequest;
 pub use pin::Pin;
 pub use range::{Found, RangeScan, check as check_range, check_stream};
-pub(crate) use record::Loader;
 pub use store::{Lookup, Store, check_delete, check_put};
 pub use stream::Chunks;
 pub use values::{Stored, Values};

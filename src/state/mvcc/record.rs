@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Budget, Table, View, loader};
+use kv_base::tables::{Budget, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -296,9 +296,6 @@ pub(super) fn put_int(out: &mut Vec<u8>, field: u32, value: i64) {
     }
 }
 
-/// The tables, and the function that reads their pages of records during a restore.
-pub type Loader<'a> = loader::Loader<'a, Vec<Record>>;
-
 /// Reads the stored revisions of `[from, to)` in order, a page at a time.
 pub(crate) struct Pages {
     next: Option<Vec<u8>>,
@@ -339,22 +336,11 @@ impl Pages {
             .map(|(key, value)| Record::parse(&key, value));
         records.collect::<tables::Result<Vec<_>>>().map(Some)
     }
-
-    /// Passes each page to `take`, in order. `loader` decides which thread reads the pages.
-    pub(crate) fn each(
-        mut self,
-        loader: Loader<'_>,
-        mut take: impl FnMut(Vec<Record>),
-    ) -> tables::Result<()> {
-        let view = loader.view;
-        (loader.for_each)(&mut || self.read(view), &mut take)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use kv_base::tables::{Batch, Memory};
-    use kv_storage::prefetch;
 
     use super::*;
 
@@ -394,15 +380,15 @@ mod tests {
     /// Reads all records of `tables`, and returns their revisions.
     fn each_of(tables: &Memory) -> tables::Result<Vec<i64>> {
         let mut seen = Vec::new();
-        let take = |page: Vec<Record>| seen.extend(page.iter().map(|record| record.at.main));
-        Pages::new(0, i64::MAX)
-            .each(prefetch::loader(tables), take)
-            .map(|()| seen)
+        let mut pages = Pages::new(0, i64::MAX);
+        while let Some(page) = pages.read(tables)? {
+            seen.extend(page.iter().map(|record| record.at.main));
+        }
+        Ok(seen)
     }
 
     #[test]
-    fn pages_read_ahead_come_in_order_and_damage_ends_them() {
-        // Write enough records that reading them starts the prefetch thread.
+    fn pages_come_in_order_and_damage_ends_them() {
         const LAST: i64 = 20_000;
         let (tables, mut batch) = (Memory::new(), Batch::default());
         let mut encoder = Encoder::new(&Origin::default());

@@ -23,7 +23,7 @@ use super::index::{Freed, Handle, Index, Version};
 use super::origin::Source;
 use super::pin::Pin;
 use super::range::{RangeScan, header};
-use super::record::{Encoder, Loader, Pages};
+use super::record::{Encoder, Pages};
 use super::values::Values;
 use super::{Event, Revision, deletion_bytes, record};
 
@@ -93,21 +93,20 @@ impl Change {
 }
 
 impl Store {
-    /// Reads the state from the tables, on the calling thread. Empty tables give a new store at revision 1.
-    #[cfg(test)]
-    pub(crate) fn restore(view: &(dyn View + Sync), cache_bytes: usize) -> tables::Result<Store> {
-        Store::restore_from(None, Loader::inline(view), cache_bytes, &mut |_| {})
+    /// Reads the state from the tables. Empty tables give a new store at revision 1.
+    pub fn restore(view: &dyn View, cache_bytes: usize) -> tables::Result<Store> {
+        Store::restore_from(None, view, cache_bytes, &mut |_| {})
     }
 
     /// Restores the store from a checkpoint, if there is one, and from the records after it. Passes each of these
     /// records to `visit`, in revision order.
-    pub fn restore_from(
+    pub(crate) fn restore_from(
         loaded: Option<Loaded>,
-        loader: Loader<'_>,
+        view: &dyn View,
         cache_bytes: usize,
         visit: &mut dyn FnMut(&KeyValue),
     ) -> tables::Result<Store> {
-        let mut compactor = Compactor::restore(loader.view)?;
+        let mut compactor = Compactor::restore(view)?;
         let (mut index, mut records, mut upto) = (Index::new(), 0, 0);
         if let Some(mut loaded) = loaded {
             loaded.take_leases(|_, _| {});
@@ -132,7 +131,8 @@ impl Store {
             copied: 0,
             record_keys: BytesMut::new(),
         };
-        Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX).each(loader, |page| {
+        let mut pages = Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX);
+        while let Some(page) = pages.read(view)? {
             for record in page {
                 visit(&record.kv);
                 store.index.restore(&record.kv.key, record.version());
@@ -144,7 +144,7 @@ impl Store {
                 store.since_checkpoint += 1;
                 store.revision = store.revision.max(record.at.main);
             }
-        })?;
+        }
         store.restored = store.revision;
         store.checksums = Checksums::after(store.revision);
         store.forget_reclaimed(upto);

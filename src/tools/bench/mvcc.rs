@@ -9,7 +9,6 @@ use kv_base::tables::Batch;
 use kv_cli::failure::Failure;
 use kv_cli::voice::Voice;
 use kv_state::mvcc::Store;
-use kv_storage::prefetch;
 use kv_storage::tables::Tables;
 
 use super::flags::Global;
@@ -85,9 +84,7 @@ impl Mvcc {
     }
 
     fn measure(&self, wanted: &Put, tables: &Tables, global: &Global) -> Result<Outcome, Failure> {
-        let mut store =
-            Store::restore_from(None, prefetch::loader(tables), CACHE_BYTES, &mut |_| {})
-                .map_err(Failure::error)?;
+        let mut store = Store::restore(tables, CACHE_BYTES).map_err(Failure::error)?;
         if global.voice == Voice::Etcd {
             kv_cli::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
         }

@@ -17,7 +17,7 @@ use kv_state::mvcc::{HashKv, Store};
 use kv_storage::disk::{DirLock, RealDisk};
 use kv_storage::tables::Tables;
 use kv_storage::wal::Position;
-use kv_storage::{disk, prefetch, successor, wal};
+use kv_storage::{disk, successor, wal};
 
 use super::etcd::EtcdFile;
 use super::saved::{Saved, Sha};
@@ -139,8 +139,7 @@ impl Database {
         match self {
             Database::Saved(saved) => {
                 let (view, _) = saved.view().map_err(read_failure)?;
-                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
-                    .map_err(Failure::error)?;
+                let store = Store::restore(&view, 0).map_err(Failure::error)?;
                 hash(&store, &view, revision)
             }
             Database::Member(member) => {
@@ -151,8 +150,7 @@ impl Database {
                 self.check_etcd_digest()?;
                 file.contents()?;
                 let view = file.database.view().map_err(Failure::error)?;
-                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
-                    .map_err(Failure::error)?;
+                let store = Store::restore(&view, 0).map_err(Failure::error)?;
                 hash(&store, &view, revision)
             }
         }
@@ -236,8 +234,7 @@ impl Member {
     /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
     /// restore from them would lose data silently.
     fn machine(&self) -> Result<Machine, Fault> {
-        let machine =
-            Machine::restore_from(None, prefetch::loader(&self.tables), &Default::default())?;
+        let machine = Machine::restore(&self.tables, &Default::default())?;
         let applied = machine.applied().map(|last| last.index);
         if applied == Some(self.tables.flushed()) {
             Ok(machine)

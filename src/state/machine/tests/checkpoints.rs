@@ -8,7 +8,6 @@ use kv_api::etcdserverpb::{
 };
 use kv_api::kvpb::Origin;
 use kv_base::tables::{Batch, Memory, Pair, Table, View};
-use kv_storage::prefetch;
 
 use crate::lease::LeaseId;
 use crate::machine::{Command, Context, Machine, Options, command};
@@ -36,8 +35,7 @@ fn restore(tables: &Memory, blocks: Option<&Blocks>) -> Machine {
     let loaded = blocks
         .as_mut()
         .map(|blocks| Loaded::read(&mut || Ok(blocks.next()), tables).expect("sound"));
-    Machine::restore_from(loaded, prefetch::loader(tables), &Options::default())
-        .expect("sound tables")
+    Machine::restore_from(loaded, tables, &Options::default()).expect("sound tables")
 }
 
 fn pairs(tables: &Memory, table: Table) -> Vec<Pair> {

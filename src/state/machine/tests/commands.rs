@@ -27,7 +27,6 @@ use kv_api::snapshot::BLOCK_BYTES;
 use kv_base::Uptime;
 use kv_base::tables::{Batch, Budget, Memory, Pair, Table, View};
 use kv_runtime::testing::transcript;
-use kv_storage::prefetch;
 
 use crate::auth::Who;
 use crate::cluster::Cluster;
@@ -160,13 +159,7 @@ impl Member {
             ..Context::default()
         };
         let status = status.expect("a sound snapshot");
-        let last = founding::found(
-            prefetch::loader(&engine),
-            &status,
-            context,
-            members,
-            skipped,
-        );
+        let last = founding::found(&engine, &status, context, members, skipped);
         let last = last.expect("sound tables");
         engine.commit(&last);
         Member::on(engine, self.options)
@@ -1164,13 +1157,7 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
     let engine = import(&bytes);
     let status = snapshot::status(&mut &bytes[..]).expect("its checksums are right");
     let members = Membership::default();
-    let founded = founding::found(
-        prefetch::loader(&engine),
-        &status,
-        Context::default(),
-        &members,
-        0,
-    );
+    let founded = founding::found(&engine, &status, Context::default(), &members, 0);
     let reason = founded.expect_err("a key is missing").to_string();
     assert_eq!(reason, "damaged data in snapshot: found 2 keys, expected 3");
 }

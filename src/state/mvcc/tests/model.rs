@@ -19,7 +19,6 @@ use kv_api::etcdserverpb::{
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
 use kv_base::tables::{Batch, Memory, Table, View};
-use kv_storage::prefetch;
 use prost::Message;
 
 use crate::mvcc::txn::Fill;
@@ -502,12 +501,7 @@ impl Member {
         let loaded = blocks.as_mut().map(|blocks| {
             Loaded::read(&mut || Ok(blocks.next()), &self.tables).expect("a sound checkpoint")
         });
-        let restored = Store::restore_from(
-            loaded,
-            prefetch::loader(&self.tables),
-            16 << 10,
-            &mut |_| {},
-        );
+        let restored = Store::restore_from(loaded, &self.tables, 16 << 10, &mut |_| {});
         self.store = restored.expect("readable");
         self.store.assert_matches(&self.tables);
     }

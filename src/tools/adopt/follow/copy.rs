@@ -18,7 +18,6 @@ use kv_runtime::task;
 use kv_state::auth::Auth;
 use kv_state::mvcc::Store;
 use kv_state::mvcc::record::Record;
-use kv_storage::prefetch;
 use tokio::sync::mpsc;
 
 use super::side::{Result, Side, Stop};
@@ -135,7 +134,7 @@ impl Snapshot {
             users: Auth::restore(&tables, Duration::ZERO)
                 .map_err(unreadable)?
                 .export(),
-            compacted: Store::restore_from(None, prefetch::loader(&tables), 0, &mut |_| {})
+            compacted: Store::restore(&tables, 0)
                 .map_err(unreadable)?
                 .compacted()
                 .max(0),
