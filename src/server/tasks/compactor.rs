@@ -325,7 +325,7 @@ async fn wait_for_engine(node: &Node) {
 }
 
 /// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
-/// revisions. It reads the records that were written before the last compaction or before this process started.
+/// revisions.
 async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     let scan = node.query_local(|machine| machine.store.compaction_hash());
     let Some(mut scan) = scan else {

@@ -340,7 +340,6 @@ impl Store {
         if settled && self.compactor.reclaimed >= job.revision {
             self.compactor.finish(job);
             self.write_finished(&mut batch);
-            self.checksums.compact(job.revision);
         }
         let progress = match self.compactor.jobs.front() {
             None => Progress::Done,

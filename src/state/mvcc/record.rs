@@ -19,7 +19,7 @@ use super::{Event, Revision, origin};
 const KEY_BYTES: usize = 12;
 
 /// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
-pub(crate) const ETCD_KEY_BYTES: usize = 17;
+const ETCD_KEY_BYTES: usize = 17;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
@@ -148,17 +148,10 @@ fn parse_key(key: &[u8]) -> tables::Result<Revision> {
     }
 }
 
-/// The encoded `KeyValue` of a record, which follows the origin.
-pub(crate) fn encoded(record: &[u8]) -> Option<&[u8]> {
-    let (length, rest) = record.split_first_chunk::<2>()?;
-    rest.get(usize::from(u16::from_le_bytes(*length))..)
-}
-
 /// Splits a record into its origin and its encoded `KeyValue`.
 fn split(mut record: Bytes) -> Option<(Bytes, Bytes)> {
-    let encoded = record.split_off(record.len() - encoded(&record)?.len());
-    record.advance(2);
-    Some((record, encoded))
+    let length = usize::from(record.try_get_u16_le().ok()?);
+    (length <= record.len()).then(|| (record.split_to(length), record))
 }
 
 fn parse_value(at: Revision, value: Bytes) -> Option<Record> {

@@ -18,7 +18,6 @@ use kv_base::{Fault, metrics, tables};
 use super::cache::Cache;
 use super::checkpoint::Loaded;
 use super::compact::Compactor;
-use super::hash::Checksums;
 use super::index::{Freed, Handle, Index, Version};
 use super::origin::Source;
 use super::pin::Pin;
@@ -66,7 +65,6 @@ pub struct Store {
     pub(super) compactor: Compactor,
     /// The number of records that are not reclaimed.
     pub(super) records: u64,
-    pub(super) checksums: Checksums,
     /// The number of records written since the last checkpoint of the index.
     pub(super) since_checkpoint: u64,
     pub(super) events: Vec<Arc<Event>>,
@@ -124,7 +122,6 @@ impl Store {
             cache: Cache::new(cache_bytes),
             compactor,
             records,
-            checksums: Checksums::after(0),
             since_checkpoint: 0,
             events: Vec::new(),
             ranges: Vec::new(),
@@ -146,7 +143,6 @@ impl Store {
             }
         }
         store.restored = store.revision;
-        store.checksums = Checksums::after(store.revision);
         store.forget_reclaimed(upto);
         Ok(store)
     }
@@ -440,7 +436,6 @@ impl Store {
         self.record_keys.extend_from_slice(&key);
         let key = self.record_keys.split().freeze();
         self.records += 1;
-        self.checksums.add(at, event.kv.version == 0, &bytes);
         self.since_checkpoint += 1;
         self.compactor.written += 1;
         batch.put(Table::Revisions, key, bytes);
