@@ -33,7 +33,7 @@ pub struct Options {
     pub snapshot_catchup_entries: u64,
     /// The log may always keep this many bytes. With larger data, the limit grows with the size of the data.
     pub kept_log_bytes: u64,
-    /// An index checkpoint is written only after this many new records. Fewer records are quick to read at startup.
+    /// An index checkpoint is written after this many new records, or for a compaction. Fewer are quick to read at startup.
     pub checkpoint_records: u64,
     /// The size limit of an encoded request.
     pub max_request_bytes: usize,

@@ -11,9 +11,6 @@ use kv_state::mvcc::{HashKv, Progress};
 
 use super::Node;
 
-/// This many deletions lock the store for less than a millisecond.
-const RELEASED_AT_ONCE: usize = 512;
-
 impl Node {
     /// Deletes one batch of at most `records` compacted records. Returns the progress, and the revision of the last
     /// finished compaction.
@@ -33,21 +30,6 @@ impl Node {
         }
         metrics::INDEX_COMPACTION_PAUSE.observe(held.elapsed().as_secs_f64() * 1e3);
         (progress, machine.store.compaction_finished())
-    }
-
-    /// Deletes some tombstones that an older index checkpoint needed. Returns false if none can be deleted now.
-    pub fn release_tombstones(&self) -> bool {
-        let mut machine = self.machine_mut();
-        if !self.tables().has_capacity() {
-            return false;
-        }
-        let batch = machine.store.release_held(RELEASED_AT_ONCE);
-        let (applied, has_deleted) = (
-            machine.applied().map_or(0, |applied| applied.index),
-            !batch.is_empty(),
-        );
-        self.tables().write(batch, applied);
-        has_deleted
     }
 
     /// Stores the hash of a pending compaction, which members compare to detect corruption.

@@ -214,7 +214,6 @@ async fn with_tombstone_after_the_checkpoint(disk: &SimDisk, scratch: &Scratch) 
 async fn reclaim_all_but_one_record(node: &Node) {
     until("the tombstone is deleted", || {
         node.reclaim_slice(usize::MAX);
-        node.release_tombstones();
         let store = &node.machine().store;
         !store.is_reclaiming() && store.records() == 1
     })

@@ -25,7 +25,7 @@ use crate::member::{Member, hash_page};
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
-/// Retry interval for deleting compacted records while a reader still needs old revisions.
+/// Retry interval for deleting compacted records while a reader or the index checkpoint needs them.
 const HELD_RETRY: Duration = Duration::from_millis(50);
 /// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
@@ -247,7 +247,6 @@ pub(crate) async fn reclaim(
     loop {
         let work = async {
             reclaim_all(&node, limits, &reclaimed).await?;
-            release_all(&node).await;
             let _ = compacted.changed().await;
             Ok(())
         };
@@ -297,18 +296,6 @@ async fn reclaim_all(
     let finished = node.query_local(|machine| machine.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
-}
-
-/// Deletes the tombstones that an older index checkpoint needed. A new compaction takes this over.
-async fn release_all(node: &Node) {
-    while node.query_local(|machine| machine.store.is_releasing()) {
-        wait_for_engine(node).await;
-        if node.release_tombstones() {
-            tokio::task::yield_now().await;
-        } else {
-            tokio::time::sleep(HELD_RETRY).await;
-        }
-    }
 }
 
 /// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write

@@ -6,7 +6,6 @@
 //!
 //! ```text
 //! head     H, revision
-//! held     T, { main, sub } of records that are in the tables, but not in the index
 //! keys     K, { bytes shared with the key before, length of the rest, rest, lease, versions,
 //!          { main beyond the one before, sub, version, and if that is not 0 main - created } }
 //! end      E, keys and versions
@@ -15,7 +14,6 @@
 //! All numbers are varints. A key with many versions is split into several pieces. `storage/checkpoint.rs` adds the
 //! checksums.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Buf;
@@ -35,18 +33,13 @@ const BLOCK_KEYS: usize = 2048;
 /// The maximum number of versions in one key entry of a checkpoint. A key with more versions gets several entries.
 const VERSIONS_PER_PIECE: usize = 1024;
 
-/// The maximum number of items in one checkpoint block that lists held-back tombstones.
-const ITEMS_PER_LIST: usize = 4096;
-
 const HEAD: u8 = b'H';
-const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
 const END: u8 = b'E';
 
 /// The kind of block that a checkpoint writes next.
 enum Stage {
     Head,
-    Held,
     Keys(Cursor),
     End,
     Done,
@@ -62,7 +55,6 @@ struct Cursor {
 /// A checkpoint of the index that is being written.
 pub struct Checkpoint {
     revision: i64,
-    unindexed: Vec<Revision>,
     stage: Stage,
     keys: u64,
     versions: u64,
@@ -73,16 +65,16 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     /// Begins a checkpoint of the current revision. Compaction deletes no records until the checkpoint is dropped.
-    pub fn start(store: &Store) -> Checkpoint {
-        Checkpoint {
+    /// Returns `None` while a compaction is in the middle of its deletions.
+    pub fn start(store: &Store) -> Option<Checkpoint> {
+        Some(Checkpoint {
             revision: store.revision,
-            unindexed: store.compactor.unindexed(),
             stage: Stage::Head,
             keys: 0,
             versions: 0,
             covers: store.since_checkpoint,
-            _pause: store.compactor.pause(),
-        }
+            _pause: store.compactor.pause()?,
+        })
     }
 
     pub fn revision(&self) -> i64 {
@@ -94,12 +86,11 @@ impl Checkpoint {
     pub(crate) fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
         match &mut self.stage {
             Stage::Head => {
-                self.stage = Stage::Held;
+                self.stage = Stage::Keys(Cursor::default());
                 let mut out = vec![HEAD];
                 put_numbers(&mut out, &[self.revision as u64]);
                 Some(out)
             }
-            Stage::Held => Some(self.held()),
             Stage::Keys(cursor) => {
                 let cursor = std::mem::take(cursor);
                 Some(self.keys(store, cursor, lease))
@@ -112,20 +103,6 @@ impl Checkpoint {
             }
             Stage::Done => None,
         }
-    }
-
-    fn held(&mut self) -> Vec<u8> {
-        let mut out = vec![HELD];
-        for _ in 0..ITEMS_PER_LIST {
-            let Some(at) = self.unindexed.pop() else {
-                break;
-            };
-            put_numbers(&mut out, &[at.main as u64, at.sub.into()]);
-        }
-        if self.unindexed.is_empty() {
-            self.stage = Stage::Keys(Cursor::default());
-        }
-        out
     }
 
     fn keys(&mut self, store: &Store, cursor: Cursor, lease: &dyn Fn(&[u8]) -> i64) -> Vec<u8> {
@@ -201,21 +178,13 @@ fn put_versions(out: &mut Vec<u8>, versions: &[Version]) {
 }
 
 impl Store {
-    /// Records that a checkpoint is about to be published. Call this before its file gets the final name. From then on,
-    /// a restart may find this checkpoint or the previous one.
-    pub fn publish_checkpoint(&mut self, checkpoint: &Checkpoint) {
-        let revision = checkpoint.revision();
-        self.compactor.checkpoint.get_or_insert(revision);
-    }
-
-    /// Records that a checkpoint is published. Call this after its file has the final name. Tombstones that were kept
-    /// for the previous checkpoint can then be deleted.
+    /// Records that a checkpoint is published. Call this after its file has the final name.
     pub fn checkpoint_published(&mut self, checkpoint: &Checkpoint) {
         self.compactor.checkpoint = Some(checkpoint.revision());
         self.since_checkpoint -= checkpoint.covers;
     }
 
-    /// Records that the checkpoint is durably deleted. No tombstone has to be kept for it any longer.
+    /// Records that the checkpoint is durably deleted. No compaction waits for it any longer.
     pub fn checkpoint_discarded(&mut self) {
         self.compactor.checkpoint = None;
         self.since_checkpoint = self.records();
@@ -227,6 +196,7 @@ impl Store {
     }
 
     /// The revision of the checkpoint that a restart would begin with.
+    #[cfg(any(test, feature = "testing"))]
     pub fn last_checkpoint(&self) -> Option<i64> {
         self.compactor.checkpoint
     }
@@ -237,7 +207,6 @@ pub struct Loaded {
     pub(super) revision: i64,
     pub(super) index: Index,
     pub(super) records: u64,
-    pub(super) held: BTreeSet<Revision>,
     leases: Vec<(Vec<u8>, i64)>,
 }
 
@@ -264,8 +233,7 @@ impl Loaded {
         Ok(Loaded {
             revision: reading.revision,
             index: reading.index.finish(compacted),
-            records: reading.versions + reading.held.len() as u64,
-            held: reading.held,
+            records: reading.versions,
             leases: reading.leases,
         })
     }
@@ -296,7 +264,6 @@ struct Reading {
     blocks: u64,
     revision: i64,
     index: Builder,
-    held: BTreeSet<Revision>,
     leases: Vec<(Vec<u8>, i64)>,
     key: Vec<u8>,
     keys: u64,
@@ -317,16 +284,13 @@ impl Reading {
                 let counts = (number(&mut rest)?, number(&mut rest)?);
                 (counts == (self.keys, self.versions)).then_some(())?;
             }
-            kind => {
+            KEYS => {
                 let mut last = Vec::new();
                 while rest.has_remaining() {
-                    match kind {
-                        HELD => drop(self.held.insert(revision(&mut rest)?)),
-                        KEYS => self.key(&mut rest, &mut last)?,
-                        _ => return None,
-                    }
+                    self.key(&mut rest, &mut last)?;
                 }
             }
+            _ => return None,
         }
         rest.is_empty().then_some(())
     }
@@ -380,13 +344,6 @@ fn version(rest: &mut &[u8], before: i64) -> Option<Version> {
         modified: Revision { main, sub },
         created,
         version,
-    })
-}
-
-fn revision(rest: &mut &[u8]) -> Option<Revision> {
-    Some(Revision {
-        main: i64::try_from(number(rest)?).ok()?,
-        sub: u32::try_from(number(rest)?).ok()?,
     })
 }
 

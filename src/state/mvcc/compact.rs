@@ -5,11 +5,11 @@
 //! a [`Pin`], and reclaiming stops at the pinned revision. The start and the end of a compaction are stored, so it
 //! continues after a restart.
 //!
-//! A restart from a checkpoint of the index reads only the records after it. Tombstones after the last checkpoint are
-//! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
-//! so a tombstone is never deleted before the versions that it deletes.
+//! A restart from a checkpoint of the index reads only the records after it, and needs all of them: only a tombstone
+//! shows that its key was deleted. So a compaction beyond the last checkpoint waits for a newer one. A restart without a
+//! checkpoint reads all records, so a tombstone is never deleted before the versions that it deletes.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +18,6 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 
 use super::hash::{HashKv, HashScan};
-use super::index::Freed;
 use super::pending_deletes::PendingDeletes;
 use super::pin::{Pin, Pins};
 use super::record::Record;
@@ -48,7 +47,7 @@ const REMEMBERED_HASHES: usize = 10;
 pub enum Progress {
     /// More compacted records can be deleted immediately.
     More,
-    /// A running read still needs the remaining compacted records; try again later.
+    /// A running read or the index checkpoint still needs the remaining compacted records; try again later.
     Held,
     /// All compacted records are deleted.
     Done,
@@ -85,9 +84,6 @@ pub(super) struct Compactor {
     pins: Arc<Pins>,
     /// The revision of the index checkpoint that a restart would load.
     pub(super) checkpoint: Option<i64>,
-    /// Tombstones that were removed from the index, but must stay in the tables. A restart from the last index
-    /// checkpoint needs them to see that their keys were deleted.
-    pub(super) held: BTreeSet<Revision>,
 }
 
 impl Compactor {
@@ -118,7 +114,6 @@ impl Compactor {
             answers: VecDeque::new(),
             pins: Arc::default(),
             checkpoint: None,
-            held: BTreeSet::new(),
         })
     }
 
@@ -136,34 +131,10 @@ impl Compactor {
         }
     }
 
-    /// The revision of the last compaction whose records are all deleted.
-    pub(super) fn finished(&self) -> i64 {
-        self.finished
-    }
-
-    /// Stops compactions from removing records until the returned pin is dropped.
-    pub(super) fn pause(&self) -> Pin {
-        self.pins.pin(0)
-    }
-
-    /// The records that are in the tables but not in the index, in no particular order.
-    pub(super) fn unindexed(&self) -> Vec<Revision> {
-        self.held
-            .iter()
-            .copied()
-            .chain(self.pending_deletes.iter())
-            .collect()
-    }
-
-    /// Returns true while reclaiming is unfinished, so that the tables may have records that the index no longer has.
-    pub(super) fn is_behind(&self) -> bool {
-        let released = self.held.first().is_some_and(|at| self.is_released(*at));
-        released || !self.jobs.is_empty()
-    }
-
-    fn is_released(&self, at: Revision) -> bool {
-        self.checkpoint
-            .is_none_or(|checkpoint| at.main <= checkpoint)
+    /// Stops compactions from removing records until the returned pin is dropped. Returns `None` while the tables have
+    /// records that the index no longer has.
+    pub(super) fn pause(&self) -> Option<Pin> {
+        self.pending_deletes.is_empty().then(|| self.pins.pin(0))
     }
 
     fn finish(&mut self, job: Job) {
@@ -219,6 +190,12 @@ impl Store {
     /// Returns true while some records that the last compaction made obsolete are not deleted yet.
     pub fn is_reclaiming(&self) -> bool {
         self.compaction_finished() < self.compacted()
+    }
+
+    /// Returns true if the next compaction cannot be reclaimed until the index checkpoint is replaced or deleted.
+    pub fn waits_for_checkpoint(&self) -> bool {
+        let next = self.compactor.jobs.front().zip(self.compactor.checkpoint);
+        next.is_some_and(|(job, checkpoint)| job.revision > checkpoint)
     }
 
     /// Keeps the records that a read at `revision` needs, until the pin is dropped.
@@ -308,7 +285,7 @@ impl Store {
             return (batch, Progress::Done);
         };
         let lowest = self.compactor.pins.lowest().unwrap_or(i64::MAX);
-        if self.compactor.is_pinned() {
+        if self.compactor.is_pinned() || self.waits_for_checkpoint() {
             return (batch, Progress::Held);
         }
         let target = job.revision.min(lowest);
@@ -317,12 +294,6 @@ impl Store {
         // load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
-        // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
-        // otherwise never be deleted.
-        let held = self.release_held(records.min(share * SLICE_RECORDS));
-        if !held.is_empty() {
-            return (held, Progress::More);
-        }
         if !self.compactor.pending_deletes.is_sealed() {
             self.free(target, share * SLICE_LEAVES);
         }
@@ -330,7 +301,8 @@ impl Store {
             let Some(at) = self.compactor.pending_deletes.pop() else {
                 break;
             };
-            self.drop_record(&mut batch, at);
+            self.records -= 1;
+            batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
         }
         debug_assert!(
             batch.writes.len() <= records,
@@ -358,16 +330,12 @@ impl Store {
         let done =
             target <= self.compactor.reclaimed || self.index.compact(target, leaves, &mut freed);
         let compactor = &mut self.compactor;
-        for Freed { at, tombstone } in freed {
+        for at in freed {
             debug_assert!(
                 at.main <= target,
                 "a compaction frees no version after its revision"
             );
-            if tombstone && !compactor.is_released(at) {
-                compactor.held.insert(at);
-            } else {
-                compactor.pending_deletes.add(at);
-            }
+            compactor.pending_deletes.add(at);
         }
         if done {
             compactor.reclaimed = compactor.reclaimed.max(target);
@@ -395,56 +363,18 @@ fn read(view: &dyn View, key: &'static [u8]) -> tables::Result<Option<i64>> {
     }
 }
 
-impl Store {
-    /// Returns true if compacted tombstones stay in the tables until the index checkpoint is replaced.
-    pub fn holds_tombstones(&self) -> bool {
-        let last = self.compactor.held.last();
-        last.is_some_and(|at| !self.compactor.is_released(*at))
-    }
-
-    /// Returns true if no compaction runs, but [`Store::release_held`] has tombstones left to delete.
-    pub fn is_releasing(&self) -> bool {
-        !self.is_reclaiming() && self.compactor.is_behind()
-    }
-
-    /// Deletes up to `most` tombstones that no checkpoint needs, but only after the versions that they delete are gone.
-    pub fn release_held(&mut self, most: usize) -> Batch {
-        let mut batch = Batch::default();
-        // Wait for pinned readers: a reader of all records must not see a version and then miss its tombstone.
-        if self.compactor.is_pinned() {
-            return batch;
-        }
-        while self.compactor.pending_deletes.is_empty()
-            && batch.writes.len() < most
-            && let Some(&at) = self.compactor.held.first()
-            && self.compactor.is_released(at)
-        {
-            self.compactor.held.remove(&at);
-            self.drop_record(&mut batch, at);
-        }
-        batch
-    }
-
-    fn drop_record(&mut self, batch: &mut Batch, at: Revision) {
-        self.records -= 1;
-        batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
-    }
-}
-
 #[cfg(test)]
 impl Store {
-    /// Panics unless each record in the tables is in the index, or waits for its deletion, and the index has no others.
+    /// Panics unless each record in the tables is in the index, and the index has no others. No slice of an unfinished
+    /// compaction may have run since the restore.
     pub(crate) fn assert_matches(&self, view: &dyn View) {
-        let unindexed = BTreeSet::from_iter(self.compactor.unindexed());
-        let mut indexed = 0;
-        for (key, value) in tables::whole_table(view, Table::Revisions).expect("readable") {
+        let stored = tables::whole_table(view, Table::Revisions).expect("readable");
+        // A checkpoint can have versions whose records an unfinished compaction has deleted.
+        assert!(self.is_reclaiming() || stored.len() as u64 == self.records);
+        for (key, value) in stored {
             let Record { at, kv, .. } = Record::parse(&key, value).expect("a record");
-            if !unindexed.contains(&at) {
-                assert!(self.index.holds(&kv.key, at), "{at:?} is not in the index");
-                indexed += 1;
-            }
+            assert!(self.index.holds(&kv.key, at), "{at:?} is not in the index");
         }
-        assert_eq!(indexed + unindexed.len() as u64, self.records);
     }
 }
 

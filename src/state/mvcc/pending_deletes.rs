@@ -77,11 +77,6 @@ impl PendingDeletes {
         }
         Some(at)
     }
-
-    /// All records, in no particular order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = Revision> {
-        self.runs.iter().flatten().copied()
-    }
 }
 
 #[cfg(test)]
@@ -111,12 +106,6 @@ mod tests {
             all.sort_unstable();
             pending_deletes.seal();
             for (gone, at) in all.iter().enumerate() {
-                assert!(pending_deletes.is_sealed());
-                if gone % 5000 == 0 {
-                    let mut left: Vec<_> = pending_deletes.iter().collect();
-                    left.sort_unstable();
-                    assert_eq!(left, all[gone..]);
-                }
                 assert_eq!(pending_deletes.pop(), Some(*at), "{gone} of {count}");
             }
             assert!(

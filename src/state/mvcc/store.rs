@@ -18,7 +18,7 @@ use kv_base::{Fault, metrics, tables};
 use super::cache::Cache;
 use super::checkpoint::Loaded;
 use super::compact::Compactor;
-use super::index::{Freed, Handle, Index, Version};
+use super::index::{Handle, Index, Version};
 use super::origin::Source;
 use super::pin::Pin;
 use super::range::{RangeScan, header};
@@ -109,7 +109,6 @@ impl Store {
         if let Some(mut loaded) = loaded {
             loaded.take_leases(|_, _| {});
             (index, records, upto) = (loaded.index, loaded.records, loaded.revision);
-            compactor.held = loaded.held;
             compactor.checkpoint = Some(upto);
         }
         index.begin_at(compactor.compacted);
@@ -143,25 +142,18 @@ impl Store {
             }
         }
         store.restored = store.revision;
-        store.forget_reclaimed(upto);
+        store.forget_reclaimed();
         Ok(store)
     }
 
-    /// After a restart, removes the versions of finished compactions from the index. Their records up to `upto`, the
-    /// revision of the checkpoint, are already deleted from the tables. Later records still exist, and are queued for
-    /// deletion after a newer checkpoint.
-    fn forget_reclaimed(&mut self, upto: i64) {
-        let finished = self.compactor.finished();
+    /// Removes the versions of finished compactions, which a checkpoint can still have. Their records are already deleted.
+    fn forget_reclaimed(&mut self) {
+        let finished = self.compaction_finished();
         let (mut freed, mut done) = (Vec::new(), finished <= 0);
         while !done {
             done = self.index.compact(finished, usize::MAX, &mut freed);
-            for Freed { at, .. } in freed.drain(..) {
-                if at.main <= upto {
-                    self.records -= 1;
-                } else {
-                    self.compactor.held.insert(at);
-                }
-            }
+            self.records -= freed.len() as u64;
+            freed.clear();
         }
     }
 

@@ -55,25 +55,17 @@ fn copy(tables: &Memory) -> Memory {
     copy
 }
 
+/// Finishes all compactions. Discards the checkpoint if one of them waits for it.
 fn reclaim(machine: &mut Machine, tables: &Memory) {
     loop {
+        if machine.store.waits_for_checkpoint() {
+            machine.store.checkpoint_discarded();
+        }
         let (batch, progress) = machine.store.compact_slice();
         tables.commit(&batch);
         if progress == Progress::Done {
             break;
         }
-    }
-    release(machine, tables);
-}
-
-/// Deletes the records that were kept for an older checkpoint and are no longer needed.
-fn release(machine: &mut Machine, tables: &Memory) {
-    loop {
-        let batch = machine.store.release_held(512);
-        if batch.is_empty() {
-            return;
-        }
-        tables.commit(&batch);
     }
 }
 
@@ -196,32 +188,30 @@ impl Run {
 
     /// Writes the next block of a checkpoint. After the last block, publishes the checkpoint for restarts.
     fn checkpoint(&mut self) {
-        let begin = || (Checkpoint::start(&self.machine.store), Vec::new());
-        let (mut in_progress, mut blocks) = self.in_progress.take().unwrap_or_else(begin);
+        let begin = || Some((Checkpoint::start(&self.machine.store)?, Vec::new()));
+        let Some((mut in_progress, mut blocks)) = self.in_progress.take().or_else(begin) else {
+            return;
+        };
         match self.machine.checkpoint_block(&mut in_progress) {
             Some(block) => {
                 blocks.push(block);
                 self.in_progress = Some((in_progress, blocks));
             }
             None => {
-                self.machine.store.publish_checkpoint(&in_progress);
                 self.flushes = 0;
                 self.flush();
                 self.published = Some(blocks);
                 self.machine.store.checkpoint_published(&in_progress);
-                let batch = self.machine.store.release_held(512);
-                self.tables.commit(&batch);
             }
         }
     }
 
-    /// Writes a complete checkpoint, and deletes the records that were kept until it was published.
+    /// Writes a complete checkpoint.
     fn publish(&mut self) {
         self.published = None;
         while self.published.is_none() {
             self.checkpoint();
         }
-        release(&mut self.machine, &self.tables);
     }
 
     fn put_permanent_key(&mut self) {
@@ -289,11 +279,6 @@ impl Run {
         self.assert_same(&quick, tables, &full, &other, &context);
         quick.store.assert_matches(tables);
         full.store.assert_matches(&other);
-        // A new checkpoint releases the last records that were kept for the old one.
-        let checkpoint = Checkpoint::start(&quick.store);
-        quick.store.checkpoint_published(&checkpoint);
-        drop(checkpoint);
-        reclaim(&mut quick, tables);
         let left = |tables| pairs(tables, Table::Revisions);
         assert_eq!(left(tables), left(&other), "{context}");
         assert_eq!(quick.store.records(), full.store.records(), "{context}");
@@ -377,15 +362,13 @@ fn tombstone_is_reclaimed_after_the_versions_it_deletes() {
     run.put_and_delete(KEYS);
     run.put_permanent_key();
     run.compact_all();
+    run.publish();
     let mut left = usize::MAX;
     while run.machine.store.is_reclaiming() {
         let (batch, _) = run.machine.store.compact_at_most(SLICE);
         run.tables.commit(&batch);
         let now = pairs(&run.tables, Table::Revisions).len();
         let passed = |records: usize| left > records && now <= records;
-        if passed(3 * KEYS / 2) {
-            run.publish();
-        }
         if (0..8).any(|part| passed(part * KEYS / 4)) {
             let full = restore(&run.tables, None);
             assert_eq!(full.store.live_keys(), 1, "with {now} records left");
@@ -405,17 +388,29 @@ fn tombstones_are_kept_while_a_reader_pins_all_records() {
     run.put_and_delete(100);
     run.put_permanent_key();
     run.compact_all();
-    while run.machine.store.is_reclaiming() {
-        let (batch, _) = run.machine.store.compact_slice();
-        run.tables.commit(&batch);
-    }
     let left = |run: &Run| pairs(&run.tables, Table::Revisions).len();
     let reader = run.machine.store.pin(0);
     run.publish();
-    assert_eq!(left(&run), 101);
+    run.slice();
+    assert_eq!(left(&run), 202);
     drop(reader);
-    release(&mut run.machine, &run.tables);
+    reclaim(&mut run.machine, &run.tables);
     assert_eq!(left(&run), 1);
+}
+
+#[test]
+fn compaction_beyond_the_checkpoint_waits_for_a_newer_one() {
+    let mut run = Run::new(1, 1);
+    run.put_permanent_key();
+    run.publish();
+    run.put_and_delete(100);
+    run.compact_all();
+    let held = (Batch::default(), Progress::Held);
+    assert_eq!(run.machine.store.compact_slice(), held);
+    run.publish();
+    assert!(!run.machine.store.waits_for_checkpoint());
+    assert_eq!(run.machine.store.compact_at_most(1).1, Progress::More);
+    assert!(Checkpoint::start(&run.machine.store).is_none());
 }
 
 #[test]
@@ -431,14 +426,6 @@ fn tombstones_do_not_accumulate_during_consecutive_compactions() {
         run.compact_all();
         while run.machine.store.compaction_finished() < last {
             run.slice();
-        }
-        // Start the next compaction before the records kept from the previous one are released.
-        loop {
-            let (batch, _) = run.machine.store.compact_at_most(1);
-            run.tables.commit(&batch);
-            if !batch.is_empty() {
-                break;
-            }
         }
         run.publish();
         let left = pairs(&run.tables, Table::Revisions).len();
@@ -477,7 +464,7 @@ fn read(blocks: &Blocks, tables: &Memory) -> Result<i64, String> {
 fn a_key_of_many_versions_spans_blocks() {
     let (tables, blocks) = example(3000);
     let (quick, full) = (restore(&tables, Some(&blocks)), restore(&tables, None));
-    assert!(blocks.len() > 6, "{} blocks", blocks.len());
+    assert!(blocks.len() >= 5, "{} blocks", blocks.len());
     let mut run = Run::new(1, 40);
     run.assert_same(&quick, &tables, &full, &tables, "example");
     for revision in (full.store.revision() - 3000..=full.store.revision()).step_by(97) {
@@ -494,10 +481,7 @@ fn missing_or_duplicate_blocks_are_rejected_and_corrupt_ones_do_not_panic() {
     for at in 0..blocks.len() {
         let mut missing = blocks.clone();
         missing.remove(at);
-        // A missing block cannot be detected if it held only an empty list.
-        if blocks[at].len() > 1 && blocks[at][0] != b'M' && blocks[at][0] != b'T' {
-            assert!(read(&missing, &tables).is_err(), "without block {at}");
-        }
+        assert!(read(&missing, &tables).is_err(), "without block {at}");
         if blocks[at].len() > 1 && blocks[at][0] == b'K' {
             let mut doubled = blocks.clone();
             doubled.insert(at, blocks[at].clone());

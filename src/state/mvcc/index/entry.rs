@@ -3,7 +3,7 @@
 use super::blocks::Blocks;
 use super::node::touch;
 use super::stamp::Stamp;
-use super::{Freed, Handle, Version};
+use super::{Handle, Version};
 use crate::mvcc::Revision;
 
 /// The versions of a key that were superseded, oldest first. Never empty.
@@ -223,11 +223,11 @@ impl Entry {
         &mut self,
         revision: i64,
         limit: &mut usize,
-        freed: &mut Vec<Freed>,
+        freed: &mut Vec<Revision>,
     ) -> bool {
         let garbage = self.superseded(revision);
         let count = garbage.min(*limit);
-        freed.extend((0..count).map(|index| self.get(index).freed()));
+        freed.extend((0..count).map(|index| self.get(index).modified()));
         *limit -= count;
         match &mut self.history {
             Some(history) if count < history.len() => history.drop_front(count),
@@ -236,7 +236,7 @@ impl Entry {
         let gone = self.history.is_none() && ends_before(&self.newest, revision) && *limit > 0;
         if gone {
             *limit -= 1;
-            freed.push(self.newest.freed());
+            freed.push(self.newest.modified());
         }
         gone
     }

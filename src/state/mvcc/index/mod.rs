@@ -39,13 +39,6 @@ pub(crate) type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> +
 /// The callback of a range deletion, called for each key with the cache handle of its value before this revision.
 pub(crate) type Deleted<'a> = dyn FnMut(&[u8], Handle) + 'a;
 
-/// A version that a compaction has removed from the index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Freed {
-    pub(crate) at: Revision,
-    pub(crate) tombstone: bool,
-}
-
 /// One version of a key. `version` 0 is a tombstone, which has no `created` either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
@@ -252,7 +245,12 @@ impl<const N: usize> Index<N> {
     ///
     /// Adds the versions the engine may drop to `freed`. Returns true when nothing is left to free.
     /// Call it again to continue: the tree itself records what is left.
-    pub(crate) fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
+    pub(crate) fn compact(
+        &mut self,
+        revision: i64,
+        leaves: usize,
+        freed: &mut Vec<Revision>,
+    ) -> bool {
         self.compacted = self.compacted.max(revision);
         let leaves = leaves.max(1);
         let mut allowed = Allowance {

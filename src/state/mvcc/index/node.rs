@@ -15,7 +15,7 @@ use super::entry::Entry;
 use super::leaf::Leaf;
 use super::log::Log;
 use super::separators::Separators;
-use super::{Change, Deleted, Export, Freed, Handle, Version, Visit};
+use super::{Change, Deleted, Export, Handle, Version, Visit};
 use crate::mvcc::Revision;
 
 /// A split rebuilds the log of a node only from fewer key creations and deletions than this, which takes about 2 ms.
@@ -341,7 +341,7 @@ impl<const N: usize> Node<N> {
         &mut self,
         revision: i64,
         allowed: &mut Allowance,
-        freed: &mut Vec<Freed>,
+        freed: &mut Vec<Revision>,
     ) {
         touch();
         match self {
@@ -632,7 +632,7 @@ impl<const N: usize> Inner<N> {
         };
     }
 
-    fn compact(&mut self, revision: i64, allowed: &mut Allowance, freed: &mut Vec<Freed>) {
+    fn compact(&mut self, revision: i64, allowed: &mut Allowance, freed: &mut Vec<Revision>) {
         if let Some(log) = &mut self.log {
             let blocks = log.trim(revision, allowed.nodes);
             allowed.nodes -= blocks;

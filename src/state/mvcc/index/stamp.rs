@@ -1,6 +1,6 @@
 //! Packs a version of a key into 24 bytes.
 
-use super::{Freed, Version};
+use super::Version;
 use crate::mvcc::Revision;
 
 /// A key's version number has 32 low bits in a field of their own, and this many high bits in the field of the main
@@ -67,13 +67,6 @@ impl Stamp {
     #[inline]
     pub(super) fn main(&self) -> i64 {
         self.main >> HIGH_BITS
-    }
-
-    pub(super) fn freed(&self) -> Freed {
-        Freed {
-            at: self.modified(),
-            tombstone: !self.is_live(),
-        }
     }
 
     #[inline]

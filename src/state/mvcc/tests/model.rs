@@ -428,8 +428,10 @@ impl Member {
 
     /// Starts a checkpoint, writes its next block, or publishes it.
     fn checkpoint(&mut self) {
-        let begin = || (Checkpoint::start(&self.store), Vec::new());
-        let (mut in_progress, mut blocks) = self.in_progress.take().unwrap_or_else(begin);
+        let begin = || Some((Checkpoint::start(&self.store)?, Vec::new()));
+        let Some((mut in_progress, mut blocks)) = self.in_progress.take().or_else(begin) else {
+            return;
+        };
         let lease = |key: &[u8]| {
             let newest = self.store.kv_at(&self.tables, key, self.store.revision());
             newest.expect("readable").map_or(0, |kv| kv.lease)
@@ -440,18 +442,9 @@ impl Member {
                 self.in_progress = Some((in_progress, blocks));
             }
             None => {
-                self.store.publish_checkpoint(&in_progress);
                 self.checkpoint = Some(blocks);
                 self.store.checkpoint_published(&in_progress);
             }
-        }
-    }
-
-    /// Deletes the tombstones that were kept for an older checkpoint.
-    fn release(&mut self) {
-        if self.in_progress.is_none() {
-            let batch = self.store.release_held(512);
-            self.tables.commit(&batch);
         }
     }
 
@@ -554,8 +547,7 @@ impl Run {
             800..860 => self.chunks(),
             860..900 => self.events(),
             900..950 => self.background(),
-            950..970 => self.lazy.checkpoint(),
-            970..980 => self.lazy.release(),
+            950..980 => self.lazy.checkpoint(),
             980..997 => self.compact(),
             _ => self.restart(),
         }

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use kv_api::KeyRange;
 
 use super::node::{REPLAY_LIMIT, Span, touched};
-use super::{Builder, Freed, Handle, Index, Version, key_bytes};
+use super::{Builder, Handle, Index, Version, key_bytes};
 use crate::mvcc::Revision;
 
 impl<const N: usize> Index<N> {
@@ -79,7 +79,7 @@ struct Pair<const N: usize> {
     now: i64,
     compacted: i64,
     /// Versions that the tree and the model have freed in the tree's current compaction.
-    freed: (Vec<Freed>, Vec<Freed>),
+    freed: (Vec<Revision>, Vec<Revision>),
     compacting: bool,
 }
 
@@ -599,7 +599,7 @@ fn hot_key_costs_its_history_and_frees_it_in_slices() {
         assert_eq!(freed.len(), slices * 1024);
     }
     let expected: Vec<_> = (1..writes - 10).map(at).collect();
-    assert!(freed.iter().map(|freed| freed.at).eq(expected));
+    assert!(freed.into_iter().eq(expected));
     assert_eq!(tree.count(&KeyRange::new(b"hot", b""), writes - 10), 1);
 }
 

@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 use kv_api::KeyRange;
 
 use crate::mvcc::Revision;
-use crate::mvcc::index::{Freed, Handle, Version, Visit};
+use crate::mvcc::index::{Handle, Version, Visit};
 
 #[derive(Default)]
 struct Chain {
@@ -170,7 +170,12 @@ impl Index {
     /// Runs one slice of a compaction at `revision`, which frees versions of up to `64 * leaves` keys.
     ///
     /// Returns true when nothing is left to free.
-    pub(crate) fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
+    pub(crate) fn compact(
+        &mut self,
+        revision: i64,
+        leaves: usize,
+        freed: &mut Vec<Revision>,
+    ) -> bool {
         let limit = leaves.saturating_mul(64);
         let (mut cleaned, mut emptied) = (0, Vec::new());
         for (key, chain) in &mut self.keys {
@@ -182,10 +187,7 @@ impl Index {
                 break;
             }
             cleaned += 1;
-            freed.extend(chain.versions.drain(..garbage).map(|old| Freed {
-                at: old.modified,
-                tombstone: old.is_tombstone(),
-            }));
+            freed.extend(chain.versions.drain(..garbage).map(|old| old.modified));
             if chain.versions.is_empty() {
                 emptied.push(key.clone());
             }
@@ -234,11 +236,9 @@ mod tests {
         assert!(index.delete(b"a", at(4)).is_none());
         let mut freed = Vec::new();
         assert!(index.compact(3, usize::MAX, &mut freed));
-        let ats = |freed: &[Freed]| freed.iter().map(|freed| freed.at).collect::<Vec<_>>();
-        assert_eq!(ats(&freed), [at(2)]);
+        assert_eq!(freed, [at(2)]);
         assert!(index.compact(4, usize::MAX, &mut freed));
-        assert_eq!(ats(&freed), [at(2), at(3)]);
-        assert!(freed[1].tombstone && !freed[0].tombstone);
+        assert_eq!(freed, [at(2), at(3)]);
     }
 
     #[test]
