@@ -9,7 +9,8 @@
 //! shows that its key was deleted. So a compaction beyond the last checkpoint waits for a newer one. A restart without a
 //! checkpoint reads all records, so a tombstone is never deleted before the versions that it deletes.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +19,6 @@ use kv_base::tables::{Batch, Table, View};
 use kv_base::{Fault, tables};
 
 use super::hash::{HashKv, HashScan};
-use super::pending_deletes::PendingDeletes;
 use super::pin::{Pin, Pins};
 use super::record::Record;
 use super::{Revision, Store, record};
@@ -71,9 +71,9 @@ pub(super) struct Compactor {
     finished: i64,
     /// The index has been compacted up to this revision.
     reclaimed: i64,
-    /// Records that were removed from the index, but not yet from the tables. They take less memory here than in the
-    /// index.
-    pending_deletes: PendingDeletes,
+    /// Records that were removed from the index, but not yet from the tables. They are found in key order, and
+    /// deleted in revision order, so that a flush reads each block of the tables once.
+    pending_deletes: BinaryHeap<Reverse<Revision>>,
     /// The number of records that were written since the last compaction slice.
     pub(super) written: usize,
     jobs: VecDeque<Job>,
@@ -107,7 +107,7 @@ impl Compactor {
             compacted,
             finished,
             reclaimed: finished,
-            pending_deletes: PendingDeletes::default(),
+            pending_deletes: BinaryHeap::new(),
             written: 0,
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
@@ -139,6 +139,7 @@ impl Compactor {
 
     fn finish(&mut self, job: Job) {
         self.jobs.pop_front();
+        self.pending_deletes.shrink_to_fit();
         self.finished = job.revision;
         let mut answers = self.answers.iter();
         let answer = answers.find(|answer| {
@@ -294,20 +295,16 @@ impl Store {
         // load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
-        if !self.compactor.pending_deletes.is_sealed() {
+        if target > self.compactor.reclaimed {
             self.free(target, share * SLICE_LEAVES);
         }
-        for _ in 0..records.min(share * SLICE_RECORDS) {
-            let Some(at) = self.compactor.pending_deletes.pop() else {
-                break;
-            };
+        while target <= self.compactor.reclaimed
+            && batch.writes.len() < records.min(share * SLICE_RECORDS)
+            && let Some(Reverse(at)) = self.compactor.pending_deletes.pop()
+        {
             self.records -= 1;
             batch.delete(Table::Revisions, Bytes::copy_from_slice(&record::key(at)));
         }
-        debug_assert!(
-            batch.writes.len() <= records,
-            "a slice deletes no more records than its caller allows"
-        );
         let settled = self.compactor.pending_deletes.is_empty();
         if settled && self.compactor.reclaimed >= job.revision {
             self.compactor.finish(job);
@@ -327,20 +324,15 @@ impl Store {
     /// deleted after the last leaf is done.
     fn free(&mut self, target: i64, leaves: usize) {
         let mut freed = Vec::new();
-        let done =
-            target <= self.compactor.reclaimed || self.index.compact(target, leaves, &mut freed);
-        let compactor = &mut self.compactor;
-        for at in freed {
-            debug_assert!(
-                at.main <= target,
-                "a compaction frees no version after its revision"
-            );
-            compactor.pending_deletes.add(at);
+        if self.index.compact(target, leaves, &mut freed) {
+            self.compactor.reclaimed = target;
         }
-        if done {
-            compactor.reclaimed = compactor.reclaimed.max(target);
-            compactor.pending_deletes.seal();
-        }
+        debug_assert!(
+            freed.iter().all(|at| at.main <= target),
+            "a compaction frees no version after its revision"
+        );
+        let freed = freed.into_iter().map(Reverse);
+        self.compactor.pending_deletes.extend(freed);
     }
 }
 

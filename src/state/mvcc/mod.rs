@@ -24,7 +24,6 @@ pub(crate) mod hash;
 pub mod index;
 pub mod origin;
 mod page;
-mod pending_deletes;
 mod pin;
 pub(crate) mod range;
 pub mod record;
