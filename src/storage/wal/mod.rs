@@ -88,8 +88,6 @@ pub struct Recovered {
     pub last: Option<Position>,
     /// True if the log ended with an incomplete write, which was removed.
     pub repaired: bool,
-    /// Files in the directory that do not belong to the log.
-    pub foreign: Vec<PathBuf>,
 }
 
 /// The member that a log belongs to.

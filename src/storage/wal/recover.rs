@@ -50,8 +50,6 @@ pub(crate) struct Listing {
     segments: Vec<PathBuf>,
     /// Temporary files of an earlier process: segments that were kept for reuse, or whose creation was interrupted.
     leftovers: Vec<PathBuf>,
-    /// Files that have nothing to do with the log.
-    pub(crate) foreign: Vec<PathBuf>,
 }
 
 impl Listing {
@@ -73,7 +71,9 @@ impl Listing {
                 }
                 // Ignore the old files that a repair of this member has renamed: see `raft/repair/mod.rs`.
                 name if name.starts_with("old.") => {}
-                _ => listing.foreign.push(path),
+                _ => {
+                    tracing::warn!(file = %path.display(), "ignoring an unknown file in the directory of the write-ahead log")
+                }
             }
         }
         listing.segments.sort_by_key(|path| parse_name(path));

@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use kv_base::Fault;
 use kv_base::tables::Result;
-use parking_lot::Mutex;
 
 use super::Position;
 use super::record::{BODY, Group, Record, SECTOR, Sector, classify, seal_sector};
@@ -197,7 +196,7 @@ pub(crate) struct Active {
 
 impl Active {
     /// Durably creates a segment with `header`, followed by the records in `state`.
-    pub(crate) fn begin(spares: &Spares, header: &Header, state: &[Record]) -> Result<Active> {
+    pub(crate) fn begin(spares: &mut Spares, header: &Header, state: &[Record]) -> Result<Active> {
         let (tmp, file, filled) = spares.take()?;
         let (sector, seed) = header.encode();
         let mut bytes = sector.to_vec();
@@ -240,9 +239,8 @@ pub(crate) struct Spares {
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
     pub(crate) no_sync: bool,
-    /// Whether `0.tmp` and `1.tmp` are ready for reuse: they have the full size, and every block is written. Only the
-    /// log's writer locks this.
-    ready: Mutex<[bool; 2]>,
+    /// Whether `0.tmp` and `1.tmp` are ready for reuse: they have the full size, and every block is written.
+    ready: [bool; 2],
 }
 
 impl Spares {
@@ -257,21 +255,20 @@ impl Spares {
             dir: dir.to_path_buf(),
             segment_bytes,
             no_sync,
-            ready: Mutex::default(),
+            ready: [false; 2],
         }
     }
 
     /// Finds a spare whose readiness is `is_ready`, and inverts that. Returns the path of the spare.
-    fn flip(&self, is_ready: bool) -> Option<PathBuf> {
-        let mut ready = self.ready.lock();
-        let slot = ready.iter().position(|ready| *ready == is_ready)?;
-        ready[slot] = !is_ready;
+    fn flip(&mut self, is_ready: bool) -> Option<PathBuf> {
+        let slot = self.ready.iter().position(|ready| *ready == is_ready)?;
+        self.ready[slot] = !is_ready;
         Some(self.dir.join(format!("{slot}.tmp")))
     }
 
     /// Takes a spare file for the next segment, or creates one. Returns its path, its handle, and the offset up to
     /// which its blocks are already written.
-    fn take(&self) -> Result<(PathBuf, Arc<dyn File>, u64)> {
+    fn take(&mut self) -> Result<(PathBuf, Arc<dyn File>, u64)> {
         if let Some(path) = self.flip(true) {
             let file = self.disk.open(&path, false)?;
             return Ok((path, file, self.segment_bytes));
@@ -291,7 +288,7 @@ impl Spares {
 
     /// Returns how many more purged segments can be kept for reuse.
     pub(crate) fn wanted(&self) -> usize {
-        self.ready.lock().iter().filter(|ready| !**ready).count()
+        self.ready.iter().filter(|ready| !**ready).count()
     }
 
     /// Turns purged segments into spares, oldest first. A segment is removed instead if it has a non-standard size, or
@@ -299,7 +296,7 @@ impl Spares {
     ///
     /// The renames are durable on return. A spare must not be overwritten before that, or a power cut could leave new
     /// contents under the old name. Removals need no sync, because recovery handles a removed file that reappears.
-    pub(crate) fn retire(&self, segments: &[PathBuf]) -> Result<()> {
+    pub(crate) fn retire(&mut self, segments: &[PathBuf]) -> Result<()> {
         let wanted = self.wanted();
         for path in segments {
             let fits = self.disk.open(path, false)?.len()? == self.segment_bytes;
@@ -315,7 +312,7 @@ impl Spares {
     }
 
     /// Removes the spare segment files. Called when the log is closed cleanly.
-    pub(crate) fn clear(&self) -> Result<()> {
+    pub(crate) fn clear(&mut self) -> Result<()> {
         while let Some(path) = self.flip(true) {
             self.disk.remove(&path)?;
         }

@@ -45,9 +45,6 @@ impl Wal {
         disk.create_dir(dir)?;
         let lock = disk.lock(dir)?;
         let (writer, recovered) = Writer::open(disk, dir, options)?;
-        if !recovered.foreign.is_empty() {
-            tracing::warn!(files = ?recovered.foreign, "ignoring unknown files in the directory of the write-ahead log");
-        }
         let shared = Arc::new(Shared {
             published: writer.published().clone(),
             queue: Mutex::new(Queue {
@@ -415,8 +412,6 @@ pub(crate) struct Counters {
     /// The number of writes to the log. One write can hold many records.
     pub(crate) writes: u64,
     pub(crate) syncs: u64,
-    /// The number of bytes written to the log.
-    pub(crate) bytes: u64,
     /// The number of segment files created.
     pub(crate) segments: u64,
 }
@@ -448,10 +443,10 @@ impl Writer {
     ) -> Result<(Writer, Recovered)> {
         let listing = Listing::of(&*disk, dir)?;
         let found = listing.recover(&*disk, dir, &options)?;
-        let spares = Spares::new(disk, dir, options.segment_bytes, options.no_sync);
+        let mut spares = Spares::new(disk, dir, options.segment_bytes, options.no_sync);
         let found = match found {
             Some(found) => found,
-            None => fresh(&spares, &options)?,
+            None => fresh(&mut spares, &options)?,
         };
         let recovered = Recovered {
             cluster_id: found.cluster_id,
@@ -461,7 +456,6 @@ impl Writer {
             purged: found.state.purged,
             last: found.state.last,
             repaired: found.repaired,
-            foreign: listing.foreign,
         };
         let options = Options {
             cluster_id: found.cluster_id,
@@ -566,7 +560,6 @@ impl Writer {
             active.filled = upto;
         }
         self.counters.writes += 1;
-        self.counters.bytes += end - active.end;
         metrics::WAL_WRITE.observe(started.elapsed().as_secs_f64());
         metrics::WAL_WRITE_BYTES.add((end - active.end) as i64);
         if !self.options.no_sync {
@@ -638,7 +631,7 @@ impl Writer {
             previous_chain: self.active.chain,
             last: self.state.last,
         };
-        let next = Active::begin(&self.spares, &header, &self.state.records())?;
+        let next = Active::begin(&mut self.spares, &header, &self.state.records())?;
         let before = std::mem::replace(&mut self.active, next);
         let has_space = before.end + SECTOR as u64 <= self.options.segment_bytes;
         if has_space && !self.options.no_sync {
@@ -668,7 +661,7 @@ fn next_index(state: &State) -> u64 {
 }
 
 /// The first segment of a new log.
-fn fresh(spares: &Spares, options: &Options) -> Result<Found> {
+fn fresh(spares: &mut Spares, options: &Options) -> Result<Found> {
     let header = Header {
         sequence: 0,
         first_index: 0,
