@@ -103,6 +103,9 @@ impl Budget {
     }
 }
 
+/// Returns the record with a key in [`Table::Revisions`], if any.
+pub type Records<'a> = Box<dyn FnMut(&[u8]) -> Result<Option<Bytes>> + 'a>;
+
 /// Read access to the tables. Not a snapshot: later commits are visible.
 pub trait View {
     /// Returns the value stored under `key`, if any.
@@ -117,6 +120,11 @@ pub trait View {
         to: Option<&[u8]>,
         budget: Budget,
     ) -> Result<Vec<Pair>>;
+
+    /// Returns a function that is faster than [`View::get`] for neighbouring records. It may miss a later deletion.
+    fn records(&self) -> Records<'_> {
+        Box::new(|key| self.get(Table::Revisions, key))
+    }
 
     /// Reports a record that is missing, or that was readable but is invalid. Ignores other faults.
     fn note_damage(&self, _: &Fault) {}
@@ -222,6 +230,10 @@ impl<V: View + ?Sized> View for Arc<V> {
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         (**self).get(table, key)
+    }
+
+    fn records(&self) -> Records<'_> {
+        (**self).records()
     }
 
     fn scan_page(

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use kv_api::encoded::Encoded;
 use kv_api::etcdserverpb::{RangeResponse, ResponseHeader};
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::View;
+use kv_base::tables::{Records, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -146,12 +146,12 @@ impl Page {
         }
         let mut missing: Vec<_> = self.gaps.iter().map(|gap| gap.at).zip(0usize..).collect();
         missing.sort_unstable();
-        let mut loaded = 0;
+        let (mut records, mut loaded) = (view.records(), 0);
         for (_, gap) in missing {
             if is_enough(loaded) {
                 return Ok(());
             }
-            loaded += self.gaps[gap].load(view, keys_only)?;
+            loaded += self.gaps[gap].load(&mut records, keys_only)?;
         }
         is_enough(loaded);
         Ok(())
@@ -164,10 +164,11 @@ impl Page {
         view: &dyn View,
         keys_only: bool,
     ) -> tables::Result<()> {
+        let mut records = view.records();
         let (mut gaps, mut loaded) = (self.gaps.iter_mut().peekable(), 0);
         for (item, end) in self.ends.iter().enumerate() {
             if let Some(gap) = gaps.next_if(|gap| gap.item == item) {
-                loaded += gap.load(view, keys_only)?;
+                loaded += gap.load(&mut records, keys_only)?;
             }
             if end - HEADROOM_BYTES + loaded > most && item > 0 {
                 self.truncate(item);
@@ -250,14 +251,13 @@ pub(super) fn into_chunk(mut response: Encoded) -> Encoded {
 
 impl Gap {
     /// Reads the `KeyValue` as the response shows it, and returns its encoded size.
-    fn load(&mut self, view: &dyn View, keys_only: bool) -> tables::Result<usize> {
-        let kv = if keys_only {
-            let mut kv = record::load_kv(view, self.at)?;
-            kv.value.clear();
-            kv.encode_to_vec().into()
-        } else {
-            record::load(view, self.at)?
-        };
+    fn load(&mut self, records: &mut Records<'_>, keys_only: bool) -> tables::Result<usize> {
+        let mut kv = record::load(records, self.at)?;
+        if keys_only {
+            let mut key = record::decode_kv(self.at, kv)?;
+            key.value.clear();
+            kv = key.encode_to_vec().into();
+        }
         Ok(self.kv.insert(kv).len())
     }
 

@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use kv_api::kvpb::Origin;
 use kv_api::mvccpb::KeyValue;
-use kv_base::tables::{Budget, Table, View};
+use kv_base::tables::{Budget, Records, Table, View};
 use kv_base::{Fault, tables};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -95,13 +95,13 @@ pub(crate) fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) 
 }
 
 /// Reads the encoded `KeyValue` of a version that is known to exist.
-pub(crate) fn load(view: &dyn View, at: Revision) -> tables::Result<Bytes> {
-    load_parts(view, at).map(|(_, encoded)| encoded)
+pub(crate) fn load(records: &mut Records<'_>, at: Revision) -> tables::Result<Bytes> {
+    load_parts(records, at).map(|(_, encoded)| encoded)
 }
 
 /// Reads the origin of a version that is known to exist.
 pub(super) fn load_origin(view: &dyn View, at: Revision) -> tables::Result<Origin> {
-    decode_origin(at, &load_parts(view, at)?.0)
+    decode_origin(at, &load_parts(&mut view.records(), at)?.0)
 }
 
 /// Reads the origin of the first record in the revisions `from..=last`.
@@ -121,8 +121,8 @@ fn decode_origin(at: Revision, stored: &[u8]) -> tables::Result<Origin> {
     origin::decode(stored).ok_or_else(|| damaged(at, "the origin does not decode"))
 }
 
-fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
-    let Some(record) = view.get(Table::Revisions, &key(at))? else {
+fn load_parts(records: &mut Records<'_>, at: Revision) -> tables::Result<(Bytes, Bytes)> {
+    let Some(record) = records(&key(at))? else {
         return Err(damaged(at, "the record is missing"));
     };
     let parts = split(record).filter(|(_, encoded)| !encoded.is_empty());
@@ -131,7 +131,11 @@ fn load_parts(view: &dyn View, at: Revision) -> tables::Result<(Bytes, Bytes)> {
 
 /// Like [`load`], but decoded.
 pub(crate) fn load_kv(view: &dyn View, at: Revision) -> tables::Result<KeyValue> {
-    KeyValue::decode(load(view, at)?).map_err(|_| damaged(at, "the record does not decode"))
+    decode_kv(at, load(&mut view.records(), at)?)
+}
+
+pub(super) fn decode_kv(at: Revision, encoded: Bytes) -> tables::Result<KeyValue> {
+    KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
 }
 
 fn parse_key(key: &[u8]) -> tables::Result<Revision> {

@@ -59,14 +59,14 @@ pub(super) struct Stored {
     pub applied: u64,
     /// The bytes of the segments and the journal.
     pub usage: Usage,
-    history: History,
+    pub history: History,
     journal: Arc<Journal>,
 }
 
 impl View for Stored {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         if table == Table::Revisions {
-            return self.history.get(key);
+            return self.history.get(key, &mut None);
         }
         let next = self.journal.rows()?.range(table as u8, key).next();
         let found = next.filter(|(found, _)| *found == key);

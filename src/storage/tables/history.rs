@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kv_base::Fault;
 use kv_base::tables::{Budget, Pair, Result};
 
-use super::segment::{KEY_BYTES, Key, Segment};
+use super::segment::{Entry, KEY_BYTES, Key, Segment};
 
 /// A clone shares the segments, and a change copies the one that it changes. So readers need no lock.
 #[derive(Clone, Default)]
@@ -44,6 +44,9 @@ impl Usage {
     }
 }
 
+/// The block that [`History::get`] has read last, with its segment and its live records.
+pub(super) type LastBlock = Option<(Arc<Segment>, Bytes, Vec<Entry>)>;
+
 impl History {
     pub(super) fn usage(&self) -> Usage {
         Usage::of(&self.segments)
@@ -57,16 +60,21 @@ impl History {
             .saturating_sub(1)
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let Some(segment) = self.segments.get(self.segment_of(key)) else {
-            return Ok(None);
+    pub(super) fn get(&self, key: &[u8], last: &mut LastBlock) -> Result<Option<Bytes>> {
+        last.take_if(|(_, _, entries)| entries.iter().all(|entry| entry.key != key));
+        let (segment, block, entries) = match (last, self.segments.get(self.segment_of(key))) {
+            (Some(last), _) => last,
+            (last, Some(segment)) => {
+                let (block, entries) = segment.read(segment.block_of(key))?;
+                last.insert((segment.clone(), block, entries))
+            }
+            (None, None) => return Ok(None),
         };
-        let (block, entries) = segment.read(segment.block_of(key))?;
         let Some(entry) = entries.iter().find(|entry| entry.key == key) else {
             return Ok(None);
         };
         // A cached value must not keep a much larger block in memory.
-        let value = segment.value(&block, entry)?;
+        let value = segment.value(block, entry)?;
         Ok(Some(if value.len() < block.len() / 8 * 7 {
             Bytes::copy_from_slice(&value)
         } else {

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kv_base::tables::{Batch, Budget, Pair, Result, Table, View, pages};
+use kv_base::tables::{Batch, Budget, Pair, Records, Result, Table, View, pages};
 use kv_base::{Fault, metrics};
 use kv_runtime::process_memory;
 use kv_runtime::worker::Worker;
@@ -26,6 +26,7 @@ pub(crate) use self::files::DB;
 pub use self::files::exists;
 use self::files::{Files, Rewrite, Stored};
 use self::generation::{Change, Generation};
+use self::history::LastBlock;
 use crate::disk::{Disk, RealDisk};
 use crate::successor::{Ready, Replaced};
 
@@ -337,6 +338,22 @@ impl Tables {
         shared.files.lock().take();
     }
 
+    /// Like [`View::get`], but does not read the block `last` again.
+    fn get_after(&self, table: Table, key: &[u8], last: &mut LastBlock) -> Result<Option<Bytes>> {
+        let stored = {
+            let contents = self.shared.contents.read();
+            let older = || contents.frozen.as_ref()?.get(table, key);
+            if let Some(change) = contents.active.get(table, key).or_else(older) {
+                return Ok(change.clone());
+            }
+            contents.stored.clone()
+        };
+        self.report(match table {
+            Table::Revisions => stored.history.get(key, last),
+            _ => stored.get(table, key),
+        })
+    }
+
     /// Handles a failed read. An I/O error stops the member, because the disk may fail every later read.
     fn report<T>(&self, read: Result<T>) -> Result<T> {
         match &read {
@@ -363,15 +380,12 @@ impl View for Tables {
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        let stored = {
-            let contents = self.shared.contents.read();
-            let older = || contents.frozen.as_ref()?.get(table, key);
-            if let Some(change) = contents.active.get(table, key).or_else(older) {
-                return Ok(change.clone());
-            }
-            contents.stored.clone()
-        };
-        self.report(stored.get(table, key))
+        self.get_after(table, key, &mut None)
+    }
+
+    fn records(&self) -> Records<'_> {
+        let mut last = None;
+        Box::new(move |key| self.get_after(Table::Revisions, key, &mut last))
     }
 
     fn scan_page(
