@@ -74,10 +74,10 @@ const PUT_OVERHEAD: u64 = 256;
 
 /// Returns the memory in bytes that the deletion of a key of `length` bytes takes until it is flushed.
 ///
-/// Its event, its record, its tombstone in the index and the engine take 512 bytes with a key of up to 64. The rest of
-/// the key is in the record, which the event shares, and twice in the engine.
+/// Its event, its record, its tombstone in the index and the write buffer take 512 bytes with a key of up to 64. The rest of
+/// the key is in the record, which the event and the write buffer share.
 pub(crate) const fn deletion_bytes(length: usize) -> usize {
-    512 + 3 * length.saturating_sub(64)
+    512 + length.saturating_sub(64)
 }
 
 /// Returns the bytes that a put is charged against the storage quota.

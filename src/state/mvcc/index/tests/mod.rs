@@ -823,7 +823,7 @@ fn memory_of_a_deletion_depends_only_on_its_own_keys() {
     assert_eq!(index.deletion_bytes(&all), 512);
     index.put(&[2; 1000], at(3), Handle::BARE);
     assert_eq!(index.deletion_bytes(&short), 512);
-    assert_eq!(index.deletion_bytes(&all), 1024 + 3 * 936);
+    assert_eq!(index.deletion_bytes(&all), 1024 + 936);
     index.delete(&[2; 1000], at(4));
     assert_eq!(index.deletion_bytes(&all), 512);
 }
